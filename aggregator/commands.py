@@ -99,11 +99,17 @@ def backup(
     store: Annotated[Path, typer.Option(help="The aggregator's store, which may be at work.")],
     to: PlaceOption,
     keep_days: Annotated[float, typer.Option(min=0, max=36_500, help="Days after which a copy is removed.")] = 30,
+    verify: Annotated[
+        bool, typer.Option("--verify", help="Read all copies back, and upload damaged files again.")
+    ] = False,
+    new_target: Annotated[
+        bool, typer.Option("--new-target", help="Use the folder although its disk seems not to be mounted.")
+    ] = False,
 ) -> None:
     """Save an aggregator's store. Only what is new travels, so do it every few minutes."""
     from aggregator.store.backup import save
 
-    say(save(to, store, keep_days=keep_days))
+    say(save(to, store, keep_days=keep_days, verify=verify, new_target=new_target))
 
 
 @app.command(rich_help_panel=SITE)
@@ -111,7 +117,9 @@ def restore(
     store: Annotated[Path, typer.Option(help="The folder to fill.")],
     source: Annotated[str, typer.Option("--from", metavar="PLACE", help="Where `datavector backup` saved it.")],
     at: Annotated[datetime | None, typer.Option(help="The time in UTC to go back to; by default the last.")] = None,
-    if_empty: Annotated[bool, typer.Option("--if-empty", help="Do nothing where there is a store.")] = False,
+    if_empty: Annotated[
+        bool, typer.Option("--if-empty", help="Succeed without restoring if the store is in use, or PLACE has no copy.")
+    ] = False,
 ) -> None:
     """Bring an aggregator's store back. What was withdrawn stays withdrawn, whichever time you name."""
     from aggregator.store.backup import restore as bring_back
@@ -131,13 +139,16 @@ def receiver(config: Config = None, given: Set = None) -> None:
 
 @base_app.command("import")
 def base_import(
-    source: Annotated[Path, typer.Argument(help="Folder that `datavector base create` wrote.")],
-    store: Annotated[Path, typer.Option(help="The aggregator's store.")],
+    source: Annotated[
+        Path, typer.Argument(help="Folder that `datavector base create` wrote, or - for a tar of it on standard input.")
+    ],
+    store: Annotated[Path, typer.Option(envvar="DATAVECTOR_RECEIVER_STORE", help="The aggregator's store.")],
 ) -> None:
     """Copy a base model into an aggregator's store; prints the BaseModel object to apply in a cluster."""
-    from aggregator.store.base_models import import_base
+    from aggregator.store.base_models import import_archive, import_base
 
-    typer.echo(import_base(source, store), nl=False)
+    manifest = import_archive(sys.stdin.buffer, store) if str(source) == "-" else import_base(source, store)
+    typer.echo(manifest, nl=False)
 
 
 @app.command(rich_help_panel=ANYWHERE)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
+import subprocess
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,10 +16,12 @@ import pytest
 from aggregator.embedded.main import open_registry
 from aggregator.objects.common import LONG_AGO
 from aggregator.objects.version import Phase
-from aggregator.store.backup import Backup, copied_at, save, shown
-from aggregator.store.files import MARK, Store
+from aggregator.store.backup import Backup, copied_at, restore, save
+from aggregator.store.copies import shown
+from aggregator.store.files import MARK, Store, alone
 from aggregator.store.inbox import Inbox, View, Withdrawal
-from datavector.errors import NotFound, StoreMissing, TryAgain, UsageError
+from aggregator.store.place import TargetError
+from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
 from tests.aggregator.samples import at, policy, vector, version
 
 MONTH = timedelta(days=30)
@@ -52,7 +56,7 @@ def place(tmp_path: Path) -> str:
 def contents(root: Path) -> dict[str, tuple[bytes, int, int]]:
     """The bytes, mode and time of each file that a copy must have."""
     files = {str(path.relative_to(root)): path for path in root.rglob("*") if path.is_file() and not path.is_symlink()}
-    passing = ("uploads/half", "backup.json", "came-back", "copying")
+    passing = ("uploads/half", "backup.json", "came-back", "copying", "restored")
     about = {name: path.stat() for name, path in files.items() if name not in passing}
     return {name: (files[name].read_bytes(), each.st_mode, each.st_mtime_ns) for name, each in about.items()}
 
@@ -265,3 +269,208 @@ def test_an_object_store_that_does_not_answer_is_named(store, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "b")
     with pytest.raises(TryAgain, match="s3://copies/site cannot be used"):
         Backup("s3://copies/site").save(store.root, keep=MONTH)
+
+
+# --- restore --if-empty
+
+
+def test_a_first_installation_starts_with_an_empty_target(tmp_path):
+    (tmp_path / "target" / "lost+found").mkdir(parents=True)
+    restore(str(tmp_path / "target"), tmp_path / "new", at=None, if_empty=True)
+    assert not (tmp_path / "new").exists()
+    for options in ({"at": None, "if_empty": False}, {"at": datetime.now(UTC), "if_empty": True}):
+        with pytest.raises(NotFound):
+            restore(str(tmp_path / "target"), tmp_path / "new", **options)
+
+
+def test_a_missing_or_damaged_target_is_not_an_empty_one(store, place, tmp_path):
+    with pytest.raises(TargetError):
+        restore(place, tmp_path / "new", at=None, if_empty=True)
+    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    Path(place, "copies", f"{copy.name}.json").write_bytes(bytes(100))
+    with pytest.raises(TryAgain, match="is damaged"):
+        restore(place, tmp_path / "new", at=None, if_empty=True)
+
+
+def test_a_damaged_newest_manifest_leaves_the_copy_before(store, place, tmp_path):
+    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    Path(place, "copies", "29990101T000000Z.json").write_text("[]")
+    assert Backup(place).restore(tmp_path / "again") == (copy, [])
+
+
+def test_a_store_that_was_started_by_accident_is_restored_and_keeps_its_withdrawals(store, place, tmp_path):
+    save(place, store.root, keep_days=30)
+    new = Store(tmp_path / "new")
+    open_registry(new.root).close()
+    Inbox(new.root).withdraw(Withdrawal.of(vector("north"), at(9)))
+    with alone(new.root):
+        restore(place, new.root, at=None, if_empty=True)
+        assert not new.blobs(), "an aggregator runs on it"
+    restore(place, new.root, at=None, if_empty=True)
+    assert new.blobs() == store.blobs()
+    assert [withdrawal.hospital for withdrawal in Inbox(new.root).withdrawn().values()] == ["north"]
+
+
+def test_a_store_in_use_is_never_replaced(store, place, small_base, tmp_path):
+    save(place, store.root, keep_days=30)
+    other = Store(tmp_path / "other")
+    other.import_base(small_base.path)
+    before = contents(other.root)
+    restore(place, other.root, at=None, if_empty=True)
+    assert contents(other.root) == before
+
+
+# --- Full, unmounted and damaged targets
+
+
+def add_blob(store: Store, hospital: str, size: int) -> bytes:
+    content = os.urandom(size)
+    path = store.blob(*vector(hospital).file)
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(content)
+    return content
+
+
+def target_contents(place: str) -> set[bytes]:
+    return {path.read_bytes() for path in Path(place, "files").iterdir()}
+
+
+def age_copies(place: str, days: int) -> None:
+    (copy,) = Path(place, "copies").iterdir()
+    copy.rename(copy.with_name(f"{datetime.now(UTC) - timedelta(days=days):%Y%m%dT%H%M%SZ}.json"))
+
+
+def fill(folder: str) -> None:
+    with pytest.raises(OSError, match="No space left"):
+        Path(folder, "filler").write_bytes(bytes(8 << 20))
+
+
+def test_a_full_target_loses_a_withdrawn_vector_and_records_the_withdrawal(store, place, small_disk, tmp_path):
+    small_disk(Path(place), 2)
+    north = add_blob(store, "north", 500_000)
+    save(place, store.root, keep_days=30)
+    fill(place)
+    add_blob(store, "east", 3_000_000)
+    withdraw(store, "north", forgotten=True)
+    with pytest.raises(TargetError, match="no space left"):
+        save(place, store.root, keep_days=30)
+    assert target_contents(place).isdisjoint({north, b"weights of both"})
+    assert Backup(place).restore(tmp_path / "again")[1] == []
+    assert [withdrawal.hospital for withdrawal in Inbox(tmp_path / "again").withdrawn().values()] == ["north"]
+
+
+@pytest.mark.parametrize("keep_days", [1, 30])
+def test_a_full_target_recovers_when_copies_expire(store, place, small_disk, keep_days):
+    small_disk(Path(place), 2)
+    old = add_blob(store, "east", 1_000_000)
+    save(place, store.root, keep_days=30)
+    age_copies(place, 5)
+    add_blob(store, "east", 10)
+    save(place, store.root, keep_days=30)
+    if keep_days == 30:  # the copy expires after the day's tidying
+        min(Path(place, "copies").iterdir()).rename(Path(place, "copies", "20200101T000000Z.json"))
+    new = add_blob(store, "east", 1_500_000)
+    save(place, store.root, keep_days=keep_days)
+    assert target_contents(place) & {old, new} == {new}
+
+
+def test_an_interrupted_upload_is_resumed_unless_it_was_withdrawn(store, place):
+    Backup(place, made=True).save(store.root, keep=MONTH)
+    withdrawn, kept = add_blob(store, "north", 100), add_blob(store, "east", 100)
+    for content in (withdrawn, kept):
+        Path(place, "files", hashlib.sha256(content).hexdigest()).write_bytes(content)
+    uploaded = Path(place, "files", hashlib.sha256(kept).hexdigest())
+    os.utime(uploaded, (5, 5))
+    Path(place, "files", f"{'a' * 64}#1").write_bytes(withdrawn)
+    Path(place, "files", "notes.txt").write_text("not ours")
+    withdraw(store, "north", forgotten=True)
+    Backup(place).save(store.root, keep=MONTH)
+    assert target_contents(place) & {withdrawn, kept, b"not ours"} == {kept, b"not ours"}
+    assert uploaded.stat().st_mtime == 5
+
+
+def test_an_unreadable_file_does_not_keep_a_withdrawn_vector_at_the_target(store, place, monkeypatch):
+    north = add_blob(store, "north", 100)
+    save(place, store.root, keep_days=30)
+    withdraw(store, "north", forgotten=False)
+    monkeypatch.setattr("os.walk", lambda root, onerror: onerror(PermissionError(13, "no", f"{root}/blobs")))
+    with pytest.raises(TryAgain, match="cannot be read"):
+        save(place, store.root, keep_days=30)
+    assert north not in target_contents(place)
+
+
+def test_a_store_that_was_rolled_back_gets_its_withdrawals_from_the_target(store, place, tmp_path):
+    save(place, store.root, keep_days=30)
+    snapshot = shutil.copytree(store.root, tmp_path / "snapshot", symlinks=True)
+    withdraw(store, "north", forgotten=False)
+    save(place, store.root, keep_days=30)
+    copy = Backup(place).save(snapshot, keep=MONTH)
+    assert [withdrawal.hospital for withdrawal in Inbox(snapshot).withdrawn().values()] == ["north"]
+    assert not [path for path in copy.files if path.startswith(("blobs/north", "versions"))]
+
+
+@pytest.mark.parametrize("leftovers", [(), ("copies", "files")])
+def test_an_empty_mount_point_gets_no_copy_also_after_a_backup_elsewhere(store, place, tmp_path, leftovers):
+    save(place, store.root, keep_days=30)
+    save(str(tmp_path / "second"), store.root, keep_days=30)
+    shutil.rmtree(place)
+    for folder in ("", *leftovers):
+        Path(place, folder).mkdir()
+    with pytest.raises(UsageError, match="is empty, where copies were"):
+        save(place, store.root, keep_days=30)
+    assert not [path for path in Path(place).rglob("*") if path.is_file()]
+    save(place, store.root, keep_days=30, new_target=True)
+    assert len(Backup(place).names()) == 1
+
+
+def test_a_new_disk_is_used_and_copies_beneath_its_mount_point_are_not(store, place):
+    save(place, store.root, keep_days=30)
+    if subprocess.run(["mount", "-t", "tmpfs", "tmpfs", place], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot mount")
+    try:
+        save(place, store.root, keep_days=30)
+    finally:
+        subprocess.run(["umount", place], check=True)
+    with pytest.raises(UsageError, match="is not mounted now"):
+        save(place, store.root, keep_days=30)
+
+
+def test_a_disk_that_fstab_lists_must_be_mounted_from_the_start(store, place, tmp_path, monkeypatch):
+    Path(place).mkdir()
+    (tmp_path / "fstab").write_text(f"# disks\nUUID=1 / ext4 defaults 0 1\nUUID=2 {place} ext4 nofail 0 2\n")
+    monkeypatch.setattr("aggregator.store.mounts.FSTAB", tmp_path / "fstab")
+    with pytest.raises(TargetError, match="is not mounted"):
+        save(f"{place}/site", store.root, keep_days=30)
+    with pytest.raises(TargetError, match="is not mounted"):
+        restore(place, tmp_path / "new", at=None, if_empty=True)
+    assert not [*Path(place).iterdir()]
+
+
+def test_lost_and_found_is_in_no_copy(store, place):
+    (store.root / "lost+found").mkdir()
+    (store.root / "lost+found" / "#12").touch()
+    assert "lost+found/#12" not in Backup(place, made=True).save(store.root, keep=MONTH).files
+
+
+def test_contents_are_on_disk_before_the_manifest_names_them(store, place, monkeypatch):
+    synced = []
+    monkeypatch.setattr("os.fsync", lambda descriptor: synced.append(Path(f"/proc/self/fd/{descriptor}").readlink()))
+    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    names = [path.name.partition("#")[0] for path in synced if path.is_relative_to(place)]
+    assert names[-3:] == ["files", f"{copy.name}.json", "copies"]
+    assert {file.sha256 for file in copy.files.values()} <= set(names)
+
+
+def test_verify_repairs_damage_that_keeps_the_size_and_reports_what_it_cannot_repair(store, place, tmp_path):
+    old = add_blob(store, "east", 100)
+    save(place, store.root, keep_days=30)
+    age_copies(place, 2)
+    new = add_blob(store, "east", 100)
+    save(place, store.root, keep_days=30)
+    Path(place, "files", hashlib.sha256(new).hexdigest()).write_bytes(bytes(100))
+    save(place, store.root, keep_days=30, verify=True)
+    assert new in target_contents(place)
+    Path(place, "files", hashlib.sha256(old).hexdigest()).write_bytes(bytes(100))
+    with pytest.raises(ArtifactError, match="blobs/east"):
+        save(place, store.root, keep_days=30, verify=True)
+    assert Backup(place).restore(tmp_path / "again")[1] == []
