@@ -2,6 +2,8 @@
 # They know a component by the job that scrapes it, such as datavector-receiver. `runbook` is a page of DataVector.
 # The chart adds the namespace of its release to each selector with braces, also to empty ones. Selectors without braces
 # are about agents, servers and certificates, which may be in any namespace.
+# `for` starts again whenever a label of the result changes or the series has a gap. So alerts aggregate away labels that
+# change while a fault lasts (reason, outcome, instance), and those that wait long bridge a restart with *_over_time.
 groups:
   - name: datavector-availability
     rules:
@@ -39,7 +41,7 @@ groups:
           runbook: docs/kubernetes.md#when-something-is-wrong
       - alert: DataVectorServingDown
         expr: >-
-          up{job="datavector-serving"} == 0
+          min by (namespace, job) (up{job="datavector-serving"}) == 0
           or 0 * max by (namespace, job) (last_over_time(up{job="datavector-serving"}[1d]))
           unless on (namespace, job) up{job="datavector-serving"}
         for: 5m
@@ -47,8 +49,8 @@ groups:
         annotations:
           summary: A server of models cannot be reached.
           description: >-
-            Prometheus has not reached datavector serve in namespace {{ $labels.namespace }} for 5 minutes
-            ({{ or $labels.instance "no Pod is left" }}); whoever asks it about an image gets no answer. See why its Pod
+            For 5 minutes Prometheus has not reached one of the replicas of datavector serve in namespace
+            {{ $labels.namespace }}, or none is left; requests to it get no prediction. See why its Pod
             does not run: `kubectl -n {{ $labels.namespace }} describe pods -l
             app.kubernetes.io/name=datavector-serving`. If it was turned off on purpose, this alert ends within a day.
           runbook: docs/kubernetes.md#answer-inside-the-cluster
@@ -127,8 +129,8 @@ groups:
       - alert: DataVectorHospitalAway
         # The chart sets these days: prometheusRule.hospitalAwayDays.
         expr: >-
-          time() - max by (namespace, job, hospital) (datavector_receiver_hospital_last_seen_timestamp_seconds{})
-          > 30 * 86400
+          time() - max by (namespace, job, hospital)
+          (last_over_time(datavector_receiver_hospital_last_seen_timestamp_seconds{}[3m])) > 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -151,12 +153,12 @@ groups:
           summary: The cluster's definitions of DataVector's objects are older than the operator.
           description: >-
             The operator in namespace {{ $labels.namespace }} changes nothing until they fit: nothing is merged, and
-            withdrawn vectors are not erased. Install the definitions of the operator's version (helm upgrade
-            datavector-crds charts/crds --namespace default).
+            withdrawn vectors are not erased. Install the definitions of the operator's version (helm upgrade --install
+            --take-ownership datavector-crds charts/crds --namespace default).
           runbook: docs/kubernetes.md#change-upgrade-roll-back
       - alert: DataVectorReconcileFailing
         expr: >-
-          sum by (namespace, job, outcome) (
+          sum by (namespace, job) (
           increase(datavector_reconcile_rounds_total{outcome=~"faults|failed"}[5m])) > 0
         for: 10m
         labels: {severity: warning}
@@ -164,7 +166,7 @@ groups:
           summary: Something that is due cannot be done.
           description: >-
             For 10 minutes rounds of reconciliation in namespace {{ $labels.namespace }} have ended with
-            {{ $labels.outcome }}. What failed is in the column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
+            errors. What failed is in the column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies`, and in the operator's log: `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-operator --tail=99 | grep "trying again"`. It is tried again every 10
             seconds; other policies go on.
@@ -200,15 +202,32 @@ groups:
             (`kubectl -n {{ $labels.namespace }} describe mergepolicies`). Who was denied before still is.
           runbook: docs/security.md#refuse-a-hospital
       - alert: DataVectorPolicyStopped
-        expr: max by (namespace, job, policy, reason) (datavector_policy_trouble{reason=~"InvalidMethod|BaseModelMissing"}) == 1
+        expr: >-
+          max by (namespace, job, policy)
+          (last_over_time(datavector_policy_trouble{reason=~"InvalidMethod|BaseModelMissing"}[3m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: A policy cannot be carried out as it is written.
           description: >-
-            The policy {{ $labels.policy }} in namespace {{ $labels.namespace }} merges nothing: {{ $labels.reason }}.
-            The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says what to do.
+            The policy {{ $labels.policy }} in namespace {{ $labels.namespace }} merges nothing: its method is invalid,
+            or its base model is missing. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
+            mergepolicies` says what to do.
           runbook: docs/kubernetes.md#when-something-is-wrong
+      - alert: DataVectorConsentUnconfirmed
+        expr: >-
+          max by (namespace, job, policy)
+          (last_over_time(datavector_policy_trouble{reason="HospitalsNotHeard"}[3m])) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: After a restore, hospitals have not confirmed their consent.
+          description: >-
+            The store of namespace {{ $labels.namespace }} was restored, and hospitals of policy {{ $labels.policy }}
+            have not connected since the backup was made. If one of them withdrew after the backup, a revoked model is
+            served. The condition ConsentConfirmed names them: `kubectl -n {{ $labels.namespace }} describe mergepolicy
+            {{ $labels.policy }}`. Ask them to run their agents.
+          runbook: docs/kubernetes.md#restore
       - alert: DataVectorStoreHasNoRoom
         expr: max by (namespace, job) (datavector_policy_trouble{reason="DiskFull"}) == 1
         for: 5m
@@ -221,21 +240,21 @@ groups:
             agents send again.
           runbook: docs/kubernetes.md#when-something-is-wrong
       - alert: DataVectorMergeStuck
-        expr: max by (namespace, job, policy, reason) (datavector_merge_trouble{}) == 1
+        expr: max by (namespace, job, policy) (last_over_time(datavector_merge_trouble{}[3m])) == 1
         for: 15m
         labels: {severity: critical}
         annotations:
           summary: A merge cannot start, or fails again and again.
           description: >-
             The newest version of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has not been made for
-            15 minutes: {{ $labels.reason }}. What hospitals sent is not in any newer model, and after a withdrawal
+            15 minutes. What hospitals sent is not in any newer model, and after a withdrawal
             there may be none. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says
             why; want of memory or of a node, a quota and an image are cured in the policy's job.
           runbook: docs/recipes.md#what-a-policys-jobs-need
       - alert: DataVectorModelLost
         # DataVectorNoModel tells of policies that have had none for longer than that.
         expr: >-
-          max by (namespace, job, policy) (datavector_policy_served{}) == 0
+          max by (namespace, job, policy) (last_over_time(datavector_policy_served{}[3m])) == 0
           and max by (namespace, job, policy) (max_over_time(datavector_policy_served{}[8d:5m])) == 1
         for: 15m
         labels: {severity: critical}
@@ -248,7 +267,7 @@ groups:
             ask these hospitals to run their agents, or lower trigger.minHospitals.
           runbook: docs/kubernetes.md#a-models-life
       - alert: DataVectorApprovalWaiting
-        expr: max by (namespace, job, policy) (datavector_versions_at_gate{waits_for="person"}) > 0
+        expr: max by (namespace, job, policy) (last_over_time(datavector_versions_at_gate{waits_for="person"}[3m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -256,24 +275,25 @@ groups:
           description: >-
             Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} do not get its newest model
             until a person approves it. `kubectl -n {{ $labels.namespace }} get modelversions -o wide` shows it as
-            Ready, and not as Served. To approve VERSION: `kubectl -n {{ $labels.namespace }} patch mergepolicy
+            Ready, with AtGate in the column GATE. To approve VERSION: `kubectl -n {{ $labels.namespace }} patch mergepolicy
             {{ $labels.policy }} --type=merge -p '{"spec":{"gate":{"approved":"VERSION","approvedBy":"YOUR NAME"}}}'`.
           runbook: docs/policy.md#a-gate-before-readers
       - alert: DataVectorGateHolds
-        expr: max by (namespace, job, policy) (datavector_versions_at_gate{waits_for="figures"}) > 0
+        expr: max by (namespace, job, policy) (last_over_time(datavector_versions_at_gate{waits_for="figures"}[1h])) > 0
         for: 3d
         labels: {severity: warning}
         annotations:
-          summary: No new model has passed the gate for 3 days.
+          summary: A new model has been held back for 3 days.
           description: >-
             Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} do not get its newest model. The
             column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says which figure is missing,
-            or how many hospitals must still try it. Ask them to run their agents, change spec.gate, or approve the
-            version in spite of its figures.
+            or how many hospitals must still try it. Ask them to run their agents, or approve the version as it is. A
+            policy without spec.gate holds a version back until it has thresholds; in one with a gate, check its demands.
           runbook: docs/policy.md#a-gate-before-readers
       - alert: DataVectorNoModel
         expr: >-
-          time() - max by (namespace, job, policy) (datavector_policy_waiting_since_timestamp_seconds{}) > 7 * 86400
+          time() - max by (namespace, job, policy)
+          (last_over_time(datavector_policy_waiting_since_timestamp_seconds{}[3m])) > 7 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -320,7 +340,9 @@ groups:
             hospital; then set spec.accepted to true, or let it withdraw and send another.
           runbook: docs/policy.md#vectors-out-of-line
       - alert: DataVectorFilesMissing
-        expr: max by (namespace, job) (datavector_operator_objects{kind="DataVector", state="Missing"}) > 0
+        expr: >-
+          max by (namespace, job)
+          (last_over_time(datavector_operator_objects{kind="DataVector", state="Missing"}[3m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -330,7 +352,7 @@ groups:
             lost it. They are not merged. Restore the volume, let the hospital send again, or delete the object.
           runbook: docs/kubernetes.md#when-something-is-wrong
       - alert: DataVectorQueueOld
-        expr: max by (namespace, job, policy) (datavector_queue_age_seconds{}) > 7 * 86400
+        expr: max by (namespace, job, policy) (last_over_time(datavector_queue_age_seconds{}[3m])) > 7 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -345,7 +367,9 @@ groups:
 
       - alert: DataVectorBackupOld
         # The chart sets these hours: prometheusRule.backupHours.
-        expr: time() - max by (namespace, job) (datavector_operator_backup_timestamp_seconds{}) > 2 * 3600
+        expr: >-
+          time() - max by (namespace, job)
+          (last_over_time(datavector_operator_backup_timestamp_seconds{}[3m])) > 2 * 3600
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -413,11 +437,11 @@ groups:
             certificate, or the site itself. Until it can be, ask the site whether the model still counts, or stop it.
           runbook: docs/inference.md#where-it-comes-from-and-whether-it-still-counts
 
+  # No `for`: the alerts name the instance, and the Pods of an agent in mode cronjob live for minutes.
   - name: datavector-certificates
     rules:
       - alert: DataVectorCertificateExpires
         expr: datavector_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-        for: 1h
         labels: {severity: warning}
         annotations:
           summary: A DataVector certificate expires within 14 days.
@@ -428,7 +452,6 @@ groups:
           runbook: docs/security.md#certificates
       - alert: DataVectorCertificateExpiresVerySoon
         expr: datavector_certificate_expiry_timestamp_seconds - time() < 2 * 86400
-        for: 5m
         labels: {severity: critical}
         annotations:
           summary: A DataVector certificate expires within 2 days, or has expired.
@@ -445,21 +468,21 @@ groups:
         expr: >-
           kubelet_volume_stats_available_bytes{persistentvolumeclaim=~".*store.*"}
           / kubelet_volume_stats_capacity_bytes{persistentvolumeclaim=~".*store.*"} < 0.15
-          and on (namespace) datavector_receiver_inbox{}
+          and on (namespace) last_over_time(datavector_receiver_inbox{}[1h])
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: The DataVector store is nearly full.
           description: >-
             {{ $value | humanizePercentage }} of {{ $labels.persistentvolumeclaim }} in namespace
-            {{ $labels.namespace }} are left. Raise the chart's value store.size, or lower limits.vectors_per_hospital
+            {{ $labels.namespace }} are left. Raise the chart's value store.size, or lower limits.vectorsPerHospital
             and the policies' historyLimit. Remove nothing from the volume by hand.
           runbook: docs/kubernetes.md#when-something-is-wrong
       - alert: DataVectorStoreFull
         expr: >-
           kubelet_volume_stats_available_bytes{persistentvolumeclaim=~".*store.*"}
           / kubelet_volume_stats_capacity_bytes{persistentvolumeclaim=~".*store.*"} < 0.03
-          and on (namespace) datavector_receiver_inbox{}
+          and on (namespace) last_over_time(datavector_receiver_inbox{}[1h])
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -118,7 +118,7 @@ tests:
       - expr: ALERTS{alertname="DataVectorServingDown", alertstate="firing"}
         eval_time: 20m
         exp_samples:
-          - labels: 'ALERTS{alertname="DataVectorServingDown", alertstate="firing", severity="critical", instance="s", job="datavector-serving", namespace="dv"}'
+          - labels: 'ALERTS{alertname="DataVectorServingDown", alertstate="firing", severity="critical", job="datavector-serving", namespace="dv"}'
             value: 1
           - labels: 'ALERTS{alertname="DataVectorServingDown", alertstate="firing", severity="critical", job="datavector-serving", namespace="other"}'
             value: 1
@@ -314,7 +314,7 @@ tests:
       - expr: ALERTS{alertname="DataVectorReconcileFailing", alertstate="firing"}
         eval_time: 20m
         exp_samples:
-          - labels: 'ALERTS{alertname="DataVectorReconcileFailing", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", outcome="faults"}'
+          - labels: 'ALERTS{alertname="DataVectorReconcileFailing", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv"}'
             value: 1
   - name: a fault that passes
     interval: 1m
@@ -570,7 +570,7 @@ tests:
       - expr: ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing"}
         eval_time: 20m
         exp_samples:
-          - labels: 'ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri", reason="BaseModelMissing"}'
+          - labels: 'ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
             value: 1
   - name: a policy that an error stops, of which another alert tells
     interval: 1m
@@ -610,7 +610,7 @@ tests:
       - expr: ALERTS{alertname="DataVectorMergeStuck", alertstate="firing"}
         eval_time: 20m
         exp_samples:
-          - labels: 'ALERTS{alertname="DataVectorMergeStuck", alertstate="firing", severity="critical", job="datavector-operator", namespace="dv", policy="brain-mri", reason="Unschedulable"}'
+          - labels: 'ALERTS{alertname="DataVectorMergeStuck", alertstate="firing", severity="critical", job="datavector-operator", namespace="dv", policy="brain-mri"}'
             value: 1
   - name: a merge that waits for its image for some minutes
     interval: 1m
@@ -886,5 +886,103 @@ tests:
         values: 0x30
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="DataVectorStoreFull", alertstate="firing"}[4h])
+        eval_time: 30m
+        exp_samples: []
+  - name: a Job that is OOM-killed in a loop, with changing reasons and a gap
+    interval: 1m
+    input_series:
+      - series: 'datavector_merge_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="PodFailed"}'
+        values: 1 1 stale _ 1 1 stale _ _ _ 1 1 stale _ 1 1 stale
+      - series: 'datavector_merge_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="JobFailed"}'
+        values: _ _ 1 1 stale _ 1 1 stale _ _ _ 1 1 stale _ 1
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorMergeStuck", alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorMergeStuck", alertstate="firing", severity="critical", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: rounds that end with faults and with failures by turns
+    interval: 1m
+    input_series:
+      - series: 'datavector_reconcile_rounds_total{namespace="dv", job="datavector-operator", instance="o", outcome="faults"}'
+        values: 0+6x4 24x20
+      - series: 'datavector_reconcile_rounds_total{namespace="dv", job="datavector-operator", instance="o", outcome="failed"}'
+        values: 0x5 6+6x20
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorReconcileFailing", alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorReconcileFailing", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv"}'
+            value: 1
+  - name: a policy that is stopped across a restart of the operator
+    interval: 1m
+    input_series:
+      - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="InvalidMethod"}'
+        values: 1x8 stale
+      - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="new-o", policy="brain-mri", reason="BaseModelMissing"}'
+        values: _x10 1x20
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: servers that are replaced again and again, and never answer
+    interval: 1m
+    input_series:
+      - series: 'up{namespace="dv", job="datavector-serving", instance="s"}'
+        values: 0 0 stale
+      - series: 'up{namespace="dv", job="datavector-serving", instance="t"}'
+        values: _x3 0 0 0 stale
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorServingDown", alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorServingDown", alertstate="firing", severity="critical", job="datavector-serving", namespace="dv"}'
+            value: 1
+  - name: the certificate of an agent that runs for two minutes
+    interval: 1m
+    input_series:
+      - series: 'datavector_certificate_expiry_timestamp_seconds{namespace="north", job="datavector-agent", instance="a"}'
+        values: 864000 864000 stale
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorCertificateExpires", alertstate="firing"}
+        eval_time: 1m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorCertificateExpires", alertstate="firing", severity="warning", instance="a", job="datavector-agent", namespace="north"}'
+            value: 1
+  - name: a full store whose receiver no longer starts
+    interval: 1m
+    input_series:
+      - series: 'kubelet_volume_stats_available_bytes{namespace="dv", persistentvolumeclaim="dv-store", job="kubelet"}'
+        values: 0x30
+      - series: 'kubelet_volume_stats_capacity_bytes{namespace="dv", persistentvolumeclaim="dv-store", job="kubelet"}'
+        values: 1000x30
+      - series: 'datavector_receiver_inbox{namespace="dv", job="datavector-receiver", instance="r"}'
+        values: 0 0 stale
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorStoreFull", alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorStoreFull", alertstate="firing", severity="critical", job="kubelet", namespace="dv", persistentvolumeclaim="dv-store"}'
+            value: 1
+  - name: a hospital that stays away after a restore
+    interval: 1m
+    input_series:
+      - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="HospitalsNotHeard"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorConsentUnconfirmed", alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorConsentUnconfirmed", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: hospitals that connect within minutes of a restore
+    interval: 1m
+    input_series:
+      - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="HospitalsNotHeard"}'
+        values: 1x5 stale
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="DataVectorConsentUnconfirmed", alertstate="firing"}[4h])
         eval_time: 30m
         exp_samples: []

@@ -78,7 +78,7 @@ def test_a_merge_that_cannot_start_raises_its_alert(space, start_operator, arriv
             return next((each for each in alerts if each["alertname"] == "DataVectorMergeStuck"), None)
 
         alert = until(firing, "the alert")
-        assert (alert["policy"], alert["reason"], alert["severity"]) == ("brain", "NoPod", "critical")
+        assert (alert["policy"], alert["severity"]) == ("brain", "critical")
 
 
 def test_each_of_two_sites_has_its_own_alerts(helm: Path, tool: Callable[[str], str], tmp_path: Path):

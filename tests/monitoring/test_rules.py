@@ -79,6 +79,13 @@ def test_every_selector_for_a_site_has_braces_in_which_the_chart_writes_the_name
     assert [name for name in open_ones if not re.fullmatch(ANYWHERE, name)] == []
 
 
+@pytest.mark.parametrize("alert", [alert for alert in ALERTS if "for" in alert], ids=lambda alert: alert["alert"])
+def test_no_alert_that_waits_is_grouped_by_a_label_that_changes_while_its_fault_lasts(alert: dict[str, Any]):
+    groupings = re.findall(r"\bby \(([^)]*)\)", alert["expr"])
+    labels = {label for grouping in groupings for label in grouping.split(", ")}
+    assert labels <= {"namespace", "job", "policy", "hospital"}
+
+
 def exported(*registries: CollectorRegistry) -> set[str]:
     """Names as Prometheus sees them: counters end in `_total`."""
     return {
