@@ -40,3 +40,16 @@ def test_where_there_is_no_cluster_it_says_what_to_set(tmp_path):
     assert "there is no way to a Kubernetes API server" in ended.stderr
     assert "set KUBECONFIG" in ended.stderr
     assert "Traceback" not in ended.stderr
+
+
+def test_an_operator_exits_although_a_thread_hangs_at_its_shutdown():
+    program = """
+import asyncio, threading, kopf
+from aggregator.cluster import operator
+operator.SHUTDOWN_SECONDS = 0.01
+threading.Thread(target=threading.Event().wait).start()
+asyncio.run(operator.stop(kopf.Memo()))
+"""
+    ended = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
+    assert ended.returncode == 1
+    assert "has not stopped" in ended.stderr
