@@ -18,6 +18,7 @@ from urllib.parse import urlencode
 import urllib3
 from kubernetes.client import ApiClient, Configuration
 from kubernetes.config import ConfigException, load_incluster_config, load_kube_config
+from kubernetes.utils import parse_quantity as parse_quantity  # for the modules beside this one
 
 from aggregator.objects.common import API_VERSION, GROUP, Resource
 from datavector.errors import ApiConflict, ApiForbidden, ApiRejected, ApiUnavailable, ConfigError, ObjectMissing

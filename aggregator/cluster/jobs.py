@@ -16,6 +16,7 @@ from aggregator.objects.common import utc_now
 from aggregator.objects.policy import JobSettings, MergePolicy
 from aggregator.objects.version import POD_FAILED, ModelVersion, Phase
 from aggregator.store.files import Store
+from datavector.artifacts.base_model import WEIGHTS
 from datavector.errors import ApiConflict, ObjectMissing
 
 SELECTOR = ",".join(f"{key}={value}" for key, value in OWN.items())
@@ -120,7 +121,7 @@ class ClusterJobs:
         return sorted(own, key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"]))
 
     def _create(self, version: ModelVersion) -> None:
-        manifest = merge_job(version, self._settings(version.spec.policy_ref), self.defaults)
+        manifest = self._manifest(version)
         try:
             answer = self._api.create(JOBS, manifest)
         except ApiConflict:
@@ -133,9 +134,13 @@ class ClusterJobs:
         except ObjectMissing:
             self._known[JOBS].forget(name)
 
-    def _settings(self, policy: str) -> JobSettings:
-        found = self._registry.by_name(MergePolicy).get(policy)
-        return found.spec.job if found else JobSettings()
+    def _manifest(self, version: ModelVersion) -> Object:
+        """The Job that a version gets under its policy's current settings."""
+        policy = self._registry.by_name(MergePolicy).get(version.spec.policy_ref)
+        settings = policy.spec.job if policy else JobSettings()
+        weights = self._store.base_file(version.spec.base_model_ref, WEIGHTS)
+        weight_bytes = weights.stat().st_size if weights else 0
+        return merge_job(version, settings, self.defaults, weight_bytes)
 
     def _version_of(self, job: Object) -> ModelVersion | None:
         return self._registry.by_name(ModelVersion).get(_version(job))
@@ -160,7 +165,7 @@ class ClusterJobs:
             return False
         if any(pod.get("status", {}).get("phase") == "Running" for pod in self._pods(job)):
             return False
-        wanted = merge_job(version, self._settings(version.spec.policy_ref), self.defaults)
+        wanted = self._manifest(version)
         return bool(wanted["metadata"]["annotations"] != job["metadata"].get("annotations"))
 
     def _failure(self, job: Object, condition: Object, at: datetime) -> Failure:

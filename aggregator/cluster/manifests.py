@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from aggregator.cluster.api import Object
+from aggregator.cluster.resources import job_resources
 from aggregator.objects.common import API_VERSION, GROUP
 from aggregator.objects.policy import JobSettings
 from aggregator.objects.version import ModelVersion
@@ -53,15 +54,18 @@ def job_name(version: str) -> str:
     return f"{version[: LONGEST_NAME - 11].rstrip('.-')}-{digest}"
 
 
-def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefaults) -> Object:
+def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int = 0) -> Object:
     """The Job that makes a version. The version owns it. Its Pods have restricted security, and no API token.
 
     Exit codes 1 and 2 tell of a bad input, and end the Job at once. A Pod that was lost with its node does not count.
     Any other failure counts towards the backoff limit.
+
+    Args:
+        weight_bytes: size of the base model's weights, from which the default memory follows; 0 if unknown.
     """
     labels = {**OWN, **WITH_STORE, "app.kubernetes.io/name": "datavector-job", VERSION: version.name}
     metadata = {"labels": {**labels, **WITHOUT_ISTIO}, "annotations": WITHOUT_LINKERD}
-    template = {"metadata": metadata, "spec": _pod(version, settings, defaults)}
+    template = {"metadata": metadata, "spec": _pod(version, settings, defaults, weight_bytes)}
     digest = hashlib.sha256(canonical_json(template)).hexdigest()
     return {
         "apiVersion": "batch/v1",
@@ -99,7 +103,7 @@ def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefault
     }
 
 
-def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults) -> dict[str, Any]:
+def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int) -> dict[str, Any]:
     container = {
         "name": CONTAINER,
         "image": settings.image or defaults.image,
@@ -107,7 +111,7 @@ def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults) ->
         "command": ["python", "-m", "aggregator.job"],
         "args": [f"--termination-log={TERMINATION_LOG}", MOUNT, version.name],
         "env": [{"name": "HOME", "value": "/tmp"}],  # noqa: S108  the Pod's own
-        "resources": settings.resources.model_dump(),
+        "resources": job_resources(settings.resources, weight_bytes).model_dump(),
         "terminationMessagePath": TERMINATION_LOG,
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
 from aggregator.objects.common import Condition, Metadata, Name, Part, Resource
 from datavector.about import About
@@ -126,7 +126,13 @@ class ReleaseGate(Part):
     approved_by: str = Field(default="", max_length=200, description="Who has approved it.")
 
 
-Quantities = Annotated[dict[str, Annotated[str, Field(max_length=32)]], Field(max_length=16)]
+def _number_as_text(value: object) -> object:
+    """Accept `cpu: 2` for `cpu: "2"`, as a Pod does."""
+    return str(value) if type(value) in (int, float) else value
+
+
+Quantity = Annotated[str, Field(max_length=32), BeforeValidator(_number_as_text)]
+Quantities = Annotated[dict[str, Quantity], Field(max_length=16)]
 
 
 class Resources(Part):
@@ -149,11 +155,11 @@ class JobSettings(Part):
         default=None, min_length=1, description="Image of merge Jobs; the operator's default if absent."
     )
     image_pull_secrets: tuple[Name, ...] = Field(default=(), description="Names of Secrets for a private registry.")
-    resources: Resources = Field(
-        default=Resources(
-            requests={"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"}, limits={"memory": "4Gi"}
-        ),
-        description="Resources of a Job's container.",
+    resources: Resources | None = Field(
+        default=None,
+        description="Resources of a Job's container. Each value has its own default. Requests: cpu 500m, "
+        "ephemeral-storage 256Mi, and memory of 7 times the base model's weights, at least 1Gi. The memory limit is "
+        "twice the request, at least 4Gi.",
     )
     node_selector: dict[str, str] = Field(default={}, description="Labels that a Job's node must have.")
     tolerations: tuple[Toleration, ...] = Field(
@@ -219,7 +225,8 @@ class PolicyStatus(Part):
         description="Ready: whether the policy is carried out. Stalled: it must be changed first. ModelAvailable: "
         "whether clients get a version. Company: whether versions give no single hospital away. StoreHasRoom: "
         "whether the store takes another vector. Described: whether it says what the model is for. Guarded: whether "
-        "the deny list is understood.",
+        "the deny list is understood. ConsentConfirmed: whether every hospital has confirmed its consent since a "
+        "restore.",
     )
 
 

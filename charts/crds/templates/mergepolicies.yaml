@@ -329,13 +329,6 @@ spec:
                 type: object
                 default:
                   imagePullSecrets: []
-                  resources:
-                    limits:
-                      memory: 4Gi
-                    requests:
-                      cpu: 500m
-                      ephemeral-storage: 256Mi
-                      memory: 1Gi
                   nodeSelector: {}
                   tolerations: []
                   backoffLimit: 3
@@ -353,15 +346,10 @@ spec:
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                   resources:
-                    description: Resources of a Job's container.
+                    description: 'Resources of a Job''s container. Each value has its own default. Requests: cpu
+                      500m, ephemeral-storage 256Mi, and memory of 7 times the base model''s weights, at least 1Gi.
+                      The memory limit is twice the request, at least 4Gi.'
                     type: object
-                    default:
-                      requests:
-                        cpu: 500m
-                        ephemeral-storage: 256Mi
-                        memory: 1Gi
-                      limits:
-                        memory: 4Gi
                     properties:
                       requests:
                         description: 'What is kept free for the container, such as cpu: 500m.'
@@ -369,10 +357,11 @@ spec:
                         maxProperties: 16
                         default: {}
                         additionalProperties:
-                          type: string
+                          x-kubernetes-int-or-string: true
                           maxLength: 32
                         x-kubernetes-validations:
-                        - rule: self.all(name, isQuantity(self[name]) && !quantity(self[name]).isLessThan(quantity('0')))
+                        - rule: 'self.all(name, (type(self[name]) == string ? isQuantity(self[name]) && !self[name].startsWith(''-'')
+                            : self[name] >= 0))'
                           message: each value must be a quantity such as 500m, 2 or 4Gi
                       limits:
                         description: 'The most that the container may use, such as memory: 4Gi.'
@@ -380,15 +369,20 @@ spec:
                         maxProperties: 16
                         default: {}
                         additionalProperties:
-                          type: string
+                          x-kubernetes-int-or-string: true
                           maxLength: 32
                         x-kubernetes-validations:
-                        - rule: self.all(name, isQuantity(self[name]) && !quantity(self[name]).isLessThan(quantity('0')))
+                        - rule: 'self.all(name, (type(self[name]) == string ? isQuantity(self[name]) && !self[name].startsWith(''-'')
+                            : self[name] >= 0))'
                           message: each value must be a quantity such as 500m, 2 or 4Gi
                     x-kubernetes-validations:
-                    - rule: self.limits.all(name, !(name in self.requests) || !isQuantity(self.requests[name]) ||
-                        !isQuantity(self.limits[name]) || quantity(self.requests[name]).compareTo(quantity(self.limits[name]))
-                        <= 0)
+                    - rule: '[''cpu'', ''memory'', ''ephemeral-storage''].all(name, !(name in self.requests) ||
+                        !(name in self.limits) || !(type(self.requests[name]) == string ? isQuantity(self.requests[name])
+                        && !self.requests[name].startsWith(''-'') : self.requests[name] >= 0) || !(type(self.limits[name])
+                        == string ? isQuantity(self.limits[name]) && !self.limits[name].startsWith(''-'') : self.limits[name]
+                        >= 0) || (type(self.requests[name]) == string ? quantity(self.requests[name]) : quantity(''0'').add(int(self.requests[name]))).compareTo((type(self.limits[name])
+                        == string ? quantity(self.limits[name]) : quantity(''0'').add(int(self.limits[name]))))
+                        <= 0)'
                       message: a request is larger than its limit
                       fieldPath: .requests
                   nodeSelector:
@@ -520,7 +514,8 @@ spec:
                 description: 'Ready: whether the policy is carried out. Stalled: it must be changed first. ModelAvailable:
                   whether clients get a version. Company: whether versions give no single hospital away. StoreHasRoom:
                   whether the store takes another vector. Described: whether it says what the model is for. Guarded:
-                  whether the deny list is understood.'
+                  whether the deny list is understood. ConsentConfirmed: whether every hospital has confirmed its
+                  consent since a restore.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,

@@ -35,9 +35,9 @@ spec:
     - name: Ready
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].status
-    - name: Served
+    - name: Gate
       type: string
-      jsonPath: .status.conditions[?(@.type=="Served")].status
+      jsonPath: .status.conditions[?(@.type=="Served")].reason
       priority: 1
     - name: Generation
       type: integer

@@ -12,7 +12,8 @@ from aggregator.cluster.jobs import ClusterJobs
 from aggregator.cluster.manifests import JobDefaults, merge_job
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import ClusterRegistry
-from aggregator.objects.policy import JobSettings
+from aggregator.cluster.resources import MIB, STORED_DEFAULT, job_resources
+from aggregator.objects.policy import JobSettings, Resources
 from aggregator.objects.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from tests.aggregator.samples import policy, vector, version
@@ -65,6 +66,40 @@ def test_a_jobs_pod_has_what_the_chart_says_and_what_the_policy_adds():
     job = merge_job(version(policy(), vector("north")), settings, JobDefaults("image", "store", pod=chart))
     pod = job["spec"]["template"]["spec"]
     assert pod.items() >= {**chart, "tolerations": [batch, special], "nodeSelector": {"pool": "a"}}.items()
+
+
+SMALL, VIT_B = 84 * MIB, 327 * MIB  # weights of base models
+
+
+@pytest.mark.parametrize(
+    ("chosen", "weight_bytes", "cpu", "memory", "limits"),
+    [
+        ({}, SMALL, "500m", "1Gi", {"memory": "4Gi"}),
+        ({}, VIT_B, "500m", "2304Mi", {"memory": "4608Mi"}),
+        (STORED_DEFAULT.model_dump(), VIT_B, "500m", "2304Mi", {"memory": "4608Mi"}),
+        ({"limits": {"memory": "6Gi"}}, SMALL, "500m", "1Gi", {"memory": "6Gi"}),
+        ({"limits": {"memory": "300M", "cpu": 0.25}}, SMALL, "0.25", "300M", {"memory": "300M", "cpu": "0.25"}),
+        ({"requests": {"memory": "5Gi", "cpu": 2}}, SMALL, "2", "5Gi", {"memory": "10Gi"}),
+        ({"requests": {"memory": "1Gi"}}, VIT_B, "500m", "1Gi", {"memory": "4608Mi"}),
+    ],
+)
+def test_a_job_has_the_policys_resources_and_defaults_that_fit_the_base_model(
+    chosen, weight_bytes, cpu, memory, limits
+):
+    resources = job_resources(Resources.model_validate(chosen), weight_bytes)
+    assert resources.requests == {"cpu": cpu, "memory": memory, "ephemeral-storage": "256Mi"}
+    assert resources.limits == limits
+
+
+def test_a_job_requests_memory_by_the_weights_in_the_store(tmp_path):
+    wanted = version(policy(), vector("north"))
+    jobs = make_jobs(tmp_path, wanted, {})
+    weights = tmp_path / "bases" / wanted.spec.base_model_ref.removeprefix("sha256:") / "base.safetensors"
+    weights.parent.mkdir()
+    with weights.open("wb") as sparse:
+        sparse.truncate(VIT_B)
+    (container,) = jobs._manifest(wanted)["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["requests"]["memory"] == "2304Mi"
 
 
 def test_service_meshes_are_asked_to_keep_their_proxies_out_of_merge_pods():
