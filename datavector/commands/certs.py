@@ -27,10 +27,14 @@ def certs_init(
     trust_domain: Annotated[str, typer.Option(help="First part of every identity.")] = "datavector.local",
     server_name: ServerNames = None,
 ) -> None:
-    """Make an authority, the aggregator's certificate, and the one that signs releases."""
+    """Make an authority, the aggregator's certificate, and the one that signs releases.
+
+    The aggregator's certificate is also valid for localhost and for site-receiver.datavector.svc.
+    """
+    from datavector.identity.agent_values import LOOPBACK_NAMES, SERVICE_NAME
     from datavector.identity.authority import demand_server_names, init_authority, issue_aggregator, issue_releases
 
-    names = _joined(["localhost", "127.0.0.1"], server_name)
+    names = _joined([*LOOPBACK_NAMES, SERVICE_NAME], server_name)
     demand_server_names(names)  # before anything is written: an authority is made only once
     init_authority(output, trust_domain=trust_domain)
     typer.echo(f"{output / 'ca.crt'}: authority of {trust_domain}")
@@ -44,12 +48,14 @@ def certs_request(
     output: Output = Path("certs"),
 ) -> None:
     """At a hospital: make its private key, which stays there, and a request for the aggregation site."""
+    from datavector.files import sha256_file
     from datavector.identity.request import make_request
 
     request = make_request(output, hospital)
     typer.echo(
         f"{request.with_suffix('.key')}: the private key; it stays here\n"
-        f"{request}: send it to the aggregation site, which answers with {hospital}.crt and ca.crt"
+        f"{request}: send it to the aggregation site, which answers with {hospital}.crt, {hospital}.yaml and ca.crt\n"
+        f"its fingerprint, to read out by telephone: {sha256_file(request)}"
     )
 
 
@@ -59,15 +65,45 @@ def certs_sign(
     hospital: Annotated[str, typer.Option(help="For whom the certificate speaks, whatever the request says.")],
     authority: AuthorityFolder = Path("certs"),
     days: Days = 365,
+    fingerprint: Annotated[
+        str | None,
+        typer.Option(help="The request's SHA-256 as the hospital read it out; any other request is refused."),
+    ] = None,
+    address: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="What the hospital dials; by default the server name, port 8443.")
+    ] = "",
+    image: Annotated[str, typer.Option(help="The agent's image; by default the chart's.")] = "",
+    policy: Annotated[str, typer.Option(help="The policy to take part in, where there are several.")] = "",
 ) -> None:
-    """At the aggregation site: make a hospital's certificate for the key of its request."""
-    from datavector.identity.authority import sign_request
+    """At the aggregation site: make a hospital's certificate for the key of its request, and its Helm values.
 
+    A renewal keeps the values file, unless --address, --image or --policy is given.
+    """
+    from datavector.files import atomic_write, sha256_file
+    from datavector.identity.agent_values import AgentValues, default_address
+    from datavector.identity.authority import server_names, sign_request
+    from datavector.identity.request import demand_fingerprint
+
+    aggregator = authority / "aggregator.crt"
+    names = server_names(aggregator) if aggregator.is_file() else []
+    values = AgentValues(hospital, address or default_address(names), image, policy)
+    if fingerprint is not None:
+        demand_fingerprint(request, fingerprint)
     certificate = sign_request(authority, request, hospital, days=days)
-    typer.echo(
-        f"{certificate}: speaks for {hospital}, valid for {days} days\n"
-        f"send it to the hospital, with {authority / 'ca.crt'}"
-    )
+    typer.echo(f"{certificate}: speaks for {hospital}, valid for {days} days")
+    typer.echo(f"the request's fingerprint: {sha256_file(request)}")
+
+    values_file = certificate.with_suffix(".yaml")
+    if address or image or policy or not values_file.exists():
+        with atomic_write(values_file) as file:
+            file.write(values.as_yaml().encode())
+        typer.echo(f"{values_file}: Helm values; the agent dials {values.address or 'the address that you add there'}")
+    else:
+        typer.echo(f"{values_file}: Helm values, unchanged")
+
+    typer.echo(f"send both to the hospital, with {authority / 'ca.crt'}; to read out by telephone:")
+    for path in (authority / "ca.crt", values_file):
+        typer.echo(f"{sha256_file(path)}  {path}")
 
 
 @certs_app.command("issue")
@@ -104,17 +140,34 @@ def certs_secret(
     reader: Reader = None,
     aggregator: Aggregator = False,
     releases: Releases = False,
+    site: Annotated[bool, typer.Option("--site", help="Both --aggregator and --releases.")] = False,
     authority: Annotated[Path, typer.Option(help="Folder with the certificate, its key and ca.crt.")] = Path("certs"),
     name: Annotated[
         str | None, typer.Option(help="Name of the Secret; by default NAME-tls, aggregator-tls or releases-tls.")
     ] = None,
     namespace: Annotated[str | None, typer.Option(help="Namespace of the Secret; by default kubectl's.")] = None,
+    create_namespace: Annotated[
+        bool | None,
+        typer.Option(
+            help="Also print the Namespace, labelled for restricted Pod Security; by default only with --site.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Print a certificate with its private key as a Kubernetes Secret, for `kubectl apply -f -`."""
-    from datavector.identity.secret import tls_secret
+    from datavector.identity.secret import as_json, restricted_namespace, tls_secret
 
-    role, bearer = _bearer(hospital, reader, aggregator, releases)
-    typer.echo(tls_secret(authority, role, bearer, name=name, namespace=namespace))
+    if site and (hospital or reader or aggregator or releases or name):
+        raise UsageError("--site prints aggregator-tls and releases-tls", remedy="leave out --name and other bearers")
+    if create_namespace and not namespace:
+        raise UsageError("--create-namespace needs a namespace", remedy="add --namespace NAME")
+    if create_namespace is None:
+        create_namespace = site
+
+    bearers = [("aggregator", ""), ("releases", "")] if site else [_bearer(hospital, reader, aggregator, releases)]
+    namespaces = [restricted_namespace(namespace)] if namespace and create_namespace else []
+    secrets = [tls_secret(authority, role, bearer, name=name, namespace=namespace) for role, bearer in bearers]
+    typer.echo(as_json([*namespaces, *secrets]))
 
 
 def _bearer(hospital: str | None, reader: str | None, aggregator: bool, releases: bool) -> tuple[str, str]:
@@ -130,5 +183,7 @@ def _bearer(hospital: str | None, reader: str | None, aggregator: bool, releases
 
 
 def _joined(known: list[str], more: list[str] | None) -> list[str]:
-    """All names, each once."""
-    return list(dict.fromkeys([*known, *(more or ())]))
+    """All names, each once; those of `more` come last."""
+    added = more or []
+    kept = [name for name in known if name not in added]
+    return list(dict.fromkeys([*kept, *added]))

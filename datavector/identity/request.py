@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from datavector.errors import CertificateError
-from datavector.files import atomic_write
+from datavector.files import atomic_write, sha256_file
 from datavector.identity.certificate import demand_name, load_key, write_key
 
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
@@ -45,6 +45,16 @@ def make_request(folder: Path, hospital: str) -> Path:
     with atomic_write(path.with_suffix(".csr")) as file:
         file.write(request.public_bytes(Encoding.PEM))
     return path.with_suffix(".csr")
+
+
+def demand_fingerprint(path: Path, fingerprint: str) -> None:
+    """Raise CertificateError unless a request file has this SHA-256. Case, spaces and colons do not count."""
+    expected = "".join(fingerprint.lower().replace(":", " ").split())
+    if sha256_file(path) != expected:
+        raise CertificateError(
+            f"{path} has the fingerprint {sha256_file(path)}, not {fingerprint!r}",
+            remedy="compare all 64 digits with the hospital; if they differ, have the request sent again",
+        )
 
 
 def requested_key(path: Path) -> PublicKey:

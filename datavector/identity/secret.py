@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from datavector.errors import UsageError, WrongHospital
 from datavector.identity.certificate import HOSPITAL, READER, read_credentials
 
+Manifest = dict[str, Any]
+
 
 def tls_secret(
     folder: Path, role: str, bearer: str = "", *, name: str | None = None, namespace: str | None = None
-) -> str:
-    """A Secret of the type kubernetes.io/tls with ca.crt, tls.crt and tls.key, as JSON. It holds the private key.
+) -> Manifest:
+    """A Secret of the type kubernetes.io/tls with ca.crt, tls.crt and tls.key. It holds the private key.
 
     Args:
         folder: with the three files, named as `datavector certs` names them.
@@ -31,14 +35,25 @@ def tls_secret(
         raise WrongHospital(certificate=str(identity), claimed=stem)
     metadata = {"name": name or f"{stem}-tls"} | ({"namespace": namespace} if namespace else {})
     files = {"ca.crt": credentials.ca, "tls.crt": credentials.certificate, "tls.key": credentials.key}
-    content = {
+    return {
         "apiVersion": "v1",
         "kind": "Secret",
         "type": "kubernetes.io/tls",
         "metadata": metadata,
         "data": {name: b64encode(file).decode() for name, file in files.items()},
     }
-    return json.dumps(content, indent=2)
+
+
+def restricted_namespace(name: str) -> Manifest:
+    """A Namespace that enforces the Pod Security Standard `restricted`, which all Pods of the charts meet."""
+    labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+
+
+def as_json(manifests: Sequence[Manifest]) -> str:
+    """One object as it is, several as a List, which kubectl applies in order."""
+    document = manifests[0] if len(manifests) == 1 else {"apiVersion": "v1", "kind": "List", "items": manifests}
+    return json.dumps(document, indent=2)
 
 
 def _way_to(absent: Path, role: str, bearer: str) -> str:

@@ -44,6 +44,26 @@ def test_its_name_and_namespace_can_be_given(authority):
     assert secret["metadata"] == {"name": "tls", "namespace": "datavector"}
 
 
+def test_the_site_gets_its_restricted_namespace_and_both_secrets(authority):
+    namespace, *secrets = printed("--authority", authority, "--site", "--namespace", "dv")["items"]
+    assert namespace["metadata"] == {"name": "dv", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+    assert [secret["metadata"] for secret in secrets] == [
+        {"name": name, "namespace": "dv"} for name in ("aggregator-tls", "releases-tls")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flags", "kinds"),
+    [
+        (("--site", "--no-create-namespace"), ["Secret", "Secret"]),
+        (("--hospital", "north", "--create-namespace"), ["Namespace", "Secret"]),
+    ],
+)
+def test_the_namespace_is_printed_on_request(authority, flags, kinds):
+    items = printed("--authority", authority, "--namespace", "dv", *flags)["items"]
+    assert [item["kind"] for item in items] == kinds
+
+
 def test_where_a_file_is_missing_the_way_to_it_is_named(authority, tmp_path):
     with pytest.raises(UsageError, match=r"east\.key is not there; .* datavector certs request --hospital east"):
         tls_secret(authority, "hospital", "east")
@@ -63,5 +83,10 @@ def test_a_certificate_that_nobody_would_take_is_not_printed(authority, tmp_path
 
 
 def test_a_secret_is_for_a_hospital_or_the_aggregator():
-    for arguments in ([], ["--aggregator", "--hospital", "north"]):
+    for arguments in (
+        [],
+        ["--aggregator", "--hospital", "north"],
+        ["--site", "--name", "tls"],
+        ["--aggregator", "--create-namespace"],
+    ):
         assert isinstance(CliRunner().invoke(app, ["certs", "secret", *arguments]).exception, UsageError)

@@ -1,0 +1,78 @@
+"""The Helm values that the aggregator's team sends to a hospital together with its certificate."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from datavector.errors import UsageError
+
+LOOPBACK_NAMES = ("localhost", "127.0.0.1")
+SERVICE_NAME = "site-receiver.datavector.svc"  # of the release `site` in the namespace `datavector`
+PORT = 8443
+
+_ADDRESS = re.compile(r"([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}")
+_POLICY = re.compile(r"[a-z0-9]([a-z0-9.-]{0,50}[a-z0-9])?")
+_IMAGE = re.compile(
+    r"(?P<repository>([A-Za-z0-9.-]+:[0-9]+/)?[a-z0-9][a-z0-9._/-]*)"
+    r"(:(?P<tag>[A-Za-z0-9_.-]{1,128}))?"
+    r"(@(?P<digest>sha256:[0-9a-f]{64}))?"
+)
+
+
+@dataclass(frozen=True)
+class AgentValues:
+    """Values of the agent's chart. Empty ones are left to the chart's defaults.
+
+    Attributes:
+        address: the aggregator's host:port.
+        image: the agent's image, as REPOSITORY[:TAG][@DIGEST].
+
+    Raises:
+        UsageError: the chart would refuse one of them.
+    """
+
+    hospital: str
+    address: str = ""
+    image: str = ""
+    policy: str = ""
+
+    def __post_init__(self) -> None:
+        for option, value, pattern, example in (
+            ("--address", self.address, _ADDRESS, f"merge.example.org:{PORT}"),
+            (
+                "--image",
+                self.image,
+                _IMAGE,
+                "registry.example.org/datavector-agent, with :TAG or @sha256:... to pin it",
+            ),
+            ("--policy", self.policy, _POLICY, "brain-mri"),
+        ):
+            if value and not pattern.fullmatch(value):
+                raise UsageError(f"{option} {value!r} has the wrong form", remedy=f"write it like {example}")
+
+    def as_yaml(self) -> str:
+        """The values file. It is written as JSON values, because `certs` also runs where PyYAML is not installed."""
+        image = _IMAGE.fullmatch(self.image)
+        values = {
+            "aggregator": self.address,
+            "hospital": self.hospital,
+            "tls": {"secret": f"{self.hospital}-tls"},
+            "policy": self.policy,
+            "image": image and image.groupdict(default=""),  # an empty digest replaces that of a published chart
+        }
+        lines = [f"{name}: {json.dumps(value)}\n" for name, value in values.items() if value]
+        return "# Values of the chart datavector-agent, written by `datavector certs sign`.\n" + "".join(lines)
+
+
+def default_address(server_names: Sequence[str]) -> str:
+    """The address that hospitals most likely dial, given the names in the aggregator's certificate; empty without any.
+
+    A public name is preferred to that of a Service, and that to loopback.
+    """
+    if not server_names:
+        return ""
+    host = min(server_names, key=lambda name: (name in LOOPBACK_NAMES, name.endswith((".svc", ".cluster.local"))))
+    return f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"
