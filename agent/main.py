@@ -5,6 +5,7 @@ Modules that need torchvision are imported after the preflight. The import takes
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -82,8 +83,10 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     try:
         _check_this_machine(settings)
         with only_agent(State(settings.state)), open_agent(settings) as agent:
+            withdrawn = threading.Event()  # an agent that stands by works as intended, so it is ready, too
             if settings.metrics_port:
-                serve_metrics(agent.metrics.registry, settings.metrics_port)
+                registry, port = agent.metrics.registry, settings.metrics_port
+                serve_metrics(registry, port, is_ready=lambda: agent.prepared or withdrawn.is_set())
             with connect(settings, patience_seconds=0) as impatient:
                 _repeat_withdrawals(agent, impatient)
             while True:
@@ -99,6 +102,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
                     if once:
                         raise
                     say(f"standing by: {error}")
+                    withdrawn.set()
                     agent.reminder.hurry()  # the aggregator may not have heard of it
                     stand_by(agent)
                 if once:

@@ -3,20 +3,37 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable, Iterable
+from wsgiref.types import StartResponse, WSGIEnvironment
 
-from prometheus_client import CollectorRegistry, Gauge, start_http_server
+from prometheus_client import CollectorRegistry, Gauge, make_wsgi_app, start_http_server
 
 from datavector.errors import UsageError
 
 
-def serve_metrics(registry: CollectorRegistry, port: int) -> None:
-    """Serves metrics over HTTP on every address, in a thread of its own."""
+def serve_metrics(registry: CollectorRegistry, port: int, *, is_ready: Callable[[], bool] | None = None) -> None:
+    """Serves metrics over HTTP on every address, in a thread of its own.
+
+    Args:
+        is_ready: decides whether `/ready` returns 200 or 503, for a readiness probe.
+    """
+    metrics = make_wsgi_app(registry)
+
+    def application(request: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if is_ready is None or request["PATH_INFO"] != "/ready":
+            response: Iterable[bytes] = metrics(request, start_response)
+            return response
+        start_response("200 OK" if is_ready() else "503 Service Unavailable", [])
+        return []
+
+    address = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104
     try:
-        start_http_server(port, "::" if socket.has_dualstack_ipv6() else "0.0.0.0", registry=registry)  # noqa: S104
+        server, _ = start_http_server(port, address, registry=registry)
     except OSError as error:
         raise UsageError(
             f"metrics cannot be served on port {port} ({error.strerror})", remedy="set metrics_port to a free port"
         ) from error
+    server.set_app(application)
 
 
 def certificate_expiry(registry: CollectorRegistry) -> Gauge:

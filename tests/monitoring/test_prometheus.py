@@ -52,6 +52,7 @@ def test_prometheus_reads_aggregator_and_agent_and_evaluates_every_alert(
         assert value("count(up)") == len(ports)
         until(lambda: value('datavector_receiver_uploads_total{outcome="committed"}'), "an upload to be counted")
         until(lambda: value('datavector_agent_uploads_total{outcome="committed"}'), "the agent to count it, too")
+        assert page(ports["datavector-agent"], "ready") == "", "its checks have passed"
         assert value("datavector_receiver_received_bytes_total") == value("datavector_agent_sent_bytes_total") > 0
 
         until(lambda: all(rule["health"] != "unknown" for rule in rules(ask)), "every alert to be evaluated")

@@ -26,7 +26,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
 {{- define "agent.tlsSecret" -}}
-{{ .Values.tls.secret | default (printf "%s-tls" .Release.Name) }}
+{{- $owner := empty .Values.tls.certManager.issuerRef.name | ternary (.Values.hospital | default .Release.Name) .Release.Name -}}
+{{ .Values.tls.secret | default (printf "%s-tls" $owner) }}
 {{- end -}}
 
 {{- define "agent.image" -}}
@@ -132,9 +133,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   ports:
     - {name: metrics, containerPort: 9090}
   {{- if eq $root.Values.mode "deployment" }}
-  readinessProbe:  # the port opens once certificate, device and state folder are right
-    tcpSocket: {port: metrics}
+  readinessProbe:  # every check has passed: certificate, aggregator, base model, images
+    httpGet: {path: /ready, port: metrics}
     periodSeconds: 5
+    timeoutSeconds: 5
   {{- end }}
   {{- end }}
   resources:
