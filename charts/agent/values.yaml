@@ -1,4 +1,4 @@
-# Three values are enough: aggregator, data.hostPath (or data.nfs, or data.existingClaim) and tls.secret.
+# Two values are enough: aggregator, and data.hostPath (or data.nfs, or data.existingClaim).
 
 # deployment trains, sends its vector, stays, and looks at each new release. job trains, sends its vector, looks at the
 # newest release, and ends. cronjob does the same by a schedule.
@@ -59,9 +59,10 @@ data:
   # drive may be away.
   fewer: false
 
-# The hospital's certificate: exactly one of secret and certManager.issuerRef.name.
+# The hospital's certificate: at most one of secret and certManager.issuerRef.name.
 tls:
-  # Name of a Secret with tls.crt, tls.key and ca.crt, as `datavector certs secret` prints it.
+  # Name of a Secret with tls.crt, tls.key and ca.crt, as `datavector certs secret` prints it. By default <hospital>-tls,
+  # or <release>-tls where hospital is not set.
   secret: ""
   # First part of every identity, as the aggregation site says. Only certManager uses it.
   trustDomain: datavector.local
@@ -214,7 +215,7 @@ podSecurityContext:
   supplementalGroups: []
   seccompProfile: {type: RuntimeDefault}
 
-# CPU and memory. GPUs are set by gpu.count.
+# CPU and memory, for the default model; request 3.5Gi for ViT-B. GPUs are set by gpu.count.
 resources:
   requests:
     cpu: "1"

@@ -5,3 +5,5 @@ type: application
 version: 0.14.0
 appVersion: 0.14.0
 kubeVersion: ">=1.32.0-0"
+dependencies:
+  - {name: crds, version: 0.0.0, condition: crds.enabled}

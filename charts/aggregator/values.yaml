@@ -1,8 +1,15 @@
-# One value is enough: tls.secret. The chart datavector-crds must be installed; one release in a namespace.
+# One release per namespace. The cluster needs the CRDs: set crds.enabled, or install the chart datavector-crds.
 
-# The receiver's certificate: exactly one of secret and certManager.issuerRef.name.
+# The CRDs, admission policies and ClusterRoles of the chart datavector-crds.
+crds:
+  # Create those that are absent at `helm install`, which needs cluster-wide rights. Upgrading, rolling back and
+  # uninstalling this release never changes or deletes them.
+  enabled: false
+
+# The receiver's certificate: at most one of secret and certManager.issuerRef.name.
 tls:
-  # Name of a Secret with the aggregator's tls.crt and tls.key, and the ca.crt that signed the hospitals' certificates.
+  # Name of a Secret with the aggregator's tls.crt and tls.key, and the ca.crt that signed the hospitals' certificates. By
+  # default aggregator-tls, as `datavector certs secret --site` prints it.
   secret: ""
   # First part of every identity: hospitals' certificates must name spiffe://<trustDomain>/hospital/<name>.
   trustDomain: datavector.local
@@ -27,15 +34,15 @@ tls:
 
 # The key that signs releases, so that clients notice a forged one. Only the operator has it.
 signing:
-  # Name of a Secret with tls.crt and tls.key for spiffe://<trustDomain>/releases, as `datavector certs secret --releases`
-  # prints it. With tls.certManager it is issued; with neither, releases are not signed.
+  # Name of a Secret with tls.crt and tls.key for spiffe://<trustDomain>/releases. By default releases-tls, or issued by
+  # tls.certManager. Where tls.secret is set, set this too, or releases are not signed.
   secret: ""
 
 # Hospitals to refuse, by name, or certificates by `serial=...`. `kubectl edit configmap <release>-denied` acts at once.
 # Who was on the list stays denied until `datavector admit` lifts it.
 denied: []
 
-# Base models as objects: name to spec, as `datavector base import` prints them. Their files must be in the store.
+# BaseModel objects, which policies do not need: name to spec, as `datavector base import` prints them.
 baseModels: {}
 
 # Merge policies: name to spec, see docs/policy.md.
@@ -53,7 +60,8 @@ store:
   # Name of a PersistentVolumeClaim to use instead of a new one.
   existingClaim: ""
 
-# Copies of the store, of which only what is new travels: `datavector backup`. docs/kubernetes.md, "Back up", has more.
+# Copies of the store, of which only what is new travels: `datavector backup`. With a target, an empty store is restored
+# from it. docs/kubernetes.md, "Back up", has more.
 backup:
   # Object store to copy to, such as s3://bucket/folder.
   to: ""
@@ -61,15 +69,20 @@ backup:
   existingClaim: ""
   # Name of a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL where needed.
   secret: ""
+  # Name of a ConfigMap whose key ca.crt has the private CA of the object store, as PEM.
+  caConfigMap: ""
   # Port at which the object store answers.
   port: 443
   # When to copy, as cron has it.
   schedule: "*/10 * * * *"
+  # Seconds after which a backup Job is stopped, so that one that hangs does not block later ones. The next Job continues
+  # with the files that are not uploaded yet.
+  deadlineSeconds: 3600
   # Days after which a copy is removed, but for the newest. From the second day on one a day stays. What was withdrawn
   # leaves all copies with the next one.
   keepDays: 30
-  # Fill an empty store from there before the receiver starts: newest, or a time in UTC such as 2026-12-20T08:00:00. A
-  # store that has anything stays as it is.
+  # Which backup fills an empty store before the receiver starts: newest (the default), a time in UTC such as
+  # 2026-12-20T08:00:00, or never. A store that is in use stays as it is.
   restore: ""
   # CPU and memory of the Pod that copies.
   resources:
@@ -224,7 +237,8 @@ serving:
     type: ClusterIP
     # Annotations, such as a cloud's load balancer needs.
     annotations: {}
-  # CPU and memory. It takes some 350 MiB, and 230 for each further policy. Clients' images count, too.
+  # CPU and memory. With the default model it takes 350 MiB, and 230 for each further policy; add 950 for each ViT-B
+  # policy. Clients' images count, too.
   resources:
     requests:
       cpu: 100m
@@ -257,8 +271,8 @@ roles:
   # Make them.
   enabled: true
 
-# Who may reach the Pods, and whom they may reach. The operator may reach the API server, the others nobody, and nobody
-# may reach Jobs. serving.from says who may ask models.
+# Who may reach the Pods, and whom they may reach. The operator may reach the API server, backup and restore the object
+# store, and nobody may reach Jobs. serving.from says who may ask models.
 networkPolicy:
   # Make NetworkPolicies.
   enabled: true
@@ -268,6 +282,9 @@ networkPolicy:
   metricsNamespaces: [monitoring]
   # Ports at which the API server answers.
   apiServerPorts: [443, 6443]
+  # Where the object store of backup.to is, as a list of NetworkPolicyPeers; by default anywhere. The receiver's Pod
+  # restores, so it may reach the same.
+  backupTo: []
 
 # Keeps nodes with these Pods from being drained. With one replica it can only block a drain, and both Pods start anew
 # without loss, so it is off.

@@ -102,7 +102,7 @@ def fit(schema: Json, values: Json, path: str = "") -> None:
     """Gives a schema the keys of values, beside those of older charts, which it has as `deprecated`.
 
     It refuses null, which helm takes for an absent key, and other keys.
-    A chart above may have more in `global`.
+    A chart above may have more in `global`, and Helm copies `global` into the values of the subchart `crds`.
 
     Raises:
         SystemExit: the schema does not say what one of the values may be.
@@ -112,7 +112,9 @@ def fit(schema: Json, values: Json, path: str = "") -> None:
         sys.exit(f"values.schema.json does not say what {path}{min(unknown)} may be")
     kept = {name: known[name] for name in values}
     older = {name: shape for name, shape in known.items() if shape.get("deprecated")}
-    schema |= {"additionalProperties": path == "global.", "required": list(values), "properties": kept | older}
+    from_helm = {"global": {"type": "object"}} if path == "crds." else {}
+    properties = kept | older | from_helm
+    schema |= {"additionalProperties": path == "global.", "required": list(values), "properties": properties}
     for name, value in values.items():
         if "properties" in kept[name]:
             fit(kept[name], value, f"{path}{name}.")

@@ -93,7 +93,7 @@ BASE_MODEL: Json = {
     "artifactDigest": f"sha256:{'0' * 64}",
 }
 AGGREGATORS: dict[str, Json] = {
-    "one value": AGGREGATOR,
+    "no value": {},
     "load balancer": {
         **AGGREGATOR,
         "service": {
@@ -114,7 +114,14 @@ AGGREGATORS: dict[str, Json] = {
     "existing claim": {**AGGREGATOR, "store": {"existingClaim": "store"}},
     "copies to an object store": {
         **AGGREGATOR,
-        "backup": {"to": "s3://copies/site", "secret": "s3", "port": 9000, "restore": "2026-12-20T08:00:00"},
+        "backup": {
+            "to": "s3://copies/site",
+            "secret": "s3",
+            "caConfigMap": "s3-ca",
+            "port": 9000,
+            "restore": "2026-12-20T08:00:00",
+        },
+        "networkPolicy": {"backupTo": [{"ipBlock": {"cidr": "203.0.113.7/32"}}]},
     },
     "copies to a claim": {**AGGREGATOR, "backup": {"existingClaim": "copies", "restore": "newest"}},
     "scheduling": {

@@ -70,6 +70,18 @@ def test_the_definitions_are_taken_and_stay_when_their_chart_is_removed(helm: Pa
     assert all(f"{kind}.datavector.dev" in kept for kind in ("basemodels", "datavectors", "mergepolicies"))
 
 
+def test_an_aggregator_that_brings_the_crds_leaves_existing_ones_as_they_are(cluster: Cluster, release):
+    def versions() -> dict[str, str]:
+        kinds = ("crd", "validatingadmissionpolicies")
+        metadata = [manifest["metadata"] for kind in kinds for manifest in cluster.get(kind)["items"]]
+        return {entry["uid"]: entry["generation"] for entry in metadata}
+
+    before = versions()
+    release("install", "aggregator", {"crds": {"enabled": True}})
+    release("uninstall", "aggregator")
+    assert versions() == before
+
+
 def bare(name: str, template: Json) -> Json:
     """A Pod as a workload makes it."""
     pod = copy.deepcopy(template)

@@ -22,6 +22,7 @@ from tests.charts.rendering import (
     CHARTS,
     MIRROR,
     NAMESPACE,
+    SCHEDULING,
     HelmFailed,
     Json,
     environment,
@@ -58,7 +59,6 @@ DIGEST = "sha256:" + "0" * 64
         ({"data": {"hostPath": "/a", "nfs": None}}, "'nfs'"),
         ({"training": None}, "'training'"),
         ({"aggregator": None}, "'aggregator'"),
-        ({"tls": {}}, "set tls.secret"),
         ({"tls": {"secret": "a", "certManager": {"issuerRef": {"name": "b"}}}}, "exclude one another"),
         ({"tls": {"certManager": {"issuerRef": {"name": "b"}}}}, "hospital is not set"),
         ({"tls": {"secret": "North_TLS"}}, "/tls/secret"),
@@ -93,7 +93,8 @@ def test_a_wrong_value_of_the_agent_is_refused_by_its_name(helm: Path, change: J
 @pytest.mark.parametrize(
     ("values", "named"),
     [
-        ({}, "set tls.secret"),
+        ({"crds": {"enable": True}}, "'enable' not allowed"),
+        ({"backup": {"caConfigMap": "ca"}}, "needs backup.to"),
         ({"tls": {"secret": "a", "certManager": {"issuerRef": {"name": "b"}}}}, "exclude one another"),
         ({**AGGREGATOR, "service": {"type": "Ingress"}}, "/service/type"),
         ({**AGGREGATOR, "service": {"nodePort": 30000}}, "service.nodePort needs service.type"),
@@ -132,15 +133,6 @@ def test_a_wrong_value_of_the_aggregator_is_refused_by_its_name(helm: Path, valu
     with pytest.raises(HelmFailed) as refusal:
         render(helm, "aggregator", values)
     assert named in str(refusal.value)
-
-
-@pytest.mark.parametrize(("restore", "mounted"), [("", False), ("newest", True)])
-def test_hospitals_wait_for_the_claim_of_copies_only_while_one_is_restored(helm: Path, restore: str, mounted: bool):
-    backup = {"existingClaim": "copies", "restore": restore}
-    receiver = pod_of(
-        find(render(helm, "aggregator", {**AGGREGATOR, "backup": backup}), "Deployment", "north-receiver")
-    )
-    assert ("backup" in [each["name"] for each in receiver["spec"]["volumes"]]) is mounted
 
 
 @pytest.mark.parametrize(("chart", "values"), [("agent", AGENT), ("aggregator", AGGREGATOR)])
@@ -308,6 +300,93 @@ def test_cert_manager_issues_the_hospital_its_identity(helm: Path):
 # --- The aggregator -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("values", "secrets"),
+    [
+        ({}, ["releases-tls", "aggregator-tls"]),
+        ({"tls": {"secret": "mine"}}, ["mine"]),
+        ({"signing": {"secret": "mine"}}, ["mine", "aggregator-tls"]),
+    ],
+)
+def test_the_aggregators_secrets_have_the_names_that_certs_secret_prints(helm: Path, values: Json, secrets: list[str]):
+    objects = render(helm, "aggregator", values)
+    volumes = [
+        volume for part in ("operator", "receiver") for volume in pod(objects, f"north-{part}")["spec"]["volumes"]
+    ]
+    assert [volume["secret"]["secretName"] for volume in volumes if "secret" in volume] == secrets
+    assert "Certificate" not in {manifest["kind"] for manifest in objects}
+
+
+@pytest.mark.parametrize(("hospital", "secret"), [("", "north-tls"), ("east", "east-tls")])
+def test_the_agents_secret_has_the_name_that_certs_secret_prints(helm: Path, hospital: str, secret: str):
+    objects = render(helm, "agent", {**AGENT, "tls": {}, "hospital": hospital})
+    volumes = agent_pod(objects)["spec"]["volumes"]
+    assert [volume["secret"]["secretName"] for volume in volumes if "secret" in volume] == [secret]
+    assert "Certificate" not in {manifest["kind"] for manifest in objects}
+
+
+def test_crds_come_on_request_and_are_no_part_of_the_release(helm: Path):
+    enabled, release = {"crds": {"enabled": True}}, render(helm, "aggregator", {})
+    assert render(helm, "aggregator", {}, "--include-crds") == release
+    assert render(helm, "aggregator", enabled) == release
+    added = [manifest for manifest in render(helm, "aggregator", enabled, "--include-crds") if manifest not in release]
+    assert sorted(added, key=str) == sorted(render(helm, "crds", {}), key=str)
+
+
+def test_a_policys_quantities_may_be_numbers(helm: Path):
+    resources = {"requests": {"cpu": 0.5, "memory": 2000000000}, "limits": {"cpu": 2, "memory": "6Gi"}}
+    objects = render(
+        helm, "aggregator", {"policies": {"brain": {"baseModelRef": "b", "job": {"resources": resources}}}}
+    )
+    assert find(objects, "MergePolicy")["spec"]["job"]["resources"] == {
+        "requests": {"cpu": "0.5", "memory": "2000000000"},
+        "limits": {"cpu": "2", "memory": "6Gi"},
+    }
+
+
+@pytest.mark.parametrize(("restore", "at"), [("", []), ("newest", []), ("2026-12-20", ["--at=2026-12-20"])])
+def test_with_a_backup_target_an_empty_store_is_restored(helm: Path, restore: str, at: list[str]):
+    objects = render(helm, "aggregator", {"backup": {"existingClaim": "copies", "restore": restore}})
+    (container,) = pod(objects, "north-receiver")["spec"]["initContainers"]
+    assert container["args"] == ["restore", "--store=/store", "--from=/backup", "--if-empty", *at]
+
+
+@pytest.mark.parametrize("target", [{"existingClaim": "copies"}, {"to": "s3://copies", "caConfigMap": "ca"}])
+def test_a_receiver_that_never_restores_does_not_depend_on_the_target(helm: Path, target: Json):
+    objects, plain = (
+        render(helm, "aggregator", {"backup": {**target, "restore": "never"}}),
+        render(helm, "aggregator", {}),
+    )
+    for kind in ("Deployment", "NetworkPolicy"):
+        assert find(objects, kind, "north-receiver") == find(plain, kind, "north-receiver")
+
+
+def test_backup_and_restore_trust_the_private_ca_and_reach_only_the_object_store(helm: Path):
+    values = AGGREGATORS["copies to an object store"]
+    objects = render(helm, "aggregator", values)
+    job = find(objects, "CronJob")["spec"]["jobTemplate"]["spec"]
+    assert job["activeDeadlineSeconds"] == 3600
+    backup, receiver = job["template"]["spec"], pod(objects, "north-receiver")["spec"]
+    for part, spec, containers in (("backup", backup, "containers"), ("receiver", receiver, "initContainers")):
+        (container,) = spec[containers]
+        (volume,) = (volume for volume in spec["volumes"] if "configMap" in volume)
+        (mount,) = (mount for mount in container["volumeMounts"] if mount["name"] == volume["name"])
+        assert volume["configMap"]["name"] == "s3-ca"
+        assert {"name": "AWS_CA_BUNDLE", "value": f"{mount['mountPath']}/ca.crt"} in container["env"]
+        _, to_target = find(objects, "NetworkPolicy", f"north-{part}")["spec"]["egress"]
+        assert to_target == {"ports": [{"port": 9000}], "to": values["networkPolicy"]["backupTo"]}
+    assert "envFrom" not in receiver["containers"][0], "the process that faces the internet has no key"
+
+
+def test_backups_to_a_claim_run_on_the_receivers_node_also_with_shared_storage(helm: Path):
+    values = {**AGGREGATORS["shared storage"], "backup": {"existingClaim": "copies"}, "receiver": SCHEDULING}
+    objects = render(helm, "aggregator", values)
+    spec = find(objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    (term,) = spec["affinity"]["podAffinity"][REQUIRED]
+    assert term["labelSelector"] == find(objects, "Deployment", "north-receiver")["spec"]["selector"]
+    assert spec["tolerations"] == SCHEDULING["tolerations"]
+
+
 def test_only_the_operator_has_rights_those_of_the_file(helm: Path):
     objects = render(helm, "aggregator", AGGREGATOR)
     rules = yaml.safe_load((CHARTS / "aggregator" / "roles" / "operator.yaml").read_text())["rules"]
@@ -432,7 +511,7 @@ def test_the_command_that_answers_takes_the_charts_arguments_and_finds_its_files
     ports = {each["name"]: each["containerPort"] for each in container["ports"]}
     listening = [int(options[each].rpartition(":")[2]) for each in ("listen", "grpc")]
     assert [ports["http"], ports["grpc"], ports["metrics"]] == [*listening, options["metrics_port"]]
-    assert container["readinessProbe"]["httpGet"]["scheme"] == ("HTTPS" if files else "HTTP")
+    assert container["readinessProbe"]["exec"]["command"][-1] == f"http{'s' if files else ''}://127.0.0.1:8000"
 
 
 def test_both_processes_write_their_log_as_they_are_told(helm: Path):

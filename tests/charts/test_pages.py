@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from datavector.identity.agent_values import SERVICE_NAME, AgentValues
 from tests.charts.rendering import AGGREGATOR, CHARTS, FLOOR, environment, find, render, run_helm
 from tests.e2e.pages import ROOT, blocks, page, section, steps
 
@@ -30,11 +31,12 @@ def test_every_helm_command_that_a_page_shows_renders_a_chart(helm: Path, name: 
     for file, content in (*steps(page("docs/kubernetes.md")), *steps(text)):  # site.yaml is made there
         if file:
             (tmp_path / file).write_text(content)
+    write_hospital_values(tmp_path)
     copies = dict(blocks(section(page("docs/kubernetes.md"), "Back up")))["yaml"]  # which people add to it
     with (tmp_path / "site.yaml").open("a") as site:
         site.write(copies)
     for line in commands(text, "helm"):
-        command, *words = shlex.split(line, comments=True)
+        command, *words = shlex.split(line.partition(" | ")[0], comments=True)
         known = set(re.findall(r"--[a-z-]+", run_helm(helm, command, "--help")))
         flags = {word.partition("=")[0] for word in words if word.startswith("--")}
         assert flags <= known, f"`helm {line}` has no {', '.join(sorted(flags - known))}"
@@ -46,10 +48,11 @@ def test_every_helm_command_that_a_page_shows_renders_a_chart(helm: Path, name: 
             )
 
 
-def test_an_upgrade_on_the_hospitals_page_takes_values_that_the_chart_has(helm: Path):
+def test_an_upgrade_on_the_hospitals_page_takes_values_that_the_chart_has(helm: Path, tmp_path: Path):
+    write_hospital_values(tmp_path)
     shown = page("docs/hospital.md")
     (install,) = (line for line in commands(shown, "helm") if line.startswith("install"))
-    before = values(shlex.split(install), Path())
+    before = values(shlex.split(install), tmp_path)
     upgrades = [line for line in commands(shown, "helm") if line.startswith("upgrade")]
     assert upgrades
     for line in upgrades:
@@ -61,19 +64,18 @@ def test_a_page_is_followed_in_its_order_with_the_files_that_it_names():
     text = section(page("docs/kubernetes.md", {"base create": "base create --size 42"}), "Set up")
     done = list(steps(text))
     files = [name for name, _ in done if name]
-    assert files == ["site.yaml", "policy.yaml"]
+    assert files == ["site.yaml"]
     lines = [line for name, line in done if not name]
-    assert lines[0].startswith("datavector certs init --server-name merge.example.org ")
+    assert lines[0] == "datavector certs init --server-name merge.example.org"
+    assert len(lines) == 5
     assert any("--size 42" in line for line in lines)
     assert not any(line.startswith("docker") for line in lines), "images are built beforehand"
 
 
 def test_certificate_and_gateway_of_the_pages_are_for_the_service_that_the_chart_makes(helm: Path):
-    shown = page("docs/kubernetes.md")
     objects = render(helm, "aggregator", AGGREGATOR, "--namespace=datavector", release="site")
     names = json.loads(environment(find(objects, "Pod"))["CHECK"])["exchange"]["names"]
-    init = next(line for name, line in steps(shown) if "certs init" in line)
-    assert f"--server-name {names[0]}" in init
+    assert names[0] == SERVICE_NAME
 
     service = find(objects, "Service", "site-receiver")
     port = service["spec"]["ports"][0]
@@ -92,6 +94,13 @@ def test_a_section_ends_where_the_next_of_its_rank_begins_and_a_comment_in_a_blo
 
 
 # --- Parts
+
+
+def write_hospital_values(folder: Path) -> None:
+    """Write the file that a hospital gets with its certificate."""
+    (folder / "certs").mkdir()
+    sent = AgentValues("north", "merge.example.org:8443", "registry.example.org/datavector-agent", "brain-mri")
+    (folder / "certs/north.yaml").write_text(sent.as_yaml())
 
 
 def commands(text: str, program: str) -> list[str]:

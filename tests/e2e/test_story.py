@@ -21,7 +21,7 @@ from tests.charts.rendering import Json
 from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.images import AGENT, AGGREGATOR
 from tests.e2e.conftest import LOGS
-from tests.e2e.pages import Terminal, not_printed, page, section, steps
+from tests.e2e.pages import Terminal, blocks, not_printed, page, section, steps
 from tests.e2e.space import Space
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, free_port
@@ -41,15 +41,15 @@ def test_a_platform_team_sets_up_the_site(platform: Terminal, site: Space):
         "docs/kubernetes.md",
         {
             **NAMES,
-            "base create": "base create --size 42 --epochs 1",
+            "base create": "base create --size 42 --epochs 1 --blocks 2",
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
-            "helm install datavector-crds": "helm upgrade --install --take-ownership datavector-crds",  # may be there
+            "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
         },
     )
     draw_images(platform.folder / "site-images", seed=9)
-    printed = platform.follow(section(shown, "Set up"))
-    assert "Phase:          Succeeded" in one(printed, "helm test site")
-    assert "dinov2-small" in one(printed, "get basemodels,mergepolicies")
+    platform.follow(section(shown, "Set up"))
+    assert "Phase:          Succeeded" in platform.type(in_text(shown, "helm test site"))
+    site.until(lambda: "0 of 1 hospitals" in site.kubectl("get", "mergepolicies"))
     listed = platform.type(f"kubectl -n {SITE} get mergepolicies")
     assert not_printed(shown.partition("[Repair it]")[0], listed) == []
 
@@ -62,13 +62,14 @@ def test_a_hospital_installs_the_agent_which_trains_and_delivers(
     data = f"data.hostPath={drawn}" if north.cluster.is_local else "data.existingClaim=images"
     shown = hospitals_page({"--set data.hostPath=/srv/images": f"--set {data} {QUICK}"})
     for _, line in steps(section(shown, "The certificate")):
-        hospital.type(line)
+        printed = hospital.type(line)
         if "certs request" in line:
-            sign(platform, hospital)
+            sign(platform, hospital, fingerprint=printed.split()[-1])
     if not north.cluster.is_local:
         north.fill_claim("images", drawn, AGGREGATOR.tag)
-    printed = hospital.follow(section(shown, "Install"))
-    assert "ready" in one(printed, "helm test north")
+    hospital.follow(section(shown, "Install"))
+    assert "ok    data" in north.kubectl("logs", "deployment/north"), "ready means that the checks have passed"
+    assert "ready" in hospital.type(in_text(shown, "helm test north"))
     site.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
     north.until(lambda: "looking at" in north.kubectl("logs", "deployment/north"))
     for heading in ("Watch", "What left the building"):
@@ -110,9 +111,9 @@ def test_the_site_answers_as_the_hospital_does_with_the_same_release(
 
 
 def test_a_second_policy_disturbs_no_hospital(platform: Terminal, hospital: Terminal, site: Space, north: Space):
-    (platform.folder / "second.yaml").write_text(
-        (platform.folder / "policy.yaml").read_text().replace("brain-mri", "second")
-    )
+    first = site.get("mergepolicies/brain-mri")
+    second = {part: first[part] for part in ("apiVersion", "kind", "spec")} | {"metadata": {"name": "second"}}
+    (platform.folder / "second.yaml").write_text(json.dumps(second))
     platform.type("kubectl -n datavector apply -f second.yaml")
     site.until(lambda: "brain-mri" in site.kubectl("exec", "deployment/site-receiver", "--", "cat", "/store/view.json"))
     hospital.type("kubectl -n north rollout restart deployment/north")
@@ -143,7 +144,7 @@ def test_the_volume_is_lost_and_comes_back_from_its_copies(platform: Terminal, s
     instead = {
         "kubectl delete node NODE": all_pods,  # as Kubernetes does once a Node is gone
         "pvc site-store --timeout=15m": "pvc site-store --timeout=5m",
-        "--set backup.restore=newest": f"--set {COPIES},backup.restore=newest",
+        "--values site.yaml --wait": f"--values site.yaml --set {COPIES} --wait",
     }
     shown = page("docs/kubernetes.md", {**NAMES, **instead})
     site.cluster.create(claim("copies"), namespace=SITE)
@@ -152,8 +153,7 @@ def test_the_volume_is_lost_and_comes_back_from_its_copies(platform: Terminal, s
     site.wait("jobs/now", "condition=Complete")
     before = {each["metadata"]["name"]: each["spec"] for each in site.items("modelversions")}
     old = site.get("pvc/site-store")["metadata"]["uid"]
-    platform.follow(section(shown, "Restore").partition("is lost**")[2])
-    platform.type("kubectl -n datavector rollout status deployment/site-receiver --timeout=5m")
+    platform.follow(section(shown, "Restore"))
     assert site.get("pvc/site-store")["metadata"]["uid"] != old
     assert "/store is as it was at 20" in site.kubectl("logs", "deployment/site-receiver", "--container=restore")
     site.wait("mergepolicies/brain-mri", "condition=ModelAvailable")
@@ -181,15 +181,14 @@ def test_the_hospital_takes_its_vector_back_and_leaves(
 
 def test_the_site_is_upgraded_and_uninstalled_and_keeps_what_it_has(platform: Terminal, site: Space):
     shown = page("docs/kubernetes.md", NAMES)
-    (default,) = re.findall(r"`(kubectl config set-context [^`]+)`", shown)
-    platform.type(default)
+    platform.type(in_text(shown, "kubectl config set-context"))
     printed = platform.follow(section(shown, "Change, upgrade, roll back"))
     assert "deployed" in one(printed, "helm history site")
     platform.follow(section(shown, "New certificates"))
     platform.follow(section(shown, "Uninstall"))
-    kept = site.kubectl("get", "pvc,mergepolicies,datavectors", "--output=name")
-    for each in ("site-store", "brain-mri", "north-"):
-        assert each in kept
+    kept = site.kubectl("get", "pvc,modelversions,datavectors", "--output=name")
+    for name in ("site-store", "brain-mri-", "north-"):
+        assert name in kept
 
 
 def test_a_hospital_that_removed_its_namespace_installs_again(platform: Terminal, site: Space):
@@ -212,8 +211,7 @@ def test_everything_is_removed_and_installed_again(platform: Terminal, site: Spa
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in site.cluster.kubectl("get", kinds, "--output=name")
     assert "datavector" not in platform.type("helm list --all-namespaces --all")
-    printed = platform.follow(section(shown, "Install").partition("$ helm install site")[0] + "```\n")
-    assert "STATUS: deployed" in one(printed, "helm install datavector-crds")
+    assert "STATUS: deployed" in platform.type(in_text(shown, "helm install datavector-crds"))
 
 
 # --- Parts
@@ -291,12 +289,19 @@ def hospitals_page(replacements: dict[str, str] | None = None) -> str:
     return page("docs/hospital.md", {**NAMES, " --follow\n": "\n", **(replacements or {})})
 
 
-def sign(platform: Terminal, hospital: Terminal) -> None:
+def sign(platform: Terminal, hospital: Terminal, *, fingerprint: str) -> None:
     """The aggregation site's answer to a hospital's request; only public files travel."""
     shutil.copy(hospital.folder / "certs" / "north.csr", platform.folder)
-    platform.type("datavector certs sign north.csr --hospital north")
-    for name in ("north.crt", "ca.crt"):
+    shown = page("docs/kubernetes.md", {**NAMES, "FINGERPRINT": fingerprint})
+    ((_, command),) = blocks(section(shown, "Add a hospital"))
+    platform.type(command)
+    for name in ("north.crt", "north.yaml", "ca.crt"):
         shutil.copy(platform.folder / "certs" / name, hospital.folder / "certs")
+
+
+def in_text(text: str, beginning: str) -> str:
+    """The first command with that beginning that a page shows within a sentence."""
+    return str(re.findall(rf"`({beginning} [^`]+)`", text)[0])
 
 
 def one(printed: dict[str, str], part: str) -> str:

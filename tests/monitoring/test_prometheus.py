@@ -52,7 +52,7 @@ def test_prometheus_reads_aggregator_and_agent_and_evaluates_every_alert(
         assert value("count(up)") == len(ports)
         until(lambda: value('datavector_receiver_uploads_total{outcome="committed"}'), "an upload to be counted")
         until(lambda: value('datavector_agent_uploads_total{outcome="committed"}'), "the agent to count it, too")
-        assert page(ports["datavector-agent"], "ready") == "", "its checks have passed"
+        assert page(ports["datavector-agent"], "ready") == b"", "its checks have passed"
         assert value("datavector_receiver_received_bytes_total") == value("datavector_agent_sent_bytes_total") > 0
 
         until(lambda: all(rule["health"] != "unknown" for rule in rules(ask)), "every alert to be evaluated")
@@ -200,9 +200,9 @@ def answers(url: str) -> bool:
         return False
 
 
-def page(port: int) -> bytes:
+def page(port: int, path: str = "metrics") -> bytes:
     """What a process tells Prometheus."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=10) as answer:
         content: bytes = answer.read()
     return content
 

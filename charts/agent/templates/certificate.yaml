@@ -1,4 +1,4 @@
-{{- if not .Values.tls.secret }}
+{{- if .Values.tls.certManager.issuerRef.name }}
 {{- with .Values.tls }}
 apiVersion: cert-manager.io/v1
 kind: Certificate

@@ -17,7 +17,6 @@
 {{- end }}
 
 {{- $issuer := .tls.certManager.issuerRef.name -}}
-{{- if not (or .tls.secret $issuer) }}{{ fail "no certificate: set tls.secret to the name of the Secret with tls.crt, tls.key and ca.crt, such as --set tls.secret=north-tls, or tls.certManager.issuerRef.name" }}{{ end -}}
 {{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret where there is a Secret, else only the issuer" }}{{ end -}}
 {{- if and $issuer (not .hospital) }}{{ fail "hospital is not set: tls.certManager issues the certificate for it, such as --set hospital=north" }}{{ end -}}
 

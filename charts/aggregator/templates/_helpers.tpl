@@ -30,12 +30,16 @@ datavector.dev/metrics: "true"
 {{- end -}}
 
 {{- define "aggregator.tlsSecret" -}}
-{{ .Values.tls.secret | default (printf "%s-tls" .Release.Name) }}
+{{ .Values.tls.secret | default (empty .Values.tls.certManager.issuerRef.name | ternary "aggregator-tls" (printf "%s-tls" .Release.Name)) }}
 {{- end -}}
 
-{{/* The Secret with the key that signs releases; nothing where there is none. */}}
+{{/* The Secret with the key that signs releases; nothing where there is none. An installation that names only
+     tls.secret may have no such Secret, so it gets no default. */}}
 {{- define "aggregator.signingSecret" -}}
-{{ .Values.signing.secret | default (ternary "" (printf "%s-releases" .Release.Name) (empty .Values.tls.certManager.issuerRef.name)) }}
+{{- if .Values.signing.secret }}{{ .Values.signing.secret }}
+{{- else if .Values.tls.certManager.issuerRef.name }}{{ .Release.Name }}-releases
+{{- else if not .Values.tls.secret }}releases-tls
+{{- end }}
 {{- end -}}
 
 {{- define "aggregator.image" -}}
@@ -76,10 +80,8 @@ labels:
   {{- with $values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-{{- with $values.podAnnotations }}
 annotations:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
+  {{- merge (dict "kubectl.kubernetes.io/default-container" .part) $values.podAnnotations | toYaml | nindent 2 }}
 {{- end -}}
 
 {{/* The spec of a Deployment's Pods without containers and volumes. Only the operator has an API token. */}}
@@ -143,11 +145,20 @@ podAffinity:
 {{ empty .Values.backup.existingClaim | ternary .Values.backup.to "/backup" }}
 {{- end -}}
 
+{{/* Not empty where the receiver's Pod restores an empty store before it starts. */}}
+{{- define "aggregator.restores" -}}
+{{ if and (include "aggregator.backupPlace" .) (ne .Values.backup.restore "never") }}true{{ end }}
+{{- end -}}
+
 {{/* What makes copies, and brings them back, but for its name and arguments. */}}
 {{- define "aggregator.backupContainer" -}}
 image: {{ include "aggregator.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
-env: [{name: HOME, value: /tmp}]
+env:
+  - {name: HOME, value: /tmp}
+  {{- if .Values.backup.caConfigMap }}
+  - {name: AWS_CA_BUNDLE, value: /backup-ca/ca.crt}
+  {{- end }}
 {{- with .Values.backup.secret }}
 envFrom: [{secretRef: {name: {{ . }}}}]
 {{- end }}
@@ -162,6 +173,21 @@ volumeMounts:
   {{- if .Values.backup.existingClaim }}
   - {name: backup, mountPath: /backup}
   {{- end }}
+  {{- if .Values.backup.caConfigMap }}
+  - {name: backup-ca, mountPath: /backup-ca, readOnly: true}
+  {{- end }}
+{{- end -}}
+
+{{/* The volumes of that container, beside store and tmp. */}}
+{{- define "aggregator.backupVolumes" -}}
+{{- with .Values.backup.existingClaim }}
+- name: backup
+  persistentVolumeClaim: {claimName: {{ . }}}
+{{- end }}
+{{- with .Values.backup.caConfigMap }}
+- name: backup-ca
+  configMap: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
+{{- end }}
 {{- end -}}
 
 {{/* Whom a copy needs to reach: an object store, or nobody. */}}
@@ -173,5 +199,9 @@ egress:
   - ports:  # 5353: where OpenShift's DNS Pods listen
       [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}, {port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
   - ports: [{port: {{ .Values.backup.port }}}]
+    {{- with .Values.networkPolicy.backupTo }}
+    to:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
 {{- end }}
 {{- end -}}

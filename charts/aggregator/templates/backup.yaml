@@ -16,6 +16,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 1
+      activeDeadlineSeconds: {{ int .Values.backup.deadlineSeconds }}
       template:
         metadata:
           labels:
@@ -26,10 +27,20 @@ spec:
           restartPolicy: Never
           serviceAccountName: {{ .Release.Name }}-backup
           automountServiceAccountToken: false
-          {{- include "aggregator.placement" (dict "root" . "part" "operator") | nindent 10 }}
-          {{- with include "aggregator.besideStore" . }}
+          {{- /* A Pod that must be on the receiver's node is placed as the receiver is. */}}
+          {{- $followsReceiver := and .Values.backup.existingClaim (include "aggregator.restores" .) (not (include "aggregator.besideStore" .)) }}
+          {{- include "aggregator.placement" (dict "root" . "part" (empty $followsReceiver | ternary "operator" "receiver")) | nindent 10 }}
+          {{- if include "aggregator.besideStore" . }}
           affinity:
-            {{- . | nindent 12 }}
+            {{- include "aggregator.besideStore" . | nindent 12 }}
+          {{- else if $followsReceiver }}
+          affinity:  # the receiver's Pod has the claim, too, which may be ReadWriteOnce
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      {{- include "aggregator.selector" (dict "root" . "part" "receiver") | nindent 22 }}
           {{- end }}
           containers:
             - name: backup
@@ -40,8 +51,5 @@ spec:
               persistentVolumeClaim: {claimName: {{ include "aggregator.storeClaim" . }}}
             - name: tmp
               emptyDir: {}
-            {{- with .Values.backup.existingClaim }}
-            - name: backup
-              persistentVolumeClaim: {claimName: {{ . }}}
-            {{- end }}
+            {{- include "aggregator.backupVolumes" . | nindent 12 }}
 {{- end }}

@@ -1,5 +1,11 @@
 {{- range $kind, $objects := dict "BaseModel" .Values.baseModels "MergePolicy" .Values.policies }}
-{{- range $name, $spec := $objects }}
+{{- range $name, $spec := deepCopy $objects }}
+{{- /* A CRD cannot accept `cpu: 0.5`, so quantities become strings. */}}
+{{- range $quantities := dig "job" "resources" dict $spec }}
+{{- range $resource, $quantity := $quantities }}
+{{- $_ := set $quantities $resource (include "aggregator.setting" $quantity) }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: datavector.dev/v1alpha1
 kind: {{ $kind }}

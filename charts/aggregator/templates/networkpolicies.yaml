@@ -47,7 +47,7 @@ spec:
         {{- range $.Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}}
         {{- end }}
-  {{- else if and (eq $part "receiver") $.Values.backup.restore }}
+  {{- else if and (eq $part "receiver") (include "aggregator.restores" $) }}
   {{- include "aggregator.backupEgress" $ | nindent 2 }}
   {{- end }}
 {{- end }}

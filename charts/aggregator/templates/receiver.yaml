@@ -17,16 +17,16 @@ spec:
       {{- include "aggregator.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "aggregator.pod" $part | nindent 6 }}
-      {{- with .Values.backup.restore }}
-      initContainers:
+      {{- if include "aggregator.restores" . }}
+      initContainers:  # the receiver makes a new store on an empty volume, so the restore comes before it
         - name: restore
           args:
             - restore
             - --store=/store
             - {{ printf "--from=%s" (include "aggregator.backupPlace" $) | quote }}
             - --if-empty
-            {{- if ne . "newest" }}
-            - --at={{ . }}
+            {{- if not (has .Values.backup.restore (list "" "newest")) }}
+            - --at={{ .Values.backup.restore }}
             {{- end }}
           {{- include "aggregator.backupContainer" $ | nindent 10 }}
       {{- end }}
@@ -72,9 +72,8 @@ spec:
           persistentVolumeClaim: {claimName: {{ include "aggregator.storeClaim" . }}}
         - name: tmp
           emptyDir: {}
-        {{- if and .Values.backup.restore .Values.backup.existingClaim }}  {{- /* else hospitals would wait for it, too */}}
-        - name: backup
-          persistentVolumeClaim: {claimName: {{ .Values.backup.existingClaim }}}
+        {{- if include "aggregator.restores" . }}
+        {{- include "aggregator.backupVolumes" . | nindent 8 }}
         {{- end }}
         - name: tls
           secret: {secretName: {{ include "aggregator.tlsSecret" . }}, defaultMode: 0440}

@@ -2,6 +2,7 @@
 {{- $part := dict "root" . "part" "serving" }}
 {{- $signed := include "aggregator.signingSecret" . }}
 {{- with .Values.serving }}
+{{- $folders := ternary (list "releases" "overview" "seen") (list "releases" "overview") .web }}
 {{- $scheme := empty .tls | ternary "HTTP" "HTTPS" }}
 apiVersion: apps/v1
 kind: Deployment
@@ -22,6 +23,26 @@ spec:
     spec:
       {{- include "aggregator.pod" $part | nindent 6 }}
       terminationGracePeriodSeconds: 50  # 5 before SIGTERM, then up to 20 each for requests over HTTP and over gRPC
+      # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, nothing could then write to it.
+      initContainers:
+        - name: wait-for-store
+          image: {{ include "aggregator.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          command:
+            - sh
+            - -c
+            - |
+              trap exit TERM
+              echo "waiting for the receiver to create or restore the store"
+              for path in .datavector-aggregator {{ join " " $folders }}; do
+                until [ -e "/store/$path" ]; do sleep 1; done
+              done
+          resources:
+            {{- toYaml .resources | nindent 12 }}
+          securityContext:
+            {{- include "aggregator.containerSecurity" $ | nindent 12 }}
+          volumeMounts:
+            - {name: store, mountPath: /store, readOnly: true}
       containers:
         - name: serving
           image: {{ include "aggregator.image" $ }}
@@ -65,8 +86,19 @@ spec:
             httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}
             periodSeconds: 30
             timeoutSeconds: 10
-          readinessProbe:  # there is a model, or a page that says why there is none
-            httpGet: {path: /v2/health/{{ .web | ternary "live" "ready" }}, port: http, scheme: {{ $scheme }}}
+          readinessProbe:
+            {{- if .web }}
+            httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}  # the page says why there is no model
+            {{- else }}
+            exec:
+              command:
+                - python
+                - -ISc
+                - |
+                  {{- $.Files.Get "files/serving_ready.py" | nindent 18 }}
+                - /store/releases
+                - {{ lower $scheme }}://127.0.0.1:8000
+            {{- end }}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -77,7 +109,7 @@ spec:
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
           volumeMounts:  # of the store only what it needs, and never the hospitals' vectors
-            {{- range ternary (list "releases" "overview" "seen") (list "releases" "overview") .web }}
+            {{- range $folders }}
             - {name: store, mountPath: /store/{{ . }}, subPath: {{ . }}, readOnly: true}
             {{- end }}
             {{- if $signed }}
