@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlencode
@@ -18,7 +19,7 @@ from urllib.parse import urlencode
 import urllib3
 from kubernetes.client import ApiClient, Configuration
 from kubernetes.config import ConfigException, load_incluster_config, load_kube_config
-from kubernetes.utils import parse_quantity as parse_quantity  # for the modules beside this one
+from kubernetes.utils import quantity
 
 from aggregator.objects.common import API_VERSION, GROUP, Resource
 from datavector.errors import ApiConflict, ApiForbidden, ApiRejected, ApiUnavailable, ConfigError, ObjectMissing
@@ -263,3 +264,8 @@ def _error(code: int, status: Object, verb: str, kind: ResourceKind, name: str) 
         case 400 | 413 | 415 | 422:  # 405 means that a definition is being deleted
             return ApiRejected(f"{kind.full_name} {name}", message)
     return ApiUnavailable("the API server", message)
+
+
+def parse_quantity(text: str) -> Decimal:
+    """The number that a Kubernetes quantity such as 500m or 4Gi stands for."""
+    return Decimal(quantity.parse_quantity(text))  # type: ignore[no-untyped-call]
