@@ -109,6 +109,9 @@ class AggregatorSettings(ClusterReceiverSettings):
 
     policy: Path = Field(description="YAML file with MergePolicy documents, see docs/policy.md.")
     base: Path | None = Field(default=None, description="Base model to import into the store at start.")
+    restore_from: str | None = Field(
+        default=None, description="Target of `datavector backup`, from which an empty store is restored at start."
+    )
     signing: Signing | None = None
 
 

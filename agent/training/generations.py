@@ -55,7 +55,7 @@ def train_on(agent: Agent, ready: Ready, network: Network | None, announced: Vec
     how, most = _how(network), f"training.most_again is {training.most_again}"
     if max(network.generation, 1) > training.most_again:
         return f"not trained {how}, which would be generation {network.generation}: {most}"
-    if _trained_lately(agent, network, announced) >= training.most_again:
+    if not _is_repeat(agent, network) and _trained_lately(agent, announced) >= training.most_again:
         return f"training {how} comes later: {most}, also within 24 hours"
     if must_wait(agent, f"training {how}"):
         return ""
@@ -111,14 +111,17 @@ def _folder(agent: Agent, network: Network) -> Path:
     return agent.state.further / hashlib.sha256(name.encode()).hexdigest()[:16]
 
 
-def _trained_lately(agent: Agent, network: Network, announced: VectorInfo) -> int:
-    """The number of other vectors that this hospital has sent within 24 hours, without the `announced` one."""
-    others = (
-        entry
-        for entry in agent.state.ledger.of_late(What.VECTOR)
-        if not entry.version or entry.version != network.version
+def _is_repeat(agent: Agent, network: Network) -> bool:
+    """True if a vector from this merged network has left before, as one that a restored aggregator has lost."""
+    entries = agent.state.ledger.entries()
+    return bool(network.version) and any(
+        entry.what == What.VECTOR and entry.version == network.version for entry in entries
     )
-    return len({entry.sha256 for entry in others} - {announced.sha256})
+
+
+def _trained_lately(agent: Agent, announced: VectorInfo) -> int:
+    """The number of vectors that this hospital has sent within 24 hours, without the `announced` one."""
+    return len({entry.sha256 for entry in agent.state.ledger.of_late(What.VECTOR)} - {announced.sha256})
 
 
 def forget_networks(agent: Agent, but: Path | None = None) -> None:

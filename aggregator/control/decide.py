@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from aggregator.control.actions import Action, Fail, Remember, Save, StopJob
+from aggregator.control.actions import Action, Fail, Remember, RunJob, Save, StopJob
 from aggregator.control.erasing import sweep
 from aggregator.control.plan import abandon, plan, superseded
 from aggregator.control.snapshot import Snapshot
@@ -39,16 +39,19 @@ def decide(seen: Snapshot, now: datetime, *, failed: Collection[str] = ()) -> di
     policies = {policy.name for policy in seen.policies}
     parts = _erasing(seen, now) if policies.isdisjoint(failed) else {}
     parts[ORPHANS] = abandon((version for version in seen.versions if version.spec.policy_ref not in policies), now)
-    parts |= {name: _planned(world, now) for name, world in seen.worlds.items()}
+    if not seen.restore.on_hold:
+        parts |= {name: _planned(world, now) for name, world in seen.worlds.items()}
     return {name: actions for name, actions in parts.items() if name not in failed}
 
 
 def _planned(world: World, now: datetime) -> list[Action]:
     """The next actions for a policy. An error, as over another program version's report, stops no other policy."""
     try:
-        return plan(world, now)
+        actions = plan(world, now)
     except Exception as error:
         return [Fail(error)]
+    # Without its base model, as on an empty volume, a Job would fail its version for good.
+    return [action for action in actions if world.base or not isinstance(action, RunJob)]
 
 
 def _outdated(seen: Snapshot, now: datetime) -> Iterator[Action]:

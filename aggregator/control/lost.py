@@ -5,14 +5,16 @@ Whoever deletes a single object means it. So only these come back, as they were:
 - everything, if neither vectors nor versions are left,
 - all vectors, or all versions of the policies that there are, if none is left of several,
 - the version that clients get, or that its policy's gate names as approved, as long as there is the policy,
-- the status of an object that was restored without it.
+- the status of an object that was restored without it,
+- the status of an object whose files a restore has brought back, together with the view. The object is newer than the
+  copy, or saw an empty volume in between; by its status the restored files would be erased.
 
 Failed versions stay away, and vectors that have no file and are in no model: people are asked to delete these.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from aggregator.control.snapshot import Snapshot
 from aggregator.objects.common import Resource
@@ -37,6 +39,7 @@ def lost(kept: View, seen: Snapshot) -> list[LostObject]:
     gone = _names(each for each in before if not _is_useless(each)) - _names(now)
     stripped = _names(each for each in now if not isinstance(each, MergePolicy) and not each.status.conditions)
     back = stripped & _names(each for each in before if each.status.conditions)
+    back |= _names(_with_restored_files(before, now, seen))
     if not gone and not back:
         return []
     back |= _names(_shown(kept, seen)) & gone
@@ -52,6 +55,21 @@ def lost(kept: View, seen: Snapshot) -> list[LostObject]:
     # The policies come last. So after a crash in between it shows that all were lost.
     objects: tuple[LostObject, ...] = (*kept.vectors, *kept.versions, *kept.policies)
     return [each for each in objects if (each.kind_name, each.name) in back]
+
+
+def _with_restored_files(before: list[LostObject], now: list[LostObject], seen: Snapshot) -> Iterator[LostObject]:
+    """The objects of the view that have their files, although their present status says otherwise."""
+    phases = {version.name: version.status.phase for version in now if isinstance(version, ModelVersion)}
+    ended = {name for name, phase in phases.items() if phase not in (Phase.READY, Phase.REVOKED)}
+    erased = {vector.name for vector in now if isinstance(vector, DataVector) and vector.status.erased_at}
+    for resource in before:
+        match resource:
+            case ModelVersion() if resource.name in ended and resource.name in seen.releases:
+                if resource.status.phase is Phase.READY:
+                    yield resource
+            case DataVector() if resource.name in erased and resource.file in seen.blobs:
+                if not resource.status.erased_at:  # a withdrawn one is then erased again at once
+                    yield resource
 
 
 def _is_useless(each: LostObject) -> bool:

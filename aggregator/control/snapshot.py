@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cached_property
 
 from aggregator.control.company import Company
@@ -22,11 +22,10 @@ from aggregator.objects.version import ModelVersion, Phase
 from aggregator.store.files import Store, find_bases, object_name
 from aggregator.store.guests import GuestBook
 from aggregator.store.inbox import Inbox, in_force
+from aggregator.store.restored import HEARING, RestoreState
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ConfigError
 from datavector.release.lineage import has_thresholds
-
-HEARING = timedelta(minutes=3)  # an agent that stands by asks once a minute, and tries again after another one
 
 
 @dataclass(frozen=True)
@@ -44,8 +43,11 @@ class Snapshot:
             without a file.
         released: what each network that anybody could ever fetch has added, by its `body`.
         hears_until: nothing is made before: see `Store.note_return`.
+        restore: what is left to do after a restore.
         unremembered: versions of whose networks only their objects say that.
         on_disk: versions with files in the store.
+        releases: those of them with a release.
+        blobs: hospital and SHA-256 of each vector with a file.
         visited: merged networks for which hospitals have left sums.
         withdrawn: digests of all that was taken back: vectors, and reports of guests.
         running: versions with a running job.
@@ -65,8 +67,11 @@ class Snapshot:
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
     released: Mapping[str, Company] = field(default_factory=dict)
     hears_until: datetime = LONG_AGO
+    restore: RestoreState = field(default_factory=RestoreState)
     unremembered: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
+    releases: Collection[str] = ()
+    blobs: Collection[tuple[str, str]] = ()
     visited: Collection[str] = ()
     withdrawn: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
@@ -146,7 +151,10 @@ def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, before: Sna
         released={**remembered, **{each.spec.body: each.added for each in unremembered}},
         hears_until=store.came_back_at() + HEARING,
         unremembered=unremembered,
+        restore=RestoreState.read(store),
         on_disk=store.versions(),
+        releases=store.releases(),
+        blobs=blobs,
         visited=store.visited(),
         withdrawn=frozenset(taken),
         running=running,
@@ -230,8 +238,13 @@ def _observe(
         troubles={name: troubles[name] for name in reports if name in troubles},
         bases=tuple(sorted(object_name(each.name) for each in seen.bases.values())),
         refused=_refusal(policy),
-        full=base is not None and not store.has_room(base.vector_layout.size),
+        full=base is not None and not store.has_room(_room_needed(base)),
     )
+
+
+def _room_needed(base: BaseModel) -> int:
+    """The bytes for another vector and its version: the merged weights, and a release with the whole network."""
+    return 2 * base.vector_layout.size + base.layout.size
 
 
 def _refusal(policy: MergePolicy) -> str:

@@ -15,7 +15,7 @@ import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
 from aggregator.control.generations import last_generation
-from aggregator.control.status import guarded
+from aggregator.control.status import ON_HOLD, guarded
 from aggregator.exchange.append import SHA256
 from aggregator.exchange.contacts import LastSeen
 from aggregator.exchange.gate import Behaviour, Call, CallGate, only_reads
@@ -34,6 +34,7 @@ from aggregator.objects.version import ModelVersion, Phase, newest_ready, newest
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW
+from aggregator.store.restored import RestoreHold
 from datavector.artifacts.base_model import DIGEST, FILES, BaseModel
 from datavector.errors import BaseModelError, NotFound, NotReady, OtherVersion, ProtocolError, Replaced, UsageError
 from datavector.wire.chunks import CHUNK, MAX_MESSAGE, read_request
@@ -103,6 +104,7 @@ class Receiver:
         self._visits = Visits(store, self.records, self.metrics, wake)
         self._guests = GuestVisits(store, self.records, self.metrics, wake)
         self._trainings = Trainings()
+        self._hold = RestoreHold(store, wake)
         self._guard: Said = {}  # as it was last told
         self._server: grpc.aio.Server | None = None
         self._watching: list[asyncio.Task[None]] = []
@@ -139,6 +141,7 @@ class Receiver:
         self._watching = [
             asyncio.create_task(keys.watch(), name="watch the certificate"),
             asyncio.create_task(self._gate.watch(), name="end the calls of those who are denied"),
+            asyncio.create_task(self._hold.watch(), name="end the hold after a restore"),
         ]
         return f"{listen.rpartition(':')[0]}:{self.port}"
 
@@ -217,6 +220,7 @@ class Receiver:
         return DescribeReply(hospital=call.hospital, policies=policies)
 
     async def _describe_release(self, request: DescribeReleaseRequest, _: Call) -> DescribeReleaseReply:
+        self._demand_no_hold()
         policy = request.policy or self._only_policy()
         versions = self._versions(policy)
         version = (newest_ready if request.newest else newest_served)(versions)
@@ -278,13 +282,21 @@ class Receiver:
         paths = sorted(path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("."))
         return {path.relative_to(folder).as_posix(): path for path in paths}
 
+    def _demand_no_hold(self) -> None:
+        if self.store.is_on_hold():
+            raise NotReady(ON_HOLD, remedy="try again later")
+
     def _demand_ready(self, name: str) -> ModelVersion:
+        self._demand_no_hold()
         version = self.records.by_name(ModelVersion).get(name)
         if version is None or version.status.phase is not Phase.READY:
             raise NotReady(f"{name!r} is no Ready version", remedy="ask for the newest: datavector release fetch")
         return version
 
     def _versions(self, policy: str) -> list[ModelVersion]:
+        """The versions of a policy that may be offered."""
+        if self.store.is_on_hold():
+            return []
         return [version for version in self.records.versions() if version.spec.policy_ref == policy]
 
     def _only_policy(self) -> str:
@@ -341,6 +353,7 @@ class Receiver:
             raise ProtocolError("a withdrawal names what is no digest", remedy="use a matching version")
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         if not request.preview:
+            self._hold.confirm(call.hospital)
             self._wake()
             call.note(vectors=vectors, revoked=versions, reason=request.reason)
         return WithdrawReply(vectors=vectors, revoked_versions=versions)
@@ -357,6 +370,9 @@ class Receiver:
 
     async def _begin_visit(self, request: BeginVisitRequest, call: Call) -> BeginVisitReply:
         version, served, network, alone = None, None, None, False
+        # `release fetch` calls too, but repeats no withdrawal. It always names the release that it holds.
+        if call.hospital and (request.guest or not request.only_looks or not request.held):
+            self._hold.confirm(call.hospital)
         with suppress(NotFound):  # revoked releases are told even if no policy is found
             policy = request.policy or self._only_policy()
             versions = self._versions(policy) if call.hospital else []
@@ -405,7 +421,7 @@ class Receiver:
     async def _network(self, hospital: str, name: str) -> Network | None:
         """The network from which a hospital is asked to train for a policy: a merged one, or the base model."""
         policy = self.records.by_name(MergePolicy).get(name)
-        if policy is None or (base := await self._base_of(policy)) is None:
+        if policy is None or self.store.is_on_hold() or (base := await self._base_of(policy)) is None:
             return None
         vectors, versions, has_news = self.records.vectors(), self.records.versions(), self.records.has_news(hospital)
         wish = self._trainings.wish(hospital, policy, base, vectors, versions, has_news=has_news)

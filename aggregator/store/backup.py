@@ -352,7 +352,7 @@ class Backup:
             lost = self._fill(root, files)
             self._note_copy(root, newest, tidied=None)
             (root / CAME_BACK).touch()
-            write_json(root / RESTORED, {"newestCopy": time_of(newest.name).isoformat()}, mode=0o600)
+            (root / RESTORED).touch()
             # The mark comes last: without it there is no store yet.
             if VIEW in lost or not self._fetch(root, MARK, files[MARK]):
                 raise NotFound(

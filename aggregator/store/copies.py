@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from aggregator.store.files import CAME_BACK, MARK, RESTORED, RESTORING
+from aggregator.store.files import CAME_BACK, MARK, RESTORED, RESTORING, UNCONFIRMED
 from aggregator.store.place import Place
 from datavector.errors import TryAgain, UsageError
 from datavector.files import refuse_newer
@@ -27,7 +27,9 @@ from datavector.files import refuse_newer
 FORMAT = "datavector-backup/1"
 NOTE = "backup.json"  # in the store: its identity, its targets, and when it was copied last
 LASTING = ("withdrawn", "released", "looks", "denials", "denied")  # of the newest copy, whichever is restored
-PASSING = ("uploads", "orphans", "lock", "copying", "reserve", "lost+found", NOTE, CAME_BACK, RESTORED, RESTORING)
+PASSING = (
+    "uploads", "orphans", "lock", "copying", "reserve", "lost+found", NOTE, CAME_BACK, RESTORED, RESTORING, UNCONFIRMED,
+)  # fmt: skip
 REGISTRY = "registry.sqlite"
 NAME_FORMAT = "%Y%m%dT%H%M%SZ"
 

@@ -1,0 +1,192 @@
+"""No restore erases its own releases, and no documented way back undoes a withdrawal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shutil
+import subprocess
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from aggregator.control.loop import Reconciler
+from aggregator.embedded.main import open_registry, print_status, run
+from aggregator.embedded.registry import SqliteRegistry
+from aggregator.exchange.records import Records
+from aggregator.objects.version import Phase
+from aggregator.settings import AggregatorSettings
+from aggregator.store.backup import restore, save
+from aggregator.store.files import Store
+from aggregator.store.place import TargetError
+from aggregator.store.restored import RestoreHold
+from datavector.errors import NotReady
+from datavector.wire.v1.exchange_pb2 import WithdrawRequest
+from tests.serving import ROOT, JobsHere, make_settings, make_store, policy_of, serve
+
+
+@pytest.fixture
+def store(tmp_path, small_base, deliver) -> Store:
+    """A store that serves a version of north and south. It is backed up to `target`, and copied to `store-before`."""
+    store = make_store(tmp_path / "store", small_base)
+    with closing(open_registry(store.root)) as registry:
+        for hospital in ("north", "south"):
+            registry.add(deliver(store, small_base, hospital))
+        reconcile(store, registry)
+    save(str(tmp_path / "target"), store.root, keep_days=30)
+    shutil.copytree(store.root, tmp_path / "store-before", symlinks=True)
+    assert is_served(store)
+    return store
+
+
+def reconcile(store: Store, registry: SqliteRegistry) -> None:
+    Reconciler(store, registry, JobsHere(store.root)).reconcile()
+
+
+def start(store: Store, base) -> dict[str, Phase]:
+    """Reconcile as a starting aggregator does. Return the versions' phases."""
+    with closing(open_registry(store.root)) as registry:
+        registry.set_policies([policy_of(base)])
+        reconcile(store, registry)
+        return {version.name: version.status.phase for version in registry.versions()}
+
+
+def is_served(store: Store) -> bool:
+    return (store.root / "releases" / "small").exists()
+
+
+def lose_and_restore(store: Store) -> None:
+    shutil.rmtree(store.root)
+    restore(str(store.root.with_name("target")), store.root, at=None, if_empty=True)
+
+
+def end_hold(store: Store, monkeypatch) -> None:
+    async def listen() -> None:
+        ended = asyncio.Event()
+        watching = asyncio.create_task(RestoreHold(store, ended.set).watch())
+        await ended.wait()
+        watching.cancel()
+
+    assert store.is_on_hold()
+    monkeypatch.setattr("aggregator.store.restored.HEARING", timedelta())
+    asyncio.run(listen())
+
+
+def follow(page: str, mentioning: str, folder: Path) -> None:
+    """Run a shell block of a page as it is written."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
+    (block,) = (block for block in blocks if mentioning in block)
+    subprocess.run(["sh", "-c", block], cwd=folder, check=True)
+
+
+@pytest.mark.parametrize("accident", ["a start on an empty volume", "a newer version"])
+def test_objects_that_outlive_the_volume_do_not_erase_the_restored_release(
+    store, small_base, deliver, tmp_path, monkeypatch, caplog, accident
+):
+    caplog.set_level(logging.INFO)
+    with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
+        (restored,) = cluster.versions()
+        if accident == "a newer version":
+            cluster.set_policies([policy_of(small_base, historyLimit=1)])
+            for hospital in ("north", "south"):
+                cluster.add(deliver(store, small_base, hospital, sequence=2))
+            reconcile(store, cluster)
+            assert f"{restored.name}: its weights and release are erased (Superseded" in caplog.text
+        else:
+            shutil.rmtree(store.root)
+            reconcile(Store(store.root), cluster)
+        assert cluster.by_name(type(restored))[restored.name].status.phase is Phase.SUPERSEDED
+        if accident == "a newer version":
+            shutil.rmtree(store.root)
+        restore(str(tmp_path / "target"), store.root, at=None, if_empty=True)
+        reconcile(store, cluster)
+        end_hold(store, monkeypatch)
+        (store.root / "came-back").unlink()  # three minutes later
+        reconcile(store, cluster)
+        assert (store.root / "releases" / "small").resolve() == store.release(restored.name)
+        assert store.weights(restored.name).is_file()
+        assert len(store.blobs()) == 2
+
+
+def test_a_withdrawal_that_only_the_objects_know_erases_the_restored_files_at_once(store, tmp_path):
+    with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
+        Records(store.root).withdraw("north", WithdrawRequest())
+        reconcile(store, cluster)
+        lose_and_restore(store)
+        reconcile(store, cluster)
+    assert [hospital for hospital, _ in store.blobs()] == ["south"]
+    assert not store.versions()
+
+
+def test_nothing_is_served_after_a_restore_and_then_silent_hospitals_are_named(
+    store, small_base, authority, connect, monkeypatch, capsys
+):
+    lose_and_restore(store)
+    (version,) = start(store, small_base)
+    assert not is_served(store)
+    with serve(store, make_settings(authority)) as serving:
+        south = connect(serving.address, "south")
+        with pytest.raises(NotReady):
+            south.describe_release("small")
+        assert not south.begin_visit("small").version
+        connect(serving.address, "north").begin_visit("small", [version], trains=False)  # `release fetch` is no agent
+        assert serving.registry.policies()[0].condition("ModelAvailable").reason == "Restored"
+        (store.root / "restored").unlink()  # three minutes later
+        serving.reconcile()
+        assert south.describe_release("small").version == version
+        assert is_served(store)
+        condition = serving.registry.policies()[0].condition("ConsentConfirmed")
+        assert (condition.status, condition.reason) == ("False", "HospitalsNotHeard")
+        assert ("north" in condition.message, "south" in condition.message) == (True, False)
+        print_status(store.root)
+        assert condition.message in capsys.readouterr().out
+        connect(serving.address, "north").withdraw()
+        serving.reconcile()
+        assert serving.registry.policies()[0].condition("ConsentConfirmed").status == "True"
+        assert not is_served(store)
+
+
+def test_the_hold_does_not_pass_while_the_aggregator_is_stopped(store, small_base):
+    lose_and_restore(store)
+    subprocess.run(["touch", "-d", "10 minutes ago", "restored", "came-back"], cwd=store.root, check=True)
+    start(store, small_base)
+    assert not is_served(store)
+
+
+@pytest.mark.parametrize("reconciled", [True, False], ids=["revoked", "stopped before the revocation"])
+def test_the_documented_rollback_keeps_a_withdrawal(store, small_base, tmp_path, reconciled):
+    Records(store.root).withdraw("north", WithdrawRequest())
+    if reconciled:
+        start(store, small_base)
+    follow("upgrading.md", "store-before", tmp_path)
+    assert not is_served(store), "`datavector serve` may be running"
+    assert [*start(store, small_base).values()] == [Phase.REVOKED]
+    assert [hospital for hospital, _ in store.blobs()] == ["south"]
+    assert not store.versions()
+
+
+def test_the_documented_restore_by_hand_holds_serving_back(store, small_base, tmp_path):
+    follow("aggregator.md", "store/restored", tmp_path)
+    assert not is_served(store)
+    start(store, small_base)
+    assert not is_served(store)
+
+
+def test_an_embedded_aggregator_restores_an_empty_store(store, authority, tmp_path, monkeypatch):
+    async def serve_nothing(_receiver, _port, reconciling) -> None:
+        reconciling.close()
+
+    monkeypatch.setattr("aggregator.embedded.main.serve", serve_nothing)
+    policy = tmp_path / "policy.yaml"
+    policy.write_text(
+        "apiVersion: datavector.dev/v1alpha1\nkind: MergePolicy\nmetadata: {name: small}\nspec: {baseModelRef: small}\n"
+    )
+    settings = {"tls": make_settings(authority).tls, "store": tmp_path / "new", "policy": policy}
+    with pytest.raises(TargetError):
+        run(AggregatorSettings(**settings, restore_from=str(tmp_path / "unmounted")))
+    assert not (tmp_path / "new").exists()
+    run(AggregatorSettings(**settings, restore_from=str(tmp_path / "target")))
+    assert Store(tmp_path / "new").blobs() == store.blobs()
