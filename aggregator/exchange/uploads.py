@@ -275,7 +275,8 @@ class Uploads:
         if vector.spec.sequence < last or vector.status.erased_at is not None:
             raise Replaced(
                 f"{vector.name} was replaced by a newer vector",
-                remedy="change training.seed or the images, then train again",
+                remedy="nothing is to be done, as the newer one counts; to replace that, change training.seed or the "
+                "images, then train again",
             )
         return vector
 

@@ -1,0 +1,37 @@
+"""A policy whose merge method reveals single hospitals keeps working, with a warning."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from aggregator.control.loop import Reconciler
+from datavector.artifacts.base_model import BaseModel
+from tests.serving import JobsHere, Serving, policy_of
+
+
+@pytest.mark.parametrize(
+    ("method", "trigger", "is_exposing"),
+    [
+        ("krum", {}, True),
+        ("krum", {"minHospitals": 1}, True),
+        ("median", {"minHospitals": 3, "together": 3}, True),
+        ("mean", {}, False),
+    ],
+)
+def test_a_change_to_an_exposing_method_is_warned_of_once(
+    start_receiver: Callable[..., Serving], small_base: BaseModel, caplog, method: str, trigger: Any, is_exposing: bool
+):
+    site = start_receiver(small_base)
+    site.registry.set_policies([policy_of(small_base, method={"name": method}, trigger=trigger)])
+    reconciler = Reconciler(site.store, site.registry, JobsHere(site.store.root))
+    reconciler.reconcile()
+    reconciler.reconcile()
+    (policy,) = site.registry.policies()
+    ready = policy.condition("Ready")
+    logged = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert (ready.status, method in ready.message) == ("True", is_exposing)
+    assert logged == [f"{policy.name}: {ready.message}"] * is_exposing
