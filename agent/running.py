@@ -149,7 +149,9 @@ def connect(
         question = BeginVisitRequest(
             policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.trains_on
         )
-        return Post(settings.post, state.root, question, files, hospital=settings.hospital, ledger=state.ledger)
+        return Post(
+            settings.post, state.root, question, files, hospital=settings.hospital, reading=reading, ledger=state.ledger
+        )
     return Client(
         settings.aggregator,
         files,

@@ -29,19 +29,25 @@ NEWEST = {"aggregator": 2}  # formats of folders by owner; 1 for the others
 
 
 @contextmanager
-def atomic_write(path: Path, *, mode: int = 0o644) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> Iterator[BinaryIO]:
     """Opens a temporary file, which replaces `path` when the block ends. After an error, `path` is unchanged.
 
     The file is synced to disk before it is renamed, and its folder afterwards.
 
+    Args:
+        size: bytes that will be written, if known; for the error.
     Raises:
         DiskFull: no space is left.
     """
-    with disk_full_at(path):
+    with disk_full_at(path, needed=size):
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.", suffix=TEMPORARY)
+        try:
+            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.", suffix=TEMPORARY)
+        except OSError as error:
+            error.filename = str(path)  # the temporary name means nothing to the user
+            raise
     try:
-        with disk_full_at(path), os.fdopen(descriptor, "wb") as file:
+        with disk_full_at(path, needed=size), os.fdopen(descriptor, "wb") as file:
             with suppress(PermissionError):  # on a stick, or a share, that gives all files to another user
                 os.fchmod(descriptor, mode)
             yield file

@@ -26,6 +26,7 @@ from pydantic import BaseModel
 
 from agent.exchange.connection import CertificateFiles
 from agent.exchange.ledger import Ledger
+from agent.exchange.media import copy_from_medium, copy_to_medium, original_stem, scan
 from datavector.console import listed, say
 from datavector.errors import (
     ArtifactError,
@@ -40,8 +41,8 @@ from datavector.files import atomic_write, disk_full_at, fsync, locked, sha256_f
 from datavector.identity.certificate import AGGREGATOR, Bearer, load_key, minute
 from datavector.identity.letter import (
     Letter,
+    digest_of,
     next_number,
-    number_of,
     own_key,
     pack_key,
     read_letter,
@@ -208,26 +209,41 @@ class Letterbox:
     # --- A letter comes
 
     def take(self) -> None:
-        """Takes what the site has written, if it is new. A letter that cannot be read is named, and left alone."""
+        """Take the newest letter of the site, if it is new. A letter that cannot be read is named, and left alone."""
         if not self._letters.is_dir():
             raise UsageError(f"{self._letters} is no folder", remedy="plug in the stick, or make the folder")
-        path = self._letters / f"to-{self._hospital.name}.letter"
-        try:
-            with locked(self._root / "lock"):
-                if path.is_file():
-                    if number_of(path) != self._known().taken:
-                        self._take(path)
-                elif self._known().taken:
-                    say(f"{path} is not there: is this the right stick?")
-        except (DataVectorError, OSError) as error:
-            say(f"{path.name} is not taken: {error}")
+        with locked(self._root / "lock"):
+            self._take_newest()
         if last := self._known().taken:
             say(f"the aggregation site wrote last on {minute(datetime.fromtimestamp(last, UTC))}")
 
+    def _take_newest(self) -> None:
+        stem = f"to-{self._hospital.name}"
+        contents = scan(self._letters)
+        recipients = {digest_of(key.public_key()) for key in self._keys()}
+        letters = [
+            letter
+            for letter in contents.bundles
+            if letter.sealed_for in recipients or original_stem(letter.path) == stem
+        ]
+        unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path) == stem}
+        for path, error in unreadable.items():
+            say(f"{path.name} is not taken: {error}")
+        taken = self._known().taken
+        if taken and not letters and not unreadable:
+            say(f"{self._letters / stem}.letter is not there: is this the right stick?")
+        for letter in letters:
+            if letter.number == taken:
+                return
+            try:
+                self._take(letter.path)
+                return
+            except (DataVectorError, OSError) as error:  # another copy, or an earlier letter, may do
+                say(f"{letter.path.name} is not taken: {error}")
+
     def _take(self, path: Path) -> None:
         arrived, coming, known = self._root / "arrived", self._root / "coming", self._known()
-        with disk_full_at(arrived):
-            shutil.copyfile(path, arrived)  # on a stick it could change between two looks
+        copy_from_medium(path, arrived)
         letter = read_letter(arrived, self._files.ca)
         if letter.bearer != Bearer(self._hospital.trust_domain, AGGREGATOR):
             raise CertificateError(f"it is by {letter.bearer}", remedy="do not trust it: ask the aggregation site")
@@ -258,9 +274,12 @@ class Letterbox:
         shutil.rmtree(coming)
         arrived.unlink()
 
+    def _keys(self) -> tuple[ec.EllipticCurvePrivateKey, ...]:
+        return own_key(self._key), load_key(self._files.key)
+
     def _opener(self, letter: Letter) -> ec.EllipticCurvePrivateKey:
         """The key that opens a letter: this hospital's own, or for the first one that of its certificate."""
-        for key in (own_key(self._key), load_key(self._files.key)):
+        for key in self._keys():
             if letter.opens_with(key):
                 return key
         raise ArtifactError(
@@ -295,19 +314,24 @@ class Letterbox:
     # --- A letter goes
 
     def write(self) -> None:
-        """Writes this hospital's letter, in place of an older one."""
+        """Writes this hospital's letter, in place of an older one.
+
+        Raises:
+            DataVectorError: the medium is gone, full or write-protected. All calls stay for the next letter.
+        """
         if not self._letters.is_dir():
             raise UsageError(
                 f"{self._letters} is gone, and no letter is written", remedy="plug the stick in, and run this again"
             )
         path, questions = self._letters / f"from-{self._hospital.name}.letter", self._questions()
+        leaving = self._root / "leaving"
         with locked(self._root / "lock"):
             known, calls = self._known(), [*self._calls()]
             known.written = next_number(known.written)
             self._note(known)
             site = unpack_key(known.site) if known.site else None
             with (
-                atomic_write(path) as file,
+                atomic_write(leaving) as file,
                 write_letter(
                     file,
                     self._files.certificate,
@@ -326,6 +350,10 @@ class Letterbox:
                             seal(Part(method=method, call=sha256, message=message.read_bytes()).SerializeToString())
                     for part in questions:
                         seal(part.SerializeToString())
+            try:
+                copy_to_medium(leaving, path)
+            finally:
+                leaving.unlink()
         size, methods = f"{path.stat().st_size:,} bytes", {each.name.partition("-")[0] for each in calls}
         if news := listed([CALLS[method] for method in CALLS if method in methods - {"BeginUpload"}]):
             say(f"carry {path} to the aggregation site: {size}, {news}")

@@ -14,8 +14,8 @@ from agent.exchange.client import Client
 from agent.exchange.connection import CertificateFiles, ConnectionOptions
 from agent.exchange.ledger import EntryState, Ledger, Sending, What
 from agent.exchange.letterbox import QUESTIONS, Letterbox
-from datavector.console import Progress
-from datavector.errors import AlreadyWithdrawn, NotReady, TryAgain, UsageError
+from datavector.console import Progress, say
+from datavector.errors import AlreadyWithdrawn, DataVectorError, NotReady, TryAgain, UsageError
 from datavector.identity.certificate import AGGREGATOR, Bearer
 from datavector.wire.chunks import read_request
 from datavector.wire.letters import subject_of
@@ -45,7 +45,7 @@ class Post(Client):
         letters: the folder in which letters come and go, such as a stick.
         state: the agent's state folder.
         question: what every letter asks about releases.
-        options: those of `Connection`, of which only the hospital's name counts.
+        options: those of `Connection`, of which only `hospital` and `reading` count.
     """
 
     ledger: Ledger
@@ -66,6 +66,7 @@ class Post(Client):
         if not self.hospital:
             raise UsageError(f"{files.certificate} is a reader's", remedy="only hospitals write letters")
         self._box = Letterbox(state, letters, question, self.report.identity, files, ledger)
+        self._needs_letter = not options.get("reading")  # false if the command's work is done without a new letter
 
     def __enter__(self) -> Self:
         if not Post._open:
@@ -78,8 +79,14 @@ class Post(Client):
     ) -> None:
         Post._open -= 1
         super().__exit__(kind, error, trace)
-        if not Post._open:
+        if Post._open:
+            return
+        try:
             self._box.write()
+        except DataVectorError as failure:
+            if isinstance(error, NotReady) or (error is None and self._needs_letter):
+                raise
+            say(f"warning: {failure}")
 
     def unary(self, method: str, request: Any, _reply: type[Result]) -> Result:
         if method in QUESTIONS:
@@ -152,4 +159,6 @@ class Post(Client):
             self._box.forget("PreviewWithdrawal")
         if told is None:
             raise NotReady("the aggregation site has not answered that yet", remedy=CARRY)
+        if not is_again:
+            self._needs_letter = False
         return WithdrawReply.FromString(told)

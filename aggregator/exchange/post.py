@@ -27,7 +27,15 @@ from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
 from datavector.files import disk_full_at, write_json
 from datavector.identity.certificate import read_report
-from datavector.identity.letter import Letter, next_number, own_key, read_as_letter, read_letter, write_letter
+from datavector.identity.letter import (
+    Letter,
+    certificates_in,
+    next_number,
+    own_key,
+    read_as_letter,
+    read_letter,
+    write_letter,
+)
 from datavector.release import SIGNATURE
 from datavector.release.signature import read_signature
 from datavector.wire.chunks import CHUNK
@@ -47,7 +55,6 @@ MOST_BYTES = (1 << 32) - 1  # of a letter: a stick with FAT32 takes no larger fi
 TRIES, SETTLING_SECONDS = 10, 1.0  # for files that change while they are put into a letter
 QUESTIONS = ("Describe", "BeginVisit", "DescribeRelease")
 ONCE = ("Withdraw", "Upload", "CompleteVisit")  # calls that are carried out once, however often letters have them
-CERTIFICATE = b"-----BEGIN"
 FIRST: Mapping[str, Sequence[Message]] = {  # questions of a hospital that could not ask yet, be it a guest or not
     "Describe": [DescribeRequest()],
     "BeginVisit": [BeginVisitRequest(), BeginVisitRequest(guest=True)],
@@ -129,8 +136,7 @@ class PostOffice:
                 file.write(chunk.data)
 
     def _open(self, path: Path) -> Letter:
-        with path.open("rb") as file:
-            read = read_as_letter if file.read(len(CERTIFICATE)) == CERTIFICATE else read_letter
+        read = read_as_letter if certificates_in(path) else read_letter
         return read(path, self._settings.tls.ca)
 
     async def _answer(self, letter: Letter, hospital: str, file: BinaryIO) -> None:

@@ -42,8 +42,19 @@ SUITE = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 LENGTH = 4  # bytes of a part's length
 MOST_HEAD, MOST_PART, MOST_SIGNATURE = 1 << 16, 2 << 20, 1 << 12  # bytes
 MOST_PARTS = 10_000
+MOST_CERTIFICATE = 1 << 18  # bytes of a chain with its description as text
 DAMAGED = "the letter was changed or cut short on its way"
 COPY = "copy it again from where it was written"
+
+
+@dataclass(frozen=True)
+class Envelope:
+    """What the first line of a letter claims, before its signature is verified. Attributes are as in `Letter`."""
+
+    path: Path
+    bearer: Bearer
+    number: int
+    sealed_for: str
 
 
 @dataclass(frozen=True)
@@ -182,9 +193,28 @@ def read_as_letter(path: Path, ca: Path) -> Letter:
     return Letter(path, chain[0].public_bytes(Encoding.PEM), bearer, 0, public)
 
 
-def number_of(path: Path) -> int:
-    """The number that a letter gives itself. Nobody has checked who says so."""
-    return int(_read_head(path)[0]["number"])
+def read_envelope(path: Path) -> Envelope:
+    """Read the first line of a letter, and verify nothing.
+
+    Raises:
+        ArtifactError: the file does not begin like a letter.
+    """
+    head, _ = _read_head(path)
+    try:
+        writer = x509.load_pem_x509_certificate(head["from"][0].encode())
+        return Envelope(path, identity_of(writer), int(head["number"]), str(head["sealed_for"]))
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, CertificateError) as error:
+        raise ArtifactError(DAMAGED, remedy=COPY) from error
+
+
+def certificates_in(path: Path) -> list[x509.Certificate]:
+    """The certificates of a file that may stand in for a first letter; none for a letter, or any other file."""
+    if path.stat().st_size > MOST_CERTIFICATE:
+        return []
+    try:
+        return load_certificates(path)
+    except CertificateError:  # also of a letter, whose certificates are escaped as JSON
+        return []
 
 
 def next_number(last: int) -> int:
@@ -224,7 +254,7 @@ def _read_head(path: Path) -> tuple[dict[str, Any], int]:
             line = file.readline(MOST_HEAD)
         head = json.loads(line)
         found = head["format"]
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ArtifactError(DAMAGED, remedy=COPY) from error
     if found != FORMAT:
         raise ArtifactError(f"the letter has the format {found!r}", remedy="use the same DataVector on both sides")
