@@ -26,6 +26,7 @@ from datavector.commands.apps import (
     with_flags,
 )
 from datavector.console import say
+from datavector.interpreter import python_module
 
 FLAGS = {
     "--store": "store",
@@ -211,6 +212,6 @@ def serve(
         source,
         options,
         pages=make_pages(source, options) if web else lambda _: (),
-        beside=(sys.executable, "-m", "datavector", *fetch) if config else (),
+        beside=(*python_module("datavector"), *fetch) if config else (),
         also=also,
     )

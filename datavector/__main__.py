@@ -1,6 +1,10 @@
 """`python -m datavector` is the command `datavector`."""
 
-from datavector.commands.main import main
+from datavector.interpreter import ignore_working_directory
 
 if __name__ == "__main__":
+    ignore_working_directory()
+
+    from datavector.commands.main import main
+
     main()

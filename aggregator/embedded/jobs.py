@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from aggregator.control.jobs import EXIT_PASSING, Failure
 from aggregator.objects.common import utc_now
 from aggregator.objects.version import ModelVersion
+from datavector.interpreter import python_module
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ async def run_job(store: Path, version: str) -> Failure | None:
         None if the version is made.
     """
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "aggregator.job", "--end-with-parent", str(store), version,
+        *python_module("aggregator.job"), "--end-with-parent", str(store), version,
         stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
