@@ -20,24 +20,13 @@ import typer
 from datavector.commands import certs as certs
 from datavector.commands import models as models
 from datavector.commands.apps import app
+from datavector.commands.extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted, UsageError
 from datavector.log import LINES
 
 _WRONG_PATH = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
 
 INTERRUPTED = 130  # typer's exit code after Ctrl-C
-
-# Extras of pyproject.toml with the commands that need them; `predict` and `verify` need none.
-_EXTRAS = {
-    "archive": ("--archive", "--dicom", "results"),
-    "agent": ("agent", "check", "evaluate"),
-    "aggregator": ("aggregator", "accept", "approve", "release-quarantine", "status"),
-    "base": ("base",),
-    "exchange": ("certs", "rejoin", "release", "withdraw"),
-    "merge": ("merge",),
-    "operator": ("receiver",),
-    "serve": ("serve",),
-}
 
 
 def main() -> None:
@@ -79,17 +68,13 @@ def run(command: Callable[[], object]) -> None:
 
 def _in_words(error: Exception) -> DataVectorError | None:
     """The error as people read it; None for a fault of this program, which is shown with its traceback."""
-    extras = {command: extra for extra, commands in _EXTRAS.items() for command in commands}
-    words = sorted((word.partition("=")[0] for word in sys.argv[1:]), key=lambda word: not word.startswith("--"))
-    command = next((word for word in words if word in extras), None)  # an option may need more than its command
     match error:
         case DataVectorError():
             return error
         case MemoryError():
             return DataVectorError("there is not enough memory", remedy="give this program more, or fewer images")
-        case ModuleNotFoundError() if command:
-            what = f"`datavector {command}` needs the package {error.name}, which is not installed"
-            return DataVectorError(what, remedy=f"run: pip install 'datavector[{extras[command]}]'")
+        case ImportError():
+            return explain_import_error(error, sys.argv[1:])
         case OSError() if error.errno in _WRONG_PATH and error.filename is not None:
             what = f"{error.filename}: {error.strerror}"
             return DataVectorError(what, remedy="check the path, and who may write there")

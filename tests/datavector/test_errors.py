@@ -7,10 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from datavector import errors
-from datavector.commands.main import run
 from datavector.errors import ConfigError, DataVectorError, DiskFull, Refused, UsageError, WrongHospital, recreate
 
 
@@ -56,17 +53,3 @@ def test_errors_need_nothing_but_the_standard_library():
     script = "import sys, datavector.errors; print({'grpc', 'numpy', 'torch', 'pydantic'} & set(sys.modules))"
     answer = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert answer.stdout.strip() == "set()"
-
-
-@pytest.mark.parametrize(
-    ("typed", "extra"),
-    [("serve release", "serve"), ("serve release --archive=a.toml", "archive"), ("certs init agent", "exchange")],
-)
-def test_a_missing_package_is_named_with_the_extra_that_brings_it(typed: str, extra: str, monkeypatch, capsys):
-    def command() -> None:
-        raise ModuleNotFoundError(name="package")
-
-    monkeypatch.setattr(sys, "argv", ["datavector", *typed.split()])
-    with pytest.raises(SystemExit):
-        run(command)
-    assert f"pip install 'datavector[{extra}]'" in capsys.readouterr().err
