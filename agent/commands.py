@@ -43,7 +43,7 @@ AGENT_FLAGS = RELEASE_FLAGS | {
 }
 
 # What commands need that call no aggregator.
-NOBODY = {"aggregator": "localhost:1", "tls.certificate": "", "tls.key": "", "tls.ca": ""}
+NOBODY = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
 
 agent_app = typer.Typer(cls=with_flags(TyperGroup, AGENT_FLAGS))
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL)

@@ -64,8 +64,10 @@ def load_settings(
     for name, value in sorted(environment.items()):
         if name.startswith(prefix) and not _SERVICE_LINK.fullmatch(name.removeprefix(prefix)):
             keys = name.removeprefix(prefix).lower().split("__")
+            _warn_of_slips(_nest(keys, value), kind, source=f"environment variable {name}")
             _merge(content, _nest(keys, value), source=f"environment variable {name}", kind=kind)
     for name, value in flags.items():
+        _warn_of_slips(_nest(name.split("."), value), kind, source=f"--set {name}")
         _merge(content, _nest(name.split("."), value), source=f"--set {name}", kind=kind)
     try:
         return kind.model_validate(content)
@@ -93,7 +95,24 @@ def _read(kind: type[Section], file: Path) -> dict[str, Any]:
         content = tomllib.loads(read_text(file))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file} cannot be read: {error}", remedy="give a TOML file that is readable") from error
+    _warn_of_slips(content, kind, source=str(file))
     return _anchor(content, kind, file.parent)
+
+
+def _warn_of_slips(content: Mapping[str, Any], kind: type[Section], *, source: str, group: str = "") -> None:
+    """Warn of values that are valid, but hardly meant: an empty path, or text with an invisible character."""
+    for key, value in content.items():
+        if isinstance(value, Mapping) and (section := _section(kind, key)):
+            _warn_of_slips(value, section, source=source, group=f"{group}{key}.")
+        if not isinstance(value, str) or key not in kind.model_fields:
+            continue
+        if not value and kind.model_fields[key].annotation in _PATHS:
+            slip = 'is empty, which means the same as "."; give a path, or remove the setting'
+        elif value != value.strip(" ") or not (value.isprintable() or value.startswith(("{", "["))):
+            slip = f"has an invisible character, which counts as a part of it: {value!r}"
+        else:
+            continue
+        print(f"{source}: warning: {group + key!r} {slip}", file=sys.stderr)
 
 
 def _anchor(content: dict[str, Any], kind: type[Section], folder: Path) -> dict[str, Any]:

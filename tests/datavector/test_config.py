@@ -218,3 +218,24 @@ def test_without_a_file_the_environment_variables_of_settings_are_named(load):
         load(None, {"CAR_ENGINE__POWER": "-1"})
     with pytest.raises(ConfigError, match=r"wrong: name: field required; set them in "):
         load("")
+
+
+@pytest.mark.parametrize(
+    ("sources", "setting"),
+    [
+        ({"text": 'name = "x"\npapers = ""'}, "papers"),
+        ({"text": 'name = "x"\n[engine]\nmanual = ""'}, "engine.manual"),
+        ({"name": "x", "environment": {"CAR_PAPERS": ""}}, "papers"),
+        ({"text": 'name = "x\u00a0"'}, "name"),
+        ({"name": "x", "papers": "\u202aimages"}, "papers"),  # as copied from a file's properties in Windows
+        ({"name": "x", "environment": {"CAR_PAPERS": "images\r"}}, "papers"),
+    ],
+)
+def test_an_empty_path_and_an_invisible_character_are_warned_of(load, capsys, sources, setting: str):
+    load(**sources)
+    assert f"warning: {setting!r}" in capsys.readouterr().err
+
+
+def test_ordinary_values_are_not_warned_of(load, capsys):
+    load('name = ""\npapers = "."\n[engine]\nmanual = "My Manuals/Größe"')
+    assert capsys.readouterr().err == ""
