@@ -224,6 +224,11 @@ class AgentSettings(Section):
         description="TOML file in which people say whose images these are, and who labelled them. Each report of a "
         "release prints it.",
     )
+    export_frequencies: bool = Field(
+        default=True,
+        description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
+        "small classes as 0. Whoever gets a prediction can compute these numbers. false: write none, and remove them.",
+    )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
     tls: Tls

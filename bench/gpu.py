@@ -28,7 +28,7 @@ from datavector.learning.train import train
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.export import write_graph
 from datavector.release.graph import fill_graph
-from datavector.release.runtime import open_model
+from datavector.release.runtime import Runtime, open_model
 
 SIZES = {"dinov2_small": 126, "efficientnet_lite0": 128}  # the side of each network's images
 LARGER = {"dinov2_base": 224}  # is for GPUs
@@ -78,7 +78,7 @@ def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, st
     model = fill_graph(base, base.path / "base.safetensors").SerializeToString()
     for batch in (1, 32):
         pixels = np.zeros((batch, 256, 256, 3), dtype=np.uint8)
-        sessions = [open_model(model, gpu=gpu) for gpu in (True, False)]
+        sessions = [Runtime(model).session, open_model(model)]
         times = [fastest(lambda each=each: each.run(["probabilities"], {"images": pixels})) for each in sessions]  # noqa: B023
         found[f"a release, {batch} at once, ms an image; on the CPU"] = "; ".join(
             f"{1000 * each / batch:.1f}" for each in times

@@ -72,7 +72,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         write_json(state.releases, sorted({*_folders(state), str(output)}), mode=0o600)
     else:
         say(f"no agent works in {settings.state}, so nobody tells when this is revoked: fetch again regularly")
-    _bring_frequencies(state, output)
+    _export_frequencies(settings, output)
 
 
 def held_releases(state: State) -> dict[str, Path]:
@@ -176,7 +176,7 @@ def _look(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     """
     current = output / CURRENT
     _end_revoked(agent, agent.client, current, triton)
-    _bring_frequencies(State(agent.settings.state), current)
+    _export_frequencies(agent.settings, current)
     held = _held(current)
     release = None
     with suppress(NotReady):  # there is none yet, or the site is being restored: the held release still counts
@@ -198,18 +198,24 @@ def _look(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     return True
 
 
-def _bring_frequencies(state: State, release: Path) -> None:
-    """Puts this hospital's frequencies beside a release of the same base model, for `datavector predict` and `serve`.
+def _export_frequencies(settings: AgentSettings, release: Path) -> None:
+    """Put this hospital's class counts beside a release of the same base model, for `datavector predict` and `serve`.
 
-    Whoever uses the release may read them there, as answers tell as much.
+    Every prediction reveals the counts, so small ones are suppressed. A file that a person has written is left alone.
     """
-    place = Frequencies.beside(release)
+    target = Frequencies.beside(release)
     with suppress(OSError, KeyError, DataVectorError):  # such as no agent here: releases are fetched all the same
-        told = Frequencies.read(state.frequencies)
-        if told.base != read_description(release)["base"]["digest"]:
-            place.unlink(missing_ok=True)
-        elif not place.is_file() or Frequencies.read(place) != told:
-            told.write(place, mode=0o644)
+        previous = Frequencies.read(target) if target.is_file() else None
+        if previous and not previous.base:
+            return
+        counts = Frequencies.read(State(settings.state).frequencies) if settings.export_frequencies else None
+        if counts is None or counts.base != read_description(release)["base"]["digest"]:
+            target.unlink(missing_ok=True)
+        elif (exported := counts.suppressed(settings.visits.smallest_class)) != previous:
+            exported.write(target, mode=0o644)
+            say(
+                f"{target}: this hospital's class counts, which predictions reveal; export_frequencies=false omits them"
+            )
 
 
 def _note_look(agent: Agent, output: Path) -> None:

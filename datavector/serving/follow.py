@@ -117,11 +117,14 @@ class Folder:
         try:
             here = Frequencies.find(self._path / link, self._frequencies, model.classes)
         except UsageError as error:
-            if link in ("", CURRENT) and not self._said:  # the server has just started with them
+            if self._frequencies and link in ("", CURRENT) and not self._said:  # the server has just started with them
                 raise
             note = f", but does not say what is probable here: {error}"
         self._held[link] = release, Served(name, release.folder, model, here)
         models.take_over(self._held[link][1])
+        say(f"{model.version} {model.runtime.description}")
+        version = model.version  # a callback that held the model would keep it in memory after its end
+        model.runtime.on_fallback = lambda description: say(f"{version} {description}")
         self._say(link, f"{name}: {model.version} answers{note}")
 
     def _end(self, link: str, models: Models, reason: str) -> None:

@@ -154,6 +154,6 @@ def assert_the_shown_client_agrees_with_predict(site: Site, release: Path, folde
     )
     label, probability, _ = shown.stdout.splitlines()[0].split()
     predicted = site.start("predict", "--ca", site.certificates / "ca.crt", release, image, log="predict")
-    ours = json.loads(predicted.succeed())
+    ours = json.loads(predicted.succeed().splitlines()[-1])  # the log comes first
     assert label == ours["label"]
     assert float(probability) == pytest.approx(ours["probabilities"][label], abs=1e-6)

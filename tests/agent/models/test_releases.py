@@ -21,7 +21,7 @@ from agent.exchange.client import Client
 from agent.exchange.upload import upload
 from agent.models import releases
 from agent.running import Agent
-from agent.settings import AgentSettings, Tls
+from agent.settings import AgentSettings, Tls, VisitSettings
 from agent.state import State
 from datavector.artifacts.base_model import BaseModel
 from datavector.commands.models import verify
@@ -95,7 +95,7 @@ def test_a_revoked_release_disappears_from_the_watched_folder_and_the_next_one_c
             wait_for(current.exists, "there is a release")
             assert (current.readlink().name, named.readlink().name) == (first, first)
             assert verify_release(current, ca).ok
-            assert Frequencies.read(Frequencies.beside(current)) == here
+            assert Frequencies.read(Frequencies.beside(current)) == here.suppressed(5)
             replace(here, base="sha256:other").write(State(settings.state).frequencies)
             wait_for(lambda: not Frequencies.beside(current).exists(), "they are of another base model now")
             connect(aggregator.address, "south").withdraw()
@@ -123,14 +123,34 @@ def test_a_revoked_release_disappears_from_the_watched_folder_and_the_next_one_c
 
 
 @pytest.mark.parametrize("described", ["{", "{}", '{"format": "datavector-release/99"}'])
-def test_a_release_that_cannot_be_read_does_not_end_the_watch_over_frequencies(tmp_path, described):
+def test_a_release_that_cannot_be_read_does_not_end_the_watch_over_frequencies(tmp_path, settings_for, described):
     state, release = State(tmp_path / "state"), tmp_path / "current"
     for folder in (state.root, release):
         folder.mkdir()
     Frequencies("west", {"a": 9}).write(state.frequencies)
     (release / "release.json").write_text(described, encoding="utf-8")
-    releases._bring_frequencies(state, release)
+    releases._export_frequencies(settings_for("localhost:1"), release)
     assert not Frequencies.beside(release).exists()
+
+
+def test_a_fetch_suppresses_small_counts_unless_it_exports_none(aggregator, send, settings_for, small_base, tmp_path):
+    send("north", "south")
+    aggregator.release()
+    settings, beside = settings_for(aggregator.address), Frequencies.beside(tmp_path / "model")
+    exact = Frequencies("west", {"a": 1, "b": 5, "c": 55}, small_base.digest)
+    exact.write(State(settings.state).frequencies)
+    exact.write(beside)  # as older versions did
+
+    def fetch(**changes: object) -> Frequencies | None:
+        releases.fetch_release(settings.model_copy(update=changes), tmp_path / "model", lambda _: None)
+        return Frequencies.read(beside) if beside.exists() else None
+
+    assert fetch().patients == {"a": 0, "b": 5, "c": 55}
+    assert fetch(visits=VisitSettings(smallest_class=10)).patients == {"a": 0, "b": 0, "c": 55}
+    assert fetch(export_frequencies=False) is None
+    by_hand = Frequencies("outpatients", {"a": 2, "b": 3, "c": 4})
+    by_hand.write(beside)
+    assert fetch() == fetch(export_frequencies=False) == by_hand
 
 
 def test_a_triton_serves_what_counts_also_if_it_is_revoked_while_the_next_release_arrives(
