@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -218,7 +219,8 @@ def predict(
         from datavector.archive.files import write_files  # first, as it may not be installed
     tell_names()  # the output names each file anyway
     failed, answers = 0, []
-    for result in classify(release, images, authority(ca, unsigned), series=series, frequencies=frequencies):
+    trusted, log = authority(ca, unsigned), partial(typer.echo, err=True)
+    for result in classify(release, images, trusted, series=series, frequencies=frequencies, on_provider=log):
         failed += "error" in result
         typer.echo(json.dumps(result, ensure_ascii=False))
         if dicom:
