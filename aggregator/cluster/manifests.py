@@ -108,7 +108,7 @@ def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, we
         "name": CONTAINER,
         "image": settings.image or defaults.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["python", "-m", "aggregator.job"],
+        "command": ["python", "-P", "-m", "aggregator.job"],
         "args": [f"--termination-log={TERMINATION_LOG}", MOUNT, version.name],
         "env": [{"name": "HOME", "value": "/tmp"}],  # noqa: S108  the Pod's own
         "resources": job_resources(settings.resources, weight_bytes).model_dump(),

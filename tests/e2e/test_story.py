@@ -98,7 +98,7 @@ def test_the_site_answers_as_the_hospital_does_with_the_same_release(
 
     def both() -> tuple[Json, Json] | None:
         hospital.type(f"{agent} release fetch --output /tmp/model")
-        own = json.loads(hospital.type(f"{agent} predict --ca /tls/ca.crt /tmp/model /data/{PICTURE}"))
+        own = json.loads(hospital.type(f"{agent} predict --ca /tls/ca.crt /tmp/model /data/{PICTURE} 2>/dev/null"))
         answer = json.loads(platform.type(ask))
         return (own, answer) if own["version"] == answer["version"] else None  # else a newer one has just come
 
@@ -156,7 +156,8 @@ def test_the_volume_is_lost_and_comes_back_from_its_copies(platform: Terminal, s
     platform.follow(section(shown, "Restore"))
     assert site.get("pvc/site-store")["metadata"]["uid"] != old
     assert "/store is as it was at 20" in site.kubectl("logs", "deployment/site-receiver", "--container=restore")
-    site.kubectl("exec", "deployment/site-receiver", "--", "rm", "-f", "/store/restored")  # saves the hold's 3 minutes
+    site.wait("mergepolicies/brain-mri", 'jsonpath={.status.conditions[?(@.type=="ConsentConfirmed")].reason}=Restored')
+    site.kubectl("exec", "deployment/site-receiver", "--", "rm", "/store/restored")  # saves the hold's 3 minutes
     site.wait("mergepolicies/brain-mri", "condition=ModelAvailable")
     assert {each["metadata"]["name"]: each["spec"] for each in site.items("modelversions")} == before
 
