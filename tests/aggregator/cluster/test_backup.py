@@ -155,6 +155,7 @@ def test_what_kubectl_withdrew_after_the_backup_stays_withdrawn(
     path = write_tau(tmp_path / "tau", small_base)
     upload(north, path, announce(path, small_base))
     (ready,) = space.until(lambda: in_phase(space, "Ready"), why=site.operator.tail)
+    space.until(lambda: north.describe().policies[0].ready_version, why=site.operator.tail)  # view.json has it, too
     site.follow("save", tmp_path)
 
     (vector,) = space.items("datavectors")
