@@ -34,10 +34,12 @@ class Answered(NamedTuple):
 
     Attributes:
         input: how the model sees images.
+        unreadable: the number of images that the model should have seen, and that could not be decoded.
     """
 
     asked: Sequence[Asked]
     input: Input
+    unreadable: int = 0
 
     @property
     def version(self) -> str:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
-import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from socket import getaddrinfo, socket
+from socket import getaddrinfo
 from tempfile import NamedTemporaryFile
 from typing import Any
 
 from pydicom import Dataset
+from pydicom.uid import UID
 from pynetdicom import AE, _config, dimse_messages, evt
 from pynetdicom.association import Association
+from pynetdicom.pdu import A_RELEASE_RQ
+from pynetdicom.pdu_primitives import SOPClassCommonExtendedNegotiation
+from pynetdicom.presentation import build_context
 from pynetdicom.sop_class import (  # type: ignore[attr-defined]
     EnhancedSRStorage,
     KeyObjectSelectionDocumentStorage,
@@ -23,18 +26,23 @@ from pynetdicom.sop_class import (  # type: ignore[attr-defined]
 )
 from pynetdicom.transport import ThreadedAssociationServer
 
-from datavector.archive.result import COPIED
+from datavector.archive.identification import OPTIONAL, REQUIRED
 from datavector.archive.settings import ArchiveSettings
-from datavector.archive.studies import Studies
-from datavector.console import say
-from datavector.errors import CertificateError, DataVectorError, TryAgain, UsageError
+from datavector.archive.statuses import OUT_OF_RESOURCES, SUCCESS, Outcome, Response, classify
+from datavector.archive.studies import LONGEST_SECONDS, Studies
+from datavector.archive.syntaxes import choose_syntax, is_storage
+from datavector.archive.tls import tls_context
+from datavector.console import listed, say
+from datavector.errors import DataVectorError, TryAgain, UsageError
 
-SUCCESS, NO_ROOM = 0x0000, 0xA700
 UNKNOWN_CALLER, UNKNOWN_CALLED = (0x01, 0x01, 0x03), (0x01, 0x01, 0x07)  # refused for good, for the title
 SECONDS = 60.0  # without a word from the other side
 MOST_SENDERS = 50  # at once
-SENT = (EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
+RESULTS = (EnhancedSRStorage, SecondaryCaptureImageStorage)
+STORAGE_SERVICE = UID("1.2.840.10008.4.2")
+NOT_DICOM = ("Sta2", "Evt19")  # PS3.8, 9.2: a new connection brings an unrecognised PDU
 
+_config.LOG_RESPONSE_IDENTIFIERS = False  # logging decodes the text of a C-FIND response, whose bytes are needed
 logging.getLogger("pynetdicom").setLevel(logging.CRITICAL)  # its log has patients' data, and faults are said in words
 
 
@@ -47,7 +55,6 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
     arriving.mkdir(parents=True, exist_ok=True)
     for left in arriving.iterdir():
         left.unlink()
-    _config.UNRESTRICTED_STORAGE_SERVICE = True  # else a sender stops at the first private or retired kind
     _config.STORE_RECV_CHUNKED_DATASET = True  # files of gigabytes go to the disk, in parts, and to this folder
     dimse_messages.NamedTemporaryFile = partial(NamedTemporaryFile, dir=arriving)  # type: ignore[assignment,attr-defined]
 
@@ -56,7 +63,7 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
             studies.keep(event.dataset_path, event.assoc)
         except OSError as error:
             say(f"a file from {event.assoc.requestor.ae_title} is not taken: {error.strerror}")
-            return NO_ROOM
+            return OUT_OF_RESOURCES
         return SUCCESS
 
     def begin(event: evt.Event) -> None:
@@ -75,21 +82,37 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
             say(f"refused: {title!r} calls this node {called!r}, and not {settings.title!r}")
             event.assoc.acse.send_reject(*UNKNOWN_CALLED)
             event.assoc.kill()
+        elif rejected := _negotiate(event.assoc):
+            say(f"{title!r} offers {listed(rejected)} only in transfer syntaxes that cannot be decoded here: rejected")
 
+    def note_release(event: evt.Event) -> None:
+        if isinstance(event.pdu, A_RELEASE_RQ):
+            studies.release(event.assoc)
+
+    def report_other_protocol(event: evt.Event) -> None:
+        if (event.current_state, event.fsm_event) == NOT_DICOM:
+            say(f"refused: {event.assoc.requestor.address} does not speak plain DICOM; if it uses TLS, set archive.tls")
+
+    def report_tls(address: str, cause: str) -> None:
+        say(f"refused: TLS with {address} failed ({cause}); each side needs TLS, and must trust the other's CA")
+
+    tls = tls_context(settings.tls, report_tls, server=True)
     entity = AE(settings.title)
+    entity.network_timeout = LONGEST_SECONDS + SECONDS  # by then the study of an idle sender counts as complete
     entity.maximum_associations, entity.acse_timeout = MOST_SENDERS, SECONDS
     entity.add_supported_context(Verification)
     host, _, port = settings.listen.rpartition(":")
     handlers: Any = [
         (evt.EVT_CONN_OPEN, begin),
         (evt.EVT_REQUESTED, admit),
+        (evt.EVT_SOP_COMMON, _storage_service),
         (evt.EVT_C_STORE, take),
+        (evt.EVT_PDU_RECV, note_release),
+        (evt.EVT_FSM_TRANSITION, report_other_protocol),
         (evt.EVT_CONN_CLOSE, lambda event: studies.close(event.assoc)),
     ]
     try:
-        server = entity.start_server(
-            (host.strip("[]"), int(port)), block=False, evt_handlers=handlers, ssl_context=_tls(settings, server=True)
-        )
+        server = entity.start_server((host.strip("[]"), int(port)), block=False, evt_handlers=handlers, ssl_context=tls)
     except (OSError, OverflowError) as error:
         raise UsageError(
             f"archive.listen is {settings.listen}, which cannot be listened on ({error})",
@@ -97,6 +120,34 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
         ) from error
     assert isinstance(server, ThreadedAssociationServer)  # noqa: S101
     return server
+
+
+def _negotiate(association: Association) -> list[str]:
+    """Narrow each proposed storage context to one transfer syntax, and support that.
+
+    Returns:
+        The names of the SOP classes for which no context is left.
+    """
+    proposed = association.requestor.requested_contexts
+    storage = [context for context in proposed if is_storage(str(context.abstract_syntax))]
+    choices = [choose_syntax(context, storage) for context in storage]
+    supported = {UID(str(context.abstract_syntax)): list[UID]() for context in storage}
+    for context, syntax in zip(storage, choices, strict=True):
+        if syntax:
+            context.transfer_syntax = [syntax]
+            supported[UID(str(context.abstract_syntax))].append(syntax)
+    # A class without a usable syntax gets the default ones, so that the reason given is "transfer syntax".
+    contexts = [build_context(sop_class, [*syntaxes] or None) for sop_class, syntaxes in supported.items()]
+    association.acceptor.supported_contexts = [build_context(Verification), *contexts]
+    return [sop_class.name for sop_class, syntaxes in supported.items() if not syntaxes]
+
+
+def _storage_service(event: evt.Event) -> dict[UID, SOPClassCommonExtendedNegotiation]:
+    """Assign all supported SOP classes to the storage service, which pynetdicom does only for those it knows."""
+    item = SOPClassCommonExtendedNegotiation()
+    item.service_class_uid = STORAGE_SERVICE
+    sop_classes = (UID(str(context.abstract_syntax)) for context in event.assoc.acceptor.supported_contexts)
+    return {sop_class: item for sop_class in sop_classes if is_storage(sop_class)}
 
 
 def _is_at(address: str, host: str | None) -> bool:
@@ -108,45 +159,41 @@ def _is_at(address: str, host: str | None) -> bool:
 
 def greet(settings: ArchiveSettings) -> None:
     """Raises TryAgain if the archive takes no results now."""
-    with _associated(settings, *SENT):
+    with _associated(settings, *RESULTS):
         pass
 
 
-def send(objects: Sequence[Dataset], settings: ArchiveSettings) -> None:
-    """Stores objects in the archive. One that it has already may be sent again.
+def store(dataset: Dataset, settings: ArchiveSettings) -> Response:
+    """Send an object over an association of its own, so that its failure does not affect another object.
 
-    An archive that takes no reports gets the page alone.
+    A failure that does not say whether it will last is tried a second time at once.
 
     Raises:
-        TryAgain: the archive does not take them now.
+        TryAgain: there is no association with the archive now.
     """
-    with _associated(settings, *SENT) as association:
-        taken = {context.abstract_syntax for context in association.accepted_contexts}
-        if SecondaryCaptureImageStorage not in taken:
-            raise TryAgain(f"{settings.results.title} takes no secondary captures", remedy="let it take them")
-        for each in objects:
-            if each.SOPClassUID not in taken:
-                continue
-            status = association.send_c_store(each).get("Status")
-            if status is None or (status != SUCCESS and status >> 12 != 0xB):  # from 0xB000 on it warns, and has it
-                why = "no answer" if status is None else f"status {status:04X}"
-                raise TryAgain(f"{settings.results.title} does not take a result ({why})", remedy="see its log")
+    for _ in range(2):
+        with _associated(settings, *RESULTS, KeyObjectSelectionDocumentStorage) as association:
+            if dataset.SOPClassUID not in {context.abstract_syntax for context in association.accepted_contexts}:
+                return Response(Outcome.REFUSED, "SOP class not accepted")
+            response = classify(association.send_c_store(dataset).get("Status"))
+        if response.outcome is not Outcome.FAILED:
+            break
+    return response
 
 
 def find_study(study: str, settings: ArchiveSettings) -> Dataset:
-    """What the archive says of a study and its patient.
+    """The identification of a study and its patient in the archive.
 
     Raises:
         TryAgain, DataVectorError: it does not answer, or knows no such study.
     """
-    question = Dataset()
-    question.QueryRetrieveLevel, question.StudyInstanceUID = "STUDY", study
-    for name in COPIED:
-        setattr(question, name, "")
-    with _associated(settings, StudyRootQueryRetrieveInformationModelFind) as association:
-        answers = association.send_c_find(question, StudyRootQueryRetrieveInformationModelFind)
-        if found := [each for _, each in answers if each]:
-            return Dataset(found[0])
+    for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):  # it may refuse optional keys
+        query = Dataset()
+        query.update({"QueryRetrieveLevel": "STUDY", "StudyInstanceUID": study, **dict.fromkeys(keywords)})
+        with _associated(settings, StudyRootQueryRetrieveInformationModelFind) as association:
+            responses = [*association.send_c_find(query, StudyRootQueryRetrieveInformationModelFind)]
+        if matches := [identifier for _, identifier in responses if identifier]:
+            return matches[0]
     raise DataVectorError(
         f"{settings.results.title} has no study {study}, or does not tell {settings.title}",
         remedy="let it answer queries (C-FIND) of this node, or mark the result by hand",
@@ -154,50 +201,38 @@ def find_study(study: str, settings: ArchiveSettings) -> Dataset:
 
 
 @contextmanager
-def _associated(settings: ArchiveSettings, *kinds: str) -> Iterator[Association]:
-    """A connection to the archive, for some kinds of objects or questions."""
-    entity, peer, tls = AE(settings.title), settings.results, _tls(settings, server=False)
-    for kind in kinds:
-        entity.add_requested_context(kind)
+def _associated(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Association]:
+    """An association with the archive."""
+    peer = settings.results
+    tls_failures, connections = list[str](), list[evt.Event]()
+    tls = tls_context(settings.tls, lambda _, cause: tls_failures.append(cause), server=False)
+    entity = AE(settings.title)
+    for sop_class in sop_classes:
+        entity.add_requested_context(sop_class)
     entity.acse_timeout = entity.dimse_timeout = entity.network_timeout = entity.connection_timeout = SECONDS
     host, _, port = peer.address.rpartition(":")
     host = host.strip("[]")
-    association = entity.associate(host, int(port), ae_title=peer.title, tls_args=(tls, host) if tls else None)
-    if not association.is_established:
-        why = "refuses this node" if association.is_rejected else "does not answer"
-        if association.rejected_contexts:
-            why = "takes nothing of the kind that this node sends or asks"
+    handlers: Any = [(evt.EVT_CONN_OPEN, connections.append)]
+    tls_args = (tls, host) if tls else None
+    association = entity.associate(host, int(port), ae_title=peer.title, tls_args=tls_args, evt_handlers=handlers)
+    if tls_failures:
         raise TryAgain(
-            f"{peer.title} at {peer.address} {why}",
-            remedy=f"see whether it is there, and knows the AE title {settings.title}",
+            f"TLS with {peer.title} at {peer.address} failed ({tls_failures[0]})",
+            remedy=f"it must use TLS on that port, trust this node's CA, and have a certificate of tls.ca for {host}",
         )
+    if not association.is_established:
+        remedy = f"see whether it is there, and knows the AE title {settings.title}"
+        if association.is_rejected:
+            why = "refuses this node"
+        elif association.rejected_contexts:
+            why = "takes nothing of the kind that this node sends or asks"
+        elif connections:
+            why = "takes the connection, but no association"
+            remedy += "; it may refuse this node's TLS certificate" if tls else "; if it requires TLS, set archive.tls"
+        else:
+            why = "does not answer"
+        raise TryAgain(f"{peer.title} at {peer.address} {why}", remedy=remedy)
     try:
         yield association
     finally:
         association.release()
-
-
-def _tls(settings: ArchiveSettings, *, server: bool) -> ssl.SSLContext | None:
-    """TLS with certificates on both sides, as DICOM has it; None if the settings name none."""
-    if not (tls := settings.tls):
-        return None
-    try:
-        context = _LateHandshake(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-        context.load_verify_locations(tls.ca)
-        context.load_cert_chain(tls.certificate, tls.key)
-    except OSError as error:  # ssl.SSLError is one
-        raise CertificateError(
-            f"archive.tls cannot be used ({error.strerror or error})",
-            remedy="give a certificate, its key without a password, and the archive's authority, as PEM files",
-        ) from error
-    context.verify_mode = ssl.CERT_REQUIRED
-    return context
-
-
-class _LateHandshake(ssl.SSLContext):
-    """Shakes hands when data come, and not while others wait to be let in."""
-
-    def wrap_socket(self, sock: socket, server_side: bool = False, **options: Any) -> ssl.SSLSocket:  # type: ignore[override]
-        if server_side:
-            options["do_handshake_on_connect"] = False
-        return super().wrap_socket(sock, server_side=server_side, **options)

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Protocol
 
+from pydicom.uid import SecondaryCaptureImageStorage
+
 from datavector.archive.asked import Answered, Asked
-from datavector.archive.network import greet, listen, send
-from datavector.archive.result import write_result
-from datavector.archive.settings import ArchiveSettings
-from datavector.archive.studies import (
-    Line,
-    Studies,
-    digest,
-    files_of,
-    numbers_of,
-    open_studies,
-    pictures_of,
+from datavector.archive.completeness import (
+    Headers,
+    Inventory,
+    has_gaps,
+    primary_images,
+    read_images,
+    request_digest,
+    start_inventories,
 )
+from datavector.archive.network import greet, listen, store
+from datavector.archive.result import Result, write_result
+from datavector.archive.settings import ArchiveSettings
+from datavector.archive.statuses import Outcome, Response
+from datavector.archive.studies import Files, Line, Studies, digest, files_of, numbers_of, open_studies
 from datavector.artifacts.base_model import Input
 from datavector.console import counted, say
 from datavector.errors import DataError, DataVectorError, TryAgain
@@ -29,6 +32,20 @@ from datavector.errors import DataError, DataVectorError, TryAgain
 AT_ONCE = 4  # studies
 LOOK_SECONDS = 0.5
 AGAIN_SECONDS = 30.0  # after which a study without an answer is tried again
+RETRY_FOR = timedelta(days=1)  # an object that the archive cannot store now
+MOST_DOUBLINGS = 5  # of AGAIN_SECONDS, between retries of such an object: each retry runs the model
+
+# A report has room for 64 characters of these reasons.
+INTERRUPTED = "the transfer broke off; send the whole study again"
+LATE_IMAGES = "images came after the last answer; send the whole study again"
+
+
+class _NotStoredYet(TryAgain):
+    """The archive cannot store an object now."""
+
+
+class _StillArriving(Exception):
+    """More files of a study came while the model looked at it."""
 
 
 class Models(Protocol):
@@ -48,6 +65,7 @@ class Models(Protocol):
 async def answer_studies(settings: ArchiveSettings, models: Models) -> None:
     """Runs a node until this is cancelled."""
     with open_studies(settings.folder) as studies:
+        start_inventories(settings.folder, studies.results)
         await _Node(settings, models, studies).run()
 
 
@@ -56,6 +74,8 @@ class _Node:
         self._settings, self._models, self._studies = settings, models, studies
         self._working = dict[Path, asyncio.Task[None]]()
         self._again = dict[Path, tuple[float, str]]()  # when to try a study again, and what keeps it waiting
+        self._retries = dict[Path, int]()  # of studies whose result the archive could not store
+        self._settled = dict[Path, dict[str, Response]]()  # their objects that need no retry, by SOPInstanceUID
 
     async def run(self) -> None:
         """Listens, and answers AT_ONCE studies at once."""
@@ -64,7 +84,9 @@ class _Node:
         try:
             while True:
                 self._working = {study: task for study, task in self._working.items() if not task.done()}
-                complete = await asyncio.to_thread(self._studies.complete, self._settings.quiet_seconds)
+                complete = await asyncio.to_thread(
+                    self._studies.complete, self._settings.quiet_seconds, require_release=self._settings.require_release
+                )
                 for study in sorted(complete, key=self._again.__contains__):  # those first that nothing keeps waiting
                     is_due = self._again.get(study, (0.0, ""))[0] < time.monotonic()
                     if is_due and study not in self._working and len(self._working) < AT_ONCE:
@@ -81,53 +103,161 @@ class _Node:
         try:
             files = files_of(study)
             await asyncio.to_thread(greet, self._settings)  # no model is asked in vain
-            pictures = await asyncio.to_thread(pictures_of, files)
-            if pictures:
-                await self._write(study, pictures)
-            else:
-                say("a study without pictures gets no answer")
+            await self._process(study, files)
             await asyncio.to_thread(self._studies.end, study, files)
+            self._retries.pop(study, None)
+            self._settled.pop(study, None)
             if self._again.pop(study, None) and not self._again:
                 say("all studies are answered again")
+        except _StillArriving:
+            return
         except Exception as error:  # the others go on, whatever this one has
             why = str(error) if isinstance(error, DataVectorError | OSError) else f"{type(error).__name__}: {error}"
             if why not in {each for _, each in self._again.values()}:
                 say(f"a study waits, and is tried again: {why}")
-            self._again[study] = time.monotonic() + AGAIN_SECONDS, why
+            delay = AGAIN_SECONDS
+            if isinstance(error, _NotStoredYet):
+                retries = self._retries.get(study, 0)
+                self._retries[study] = retries + 1
+                delay *= 2 ** min(retries, MOST_DOUBLINGS)
+            self._again[study] = time.monotonic() + delay, why
 
-    async def _write(self, study: Path, pictures: Sequence[Path]) -> None:
-        """Asks the model, and sends its answer, unless this version has answered before."""
-        results, asked = self._studies.results, digest([study.name, *(file.name for file in pictures)])
+    async def _process(self, study: Path, files: Files) -> None:
+        """Answer a study if it is whole, and remember its images."""
+        series = self._settings.series
+        images = await asyncio.to_thread(read_images, files)
+        primary = await asyncio.to_thread(primary_images, images, series)
+        inventory = await asyncio.to_thread(Inventory.read, self._settings.folder, study.name)
+        earlier = inventory.instances(series)
+        present = {file.stem for file in primary}
+        lacks_series = bool(series and images and not earlier)  # the answer then says so
+        if not primary and not lacks_series:
+            say("files without a study's own images, such as localizers, screen captures or reports, get no answer")
+            return
+        if not earlier <= present or not await asyncio.to_thread(inventory.covers_requests, study, images):
+            say(
+                "a part of an answered study has come, and gets no score: send the whole study again; "
+                f"if images were deleted from it, remove {inventory.path} first"
+            )
+            if present - earlier:
+                await self._write(study, files, images, refusal=LATE_IMAGES)
+        elif self._settings.require_release and self._studies.is_interrupted(study):
+            if present != earlier:
+                await self._write(study, files, images, refusal=INTERRUPTED)
+        else:
+            await self._write(study, files, images)
+            inventory.requests.clear()
+        inventory.add(primary)
+        await asyncio.to_thread(inventory.write)
+
+    async def _write(self, study: Path, files: Files, images: Headers, refusal: str = "") -> None:
+        """Send the model's answer, or "no answer" for the reason `refusal`, unless the archive has it already."""
+        results = self._studies.results
         version = self._models.version_of(self._settings.model)
         await self._demand_valid(version)
-        begun, state = await asyncio.to_thread(results.find, asked, version)
-        if state == "sent":
+        request = request_digest(study, images)
+        line = await asyncio.to_thread(results.find, request, version)
+        if not _has_page(line):
+            answered = _no_answer(refusal, version, images) if refusal else await self._ask(study, images, version)
+            # An answer with a defect gets a digest of its own, so that it does not block the repaired study.
+            if defects := _defects(answered):
+                request = digest([request, *defects])
+            line = await asyncio.to_thread(results.find, request, answered.version)
+        if _has_page(line):
             say(f"a study has come again, and {version} has answered before")
             return
+        if await asyncio.to_thread(files_of, study) != files:
+            raise _StillArriving
         # What was on its way when this program ended may have arrived, and says when it was asked for.
-        now = datetime.fromisoformat(begun) if begun else datetime.now(UTC)
+        resumed = line if line and line.state == "sending" else None
+        now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
+        size = counted(len(images), "picture")
+        partial = _why_partial(answered, images)
         try:
-            answered = await self._models.ask_about(study, self._settings)
+            result = await asyncio.to_thread(write_result, answered.asked, answered.input, now, request, partial)
+        except DataError as error:
+            say(f"a study of {size} gets no answer: {error}")
+            return
+        objects, study_uid = [numbers_of(dataset) for dataset in result], str(result.page.StudyInstanceUID)
+        line = Line(now.isoformat(timespec="seconds"), answered.version, study_uid, request, objects, "sending")
+        if not resumed:
+            await asyncio.to_thread(results.add, line)  # what may be in the archive can be found, whatever ends this
+        await self._demand_valid(answered.version)  # who revokes it now finds the line
+        stored = await asyncio.to_thread(self._deliver, study, result, retry=datetime.now(UTC) - now < RETRY_FOR)
+        line = line._replace(objects=stored, state="sent") if stored else line._replace(state="refused")
+        await asyncio.to_thread(results.add, line)
+        if error_text := answered.asked[0].said.get("error"):
+            say(f"a study of {size} gets no score: {error_text}")
+        elif stored:
+            say(f"{answered.version} has answered about a study of {size}")
+
+    async def _ask(self, study: Path, images: Headers, version: str) -> Answered:
+        try:
+            return await self._models.ask_about(study, self._settings)
         except DataError as error:
             if error.may_pass:
                 raise
-            # For ever: whoever waits for an answer is told so.
-            about = Asked({"error": error.message, "version": version}, [(pictures[0], 0)])
-            answered = Answered([about], Input(1, (0, 0, 0), (1, 1, 1)))
-        try:
-            result = await asyncio.to_thread(write_result, answered.asked, answered.input, now, asked)
-        except DataError as error:
-            say(f"a study of {counted(len(pictures), 'picture')} gets no answer: {error}")
-            return
-        written, study_uid = [numbers_of(each) for each in result], str(result.page.StudyInstanceUID)
-        line = Line(now.isoformat(timespec="seconds"), answered.version, study_uid, asked, written, "sending")
-        await asyncio.to_thread(results.add, line)  # what may be in the archive can be found, whatever ends this
-        await self._demand_valid(answered.version)  # who revokes it now finds the line
-        await asyncio.to_thread(send, result, self._settings)
-        await asyncio.to_thread(results.add, line._replace(state="sent"))
-        say(f"{answered.version} has answered about a study of {counted(len(pictures), 'picture')}")
+            return _no_answer(error.message, version, images)
+
+    def _deliver(self, study: Path, result: Result, *, retry: bool) -> list[list[str]]:
+        """Store the page, then the report. Returns the UIDs of the objects that the archive has, or may have.
+
+        Raises:
+            TryAgain: the archive is away, or, if `retry` is set, cannot store an object now.
+        """
+        title, settled = self._settings.results.title, self._settled.setdefault(study, {})
+        pending = list[str]()
+        for name, dataset in (("page", result.page), ("report", result.report)):
+            if dataset.SOPInstanceUID in settled:
+                continue
+            response = store(dataset, self._settings)
+            # Some archives fail on every report without saying why. People need the page, so only that is retried.
+            may_pass = response.outcome is Outcome.BUSY or (response.outcome is Outcome.FAILED and name == "page")
+            if may_pass and retry:
+                pending.append(f"the {name} ({response.reason})")
+                continue
+            settled[dataset.SOPInstanceUID] = response
+            if response.outcome is not Outcome.STORED:
+                say(f"{title} does not take the {name} ({response.reason}), which is given up; see its log")
+        if pending:
+            raise _NotStoredYet(f"{title} cannot store {' and '.join(pending)} now", remedy="see its log")
+        kept = (Outcome.STORED, Outcome.FAILED)
+        return [numbers_of(dataset) for dataset in result if settled[dataset.SOPInstanceUID].outcome in kept]
 
     async def _demand_valid(self, version: str) -> None:
         """Raises TryAgain if a version no longer counts."""
         if await asyncio.to_thread(self._studies.results.is_revoked, version):
             raise TryAgain(f"the answers of {version} were revoked", remedy="give `datavector serve` another release")
+
+
+def _has_page(line: Line | None) -> bool:
+    """True if the archive has the page of an answer."""
+    if line is None or line.state != "sent":
+        return False
+    return any(sop_class == SecondaryCaptureImageStorage for sop_class, _, _ in line.objects)
+
+
+def _no_answer(reason: str, version: str, images: Headers) -> Answered:
+    about = Asked({"error": reason, "version": version}, [(min(images), 0)])
+    return Answered([about], Input(1, (0, 0, 0), (1, 1, 1)))
+
+
+def _defects(answered: Answered) -> list[str]:
+    """What keeps an answer from having scores for all its images; empty if nothing does."""
+    defects = [f"{answered.unreadable} unreadable"] if answered.unreadable else []
+    for index, asked in enumerate(answered.asked):
+        if "error" in asked.said:
+            defects.append(asked.said["error"])
+        elif asked.said["unfamiliar"]:
+            defects.append(f"{index} out of distribution")
+    return defects
+
+
+def _why_partial(answered: Answered, images: Headers) -> str:
+    """Why scores may rest on a part of the study; "" if nothing suggests that."""
+    if "error" in answered.asked[0].said:
+        return ""
+    if answered.unreadable:
+        return f"{counted(answered.unreadable, 'image')} could not be read."
+    used = {file for asked in answered.asked for file, _ in asked.pictures}
+    return "the instance numbers have gaps, so images may be missing." if has_gaps(images, used) else ""

@@ -47,13 +47,18 @@ class Text(NamedTuple):
     size: int = 18
 
 
-def draw_page(version: str, now: datetime, blocks: Sequence[Block], notes: Sequence[str]) -> NDArray[np.uint8]:
+def draw_page(
+    version: str, now: datetime, blocks: Sequence[Block], notes: Sequence[str], partial: str = ""
+) -> NDArray[np.uint8]:
     """The page: uint8, shape (height, width, 3).
 
     Args:
         notes: sentences about what was left out.
+        partial: why the scores may rest on a part of the study; it stands above them.
     """
     lines = [*_head(version), (Text(MARGIN, f"Asked on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
+    if partial:
+        lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial}", YELLOW),), ()]
     pictures = dict[int, NDArray[np.uint8]]()
     for block in blocks[:MOST_BLOCKS]:
         pictures[len(lines)] = block.seen

@@ -38,26 +38,20 @@ from numpy.typing import NDArray
 from pydicom import DataElement, Dataset, dcmread
 from pydicom.sr.codedict import codes
 from pydicom.uid import SecondaryCaptureImageStorage
-from pydicom.valuerep import DA, TM
 
 from datavector.archive.asked import Asked
+from datavector.archive.identification import KEYWORDS, copy_identification, placeholder_identification
 from datavector.archive.page import PICTURE, Block, draw_page, thresholds
 from datavector.artifacts.base_model import Input
 from datavector.data import MAKER, Images, Picture, Record
 from datavector.errors import DataError
 from datavector.names import called
 
-SCHEME, UTF8 = "99DATAVECTOR", "ISO_IR 192"
+SCHEME = "99DATAVECTOR"
 YES, NO = CodedConcept("373066001", "SCT", "Yes"), CodedConcept("373067005", "SCT", "No")
 UNKNOWN = CodedConcept("261665006", "SCT", "Unknown")
-# What both objects say of the patient and the study. Without the ones that follow, no archive finds the study.
-COPIED = (
-    "PatientName", "PatientID", "PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime",
-    "AccessionNumber", "ReferringPhysicianName",
-)  # fmt: skip
 NEEDED = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "StudyInstanceUID")
 SHOWN = ("SeriesNumber", "InstanceNumber", "NumberOfFrames", "BurnedInAnnotation")
-TOLD = (*COPIED, *NEEDED, *SHOWN, "SpecificCharacterSet")
 
 warnings.filterwarnings("ignore", module="pydicom|highdicom")  # which quote headers
 
@@ -69,7 +63,7 @@ class Result(NamedTuple):
     page: Dataset
 
 
-def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str = "") -> Result:
+def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str = "", partial: str = "") -> Result:
     """The report and the page about a study.
 
     Args:
@@ -78,6 +72,7 @@ def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str 
         now: in UTC. Both say it, as a study may get several answers.
         name: of what was asked. Written again for the same model, both objects have the same UIDs, so that an archive
             has them once. Without a name these are new.
+        partial: a sentence on why the answer may rest on a part of the study; "" if nothing suggests that.
     Raises:
         DataError: a file is no DICOM, or says not to which study it belongs.
     """
@@ -90,18 +85,28 @@ def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str 
         if element.keyword == "ReferencedSOPInstanceUID":
             item.ReferencedSOPClassUID = kinds[element.value]
 
-    found = Result(_report(asked, headers), _page(asked, headers, input, now))
-    found.report.walk(put_back)
-    for each in found:
-        each.SpecificCharacterSet = UTF8
-        each.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
-    if name:
-        for kind, each in found._asdict().items():
-            each.SeriesInstanceUID, each.SOPInstanceUID = (
-                _uid(name, asked[0].said["version"], kind, number) for number in ("series", "instance")
-            )
-            each.file_meta.MediaStorageSOPInstanceUID = each.SOPInstanceUID
-    return found
+    result = Result(_report(asked, headers, partial=bool(partial)), _page(asked, headers, input, now, partial))
+    result.report.walk(put_back)
+    for kind, dataset in result._asdict().items():
+        dataset.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
+        if name:
+            make_repeatable(dataset, now, name, asked[0].said["version"], kind)
+        source = dcmread(asked[0].pictures[0][0], force=True, stop_before_pixels=True, specific_tags=list(KEYWORDS))
+        copy_identification(source, dataset)
+    return result
+
+
+def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
+    """Derive the UIDs and times of an object from its names, so that a retry sends the same object."""
+    dataset.SeriesInstanceUID = _uid(*names, "series")
+    dataset.SOPInstanceUID = dataset.file_meta.MediaStorageSOPInstanceUID = _uid(*names, "instance")
+    generated = (element for element in dataset.iterall() if element.keyword == "UID")  # of tracking and the observer
+    for index, element in enumerate(generated):
+        element.value = _uid(*names, str(index))
+    local = created.astimezone()
+    for prefix in ("Content{}", "InstanceCreation{}", "{}OfSecondaryCapture"):
+        if prefix.format("Date") in dataset:
+            dataset.update({prefix.format("Date"): f"{local:%Y%m%d}", prefix.format("Time"): f"{local:%H%M%S}"})
 
 
 def _uid(*names: str) -> str:
@@ -110,17 +115,20 @@ def _uid(*names: str) -> str:
 
 
 def _header(path: Path) -> Dataset:
-    """What a file says of its patient, its study and itself.
+    """What a file says of itself, without its patient.
 
     Raises:
         DataError: it does not say to which study it belongs.
     """
     try:
-        given = dcmread(path, force=True, stop_before_pixels=True, specific_tags=list(TOLD))
-        found = clean(given)
+        given = dcmread(path, force=True, stop_before_pixels=True, specific_tags=[*NEEDED, *SHOWN])
+        header = placeholder_identification()
         for name in NEEDED:
-            setattr(found, name, given[name].value)
-        return found
+            setattr(header, name, given[name].value)
+        for name in SHOWN:
+            with suppress(Exception):  # absent or damaged
+                setattr(header, name, str(given[name].value))
+        return header
     except Exception as error:  # no DICOM, or a damaged file: pydicom raises nearly anything
         raise DataError(
             f"{called(path)} does not say to which DICOM study it belongs, so that no answer can be written there",
@@ -133,38 +141,13 @@ def study_of(path: Path) -> str:
     return str(_header(path).StudyInstanceUID)
 
 
-def clean(given: Dataset) -> Dataset:
-    """Patient and study of a header, in UTF-8. What is damaged or missing is empty, as the standard wants it."""
-    found = Dataset()
-    found.SpecificCharacterSet = UTF8
-    for name in COPIED:
-        setattr(found, name, "")
-    for name in (*COPIED, *SHOWN):
-        with suppress(Exception):
-            setattr(found, name, READ.get(name, str)(str(given[name].value)))
-    if found.PatientSex not in ("F", "M", "O"):
-        found.PatientSex = ""
-    return found
-
-
-def _date(text: str) -> str:
-    return f"{DA(text):%Y%m%d}"
-
-
-def _time(text: str) -> str:
-    return str(TM(text.replace(":", "")) or "")
-
-
-READ = {"PatientBirthDate": _date, "StudyDate": _date, "StudyTime": _time}  # also as old files have them
-
-
-def _report(asked: Sequence[Asked], headers: Mapping[Path, Dataset]) -> Dataset:
+def _report(asked: Sequence[Asked], headers: Mapping[Path, Dataset], *, partial: bool) -> Dataset:
     model = asked[0].said["version"]
     device = DeviceObserverIdentifyingAttributes(uid=UID(), name=MAKER, manufacturer_name=MAKER, model_name=model)
     content = MeasurementReport(
         observation_context=ObservationContext(observer_device_context=ObserverContext(codes.DCM.Device, device)),
         procedure_reported=CodedConcept("363679005", "SCT", "Imaging procedure"),
-        imaging_measurements=[group for each in asked for group in _groups(each, headers)],
+        imaging_measurements=[group for each in asked for group in _groups(each, headers, partial=partial)],
         title=codes.DCM.ImagingMeasurementReport,
     )
     return EnhancedSR(
@@ -176,7 +159,9 @@ def _report(asked: Sequence[Asked], headers: Mapping[Path, Dataset]) -> Dataset:
     )
 
 
-def _groups(asked: Asked, headers: Mapping[Path, Dataset]) -> list[MeasurementsAndQualitativeEvaluations]:
+def _groups(
+    asked: Asked, headers: Mapping[Path, Dataset], *, partial: bool
+) -> list[MeasurementsAndQualitativeEvaluations]:
     """A group for each class, with the picture that decided about it. Of an unfamiliar study only that is said."""
     said, use = asked.said, _code("research", "Research only, no medical device")
     unfamiliar = {True: YES, False: NO, None: UNKNOWN}[said.get("unfamiliar")]
@@ -184,6 +169,8 @@ def _groups(asked: Asked, headers: Mapping[Path, Dataset]) -> list[MeasurementsA
         QualitativeEvaluation(_code("use", "Use of this answer"), use),
         QualitativeEvaluation(_code("unfamiliar", "Unlike all that the model knows"), unfamiliar),
     ]
+    if partial:
+        about.append(QualitativeEvaluation(_code("partial", "Partial study"), YES))
 
     def group(name: str, picture: Picture, **found: Any) -> MeasurementsAndQualitativeEvaluations:
         path, frame = picture
@@ -218,7 +205,9 @@ def _code(name: str, meaning: str) -> CodedConcept:
     return CodedConcept(hashlib.sha256(name.encode()).hexdigest()[:16], SCHEME, meaning[:64])
 
 
-def _page(asked: Sequence[Asked], headers: Mapping[Path, Dataset], input: Input, now: datetime) -> Dataset:
+def _page(
+    asked: Sequence[Asked], headers: Mapping[Path, Dataset], input: Input, now: datetime, partial: str
+) -> Dataset:
     blocks = []
     for each in asked:
         (path, frame), seen = each.pictures[0], np.zeros((3, PICTURE, PICTURE), np.uint8)
@@ -231,7 +220,7 @@ def _page(asked: Sequence[Asked], headers: Mapping[Path, Dataset], input: Input,
     # Pages are for everybody who may see the study, and names of files are not: notes end before they name one.
     notes = [note.partition(", the first ")[0] for each in asked for note in each.said.get("left_out", ())]
     model = asked[0].said["version"]
-    page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes), model)
+    page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial), model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # it shows pictures that may name the patient
     return page

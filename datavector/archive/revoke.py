@@ -13,10 +13,12 @@ from highdicom.ko import KeyObjectSelection, KeyObjectSelectionDocument
 from pydicom import Dataset
 from pydicom.sr.codedict import codes
 
-from datavector.archive.network import find_study, greet, send
+from datavector.archive.identification import copy_identification, placeholder_identification
+from datavector.archive.network import find_study, greet, store
 from datavector.archive.page import draw_note
-from datavector.archive.result import UTF8, clean, made, make_page
+from datavector.archive.result import made, make_page, make_repeatable
 from datavector.archive.settings import ArchiveSettings
+from datavector.archive.statuses import Outcome
 from datavector.archive.studies import Line, Results
 from datavector.errors import DataVectorError, TryAgain, UsageError
 
@@ -37,18 +39,18 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
         )
     if not results.is_revoked(version):
         results.add(Line(_now(), version, "", "", [], "revoked"))
-    lines = [line for line in results.answers() if line.version == version and line.state != "revoked"]
+    lines = [line for line in results.answers() if line.version == version and line.state not in ("revoked", "refused")]
     if lines:
         greet(settings)
     for line in lines:
         try:
-            _mark(line, settings)
+            remark = _mark(line, settings)
         except DataVectorError as error:
             yield f"{line.study} is not marked: {error.message}"
             left += 1
         else:
             results.add(line._replace(time=_now(), state="revoked"))
-            yield f"{line.study} is marked"
+            yield f"{line.study} is marked{remark}"
     if left:
         raise TryAgain(
             f"{left} of {len(lines)} answers are not marked",
@@ -60,24 +62,40 @@ def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
-def _mark(line: Line, settings: ArchiveSettings) -> None:
-    told = find_study(line.study, settings)
-    written = [_written(line.study, each, told) for each in line.objects]
+def _mark(line: Line, settings: ArchiveSettings) -> str:
+    """Send the page and the rejection note for an answer. Returns a remark if the archive takes only the page.
+
+    Raises:
+        DataVectorError: the page is not stored, or the note is worth a retry.
+    """
+    identification = find_study(line.study, settings)
+    written = [_reference(line.study, uids) for uids in line.objects]
     note = KeyObjectSelectionDocument(
         evidence=written,
         content=KeyObjectSelection(codes.DCM.RejectedForPatientSafetyReasons, written),
         **made(line.version, series=9003),
     )
-    said = f"The answer of {line.time[:16].replace('T', ' ')} UTC no longer counts: its model was revoked."
-    page = make_page(written[0], draw_note(line.version, said), line.version)
-    note.SpecificCharacterSet = page.SpecificCharacterSet = UTF8
-    note.SeriesDescription = page.SeriesDescription = "DataVector: an answer no longer counts"
-    send([note, page], settings)
+    text = f"The answer of {line.time[:16].replace('T', ' ')} UTC no longer counts: its model was revoked."
+    page = make_page(written[0], draw_note(line.version, text), line.version)
+    for dataset in (page, note):
+        dataset.SeriesDescription = "DataVector: an answer no longer counts"
+        make_repeatable(dataset, datetime.now(UTC), written[0].SOPInstanceUID, "revocation", dataset.Modality)
+        copy_identification(identification, dataset)
+    page_response = store(page, settings)
+    note_response = store(note, settings)
+    title = settings.results.title
+    if page_response.outcome is not Outcome.STORED:
+        raise TryAgain(f"{title} does not take the page ({page_response.reason})", remedy="see its log")
+    if note_response.outcome is Outcome.BUSY:
+        raise TryAgain(f"{title} has the page, but not the note ({note_response.reason})", remedy="see its log")
+    if note_response.outcome is Outcome.STORED:
+        return ""
+    return f" by the page alone: {title} does not take the rejection note ({note_response.reason})"
 
 
-def _written(study: str, numbers: Sequence[str], told: Dataset) -> Dataset:
+def _reference(study: str, uids: Sequence[str]) -> Dataset:
     """What is needed of an earlier result to refer to it."""
-    found = clean(told)
-    found.StudyInstanceUID = study
-    found.SOPClassUID, found.SeriesInstanceUID, found.SOPInstanceUID = numbers
-    return found
+    reference = placeholder_identification()
+    reference.StudyInstanceUID = study
+    reference.SOPClassUID, reference.SeriesInstanceUID, reference.SOPInstanceUID = uids
+    return reference

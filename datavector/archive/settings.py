@@ -48,3 +48,6 @@ class ArchiveSettings(Section):
     quiet_seconds: float = Field(
         default=60, gt=0, description="A study is complete when nothing of it has come for so long."
     )
+    require_release: bool = Field(
+        default=True, description="A transfer that ends without A-RELEASE is incomplete, and its study gets no score."
+    )

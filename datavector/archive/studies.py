@@ -2,6 +2,8 @@
 
     arriving/           files that have not arrived as a whole
     waiting/<study>/    the files of a study
+    transfers/          an empty file for each transfer that is under way or broke off, named after its study
+    received/           digests of the images of answered studies (`datavector.archive.completeness`)
     ended/              studies that are being removed
     results.jsonl       what became of each answer: no patient, but numbers that the archive knows
 
@@ -17,14 +19,15 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from pydicom import Dataset, dcmread
 
-from datavector.data import MAKER, identify, no_pictures
-from datavector.errors import ReleaseError, UnreadableData, UsageError
+from datavector.data import MAKER
+from datavector.errors import ReleaseError, UsageError
 from datavector.files import claim_folder, fsync, locked
 
 if TYPE_CHECKING:
@@ -48,17 +51,37 @@ def open_studies(folder: Path) -> Iterator[Studies]:
         yield Studies(folder)
 
 
+@dataclass
+class _Transfer:
+    """The files of one study that come over one association.
+
+    Attributes:
+        marker: exists until the transfer ends in order, so that it also outlasts a crash.
+        refused: the names of files that could not be kept.
+    """
+
+    study: Path
+    marker: Path
+    last_file: float = field(default_factory=time.monotonic)
+    refused: set[str] = field(default_factory=set)
+
+    def finish(self) -> None:
+        if not self.refused:
+            self.marker.unlink(missing_ok=True)
+
+
 class Studies:
     """The folder of a node."""
 
     def __init__(self, folder: Path) -> None:
         self._waiting, self._ended, self.results = folder / "waiting", folder / "ended", Results(folder)
+        self._markers = folder / "transfers"
         shutil.rmtree(self._ended, ignore_errors=True)
-        for each in (self._waiting, self._ended):
-            each.mkdir(exist_ok=True)
+        for subfolder in (self._waiting, self._ended, self._markers):
+            subfolder.mkdir(exist_ok=True)
         for study in self._waiting.iterdir():
             os.utime(study)  # if its sender was interrupted, the rest may come now
-        self._coming: dict[Association, Path] = {}  # the study of which an open association has brought files last
+        self._transfers: dict[Association, _Transfer] = {}  # the latest one of each open association
         self._lock = Lock()  # no study ends while a file of it comes
 
     def keep(self, arrived: Path, association: Association) -> None:
@@ -66,14 +89,50 @@ class Studies:
         header = dcmread(arrived, stop_before_pixels=True, specific_tags=list(NAMES))
         if header.get("Manufacturer") == MAKER:
             return
-        study, name = (digest([str(header.get(each, ""))]) for each in NAMES[:2])
+        study, name = (digest([str(header.get(keyword, ""))]) for keyword in NAMES[:2])
+        folder = self._waiting / study
+        with self._lock:
+            transfer = self._transfer_of(association, folder)
+            transfer.refused.add(name)
         fsync(arrived)
         with self._lock:
-            folder = self._waiting / study
             folder.mkdir(exist_ok=True)
-            self._coming[association] = folder
             arrived.rename(folder / f"{name}.dcm")
             fsync(folder)
+            transfer.refused.discard(name)
+            transfer.last_file = time.monotonic()
+
+    def _transfer_of(self, association: Association, study: Path) -> _Transfer:
+        """The transfer to which a file belongs. A new one counts as resuming those of its study that broke off."""
+        transfer = self._transfers.get(association)
+        if transfer and transfer.study == study:
+            return transfer
+        if transfer:
+            transfer.finish()
+        broken = self._broken_markers(study)
+        marker = self._markers / f"{study.name}.{time.time_ns()}"
+        marker.touch()
+        fsync(self._markers)
+        transfer = self._transfers[association] = _Transfer(study, marker)
+        for old_marker in broken:
+            old_marker.unlink()
+        return transfer
+
+    def _broken_markers(self, study: Path) -> set[Path]:
+        under_way = {transfer.marker for transfer in self._transfers.values()}
+        return {*self._markers.glob(f"{study.name}.*")} - under_way
+
+    def is_interrupted(self, study: Path) -> bool:
+        """True if the latest transfer of a study broke off, or lost a file."""
+        with self._lock:
+            lost_file = any(transfer.refused for transfer in self._transfers.values() if transfer.study == study)
+            return lost_file or bool(self._broken_markers(study))
+
+    def release(self, association: Association) -> None:
+        """Notes that a sender has ended its association in order."""
+        with self._lock:
+            if transfer := self._transfers.get(association):
+                transfer.finish()
 
     def close(self, association: Association) -> None:
         """Notes that nothing more comes over an association, and removes a file of which a part has come."""
@@ -81,22 +140,31 @@ class Studies:
             left.close()
             Path(left.name).unlink(missing_ok=True)
         with self._lock:
-            if (folder := self._coming.pop(association, None)) is not None:
-                with suppress(FileNotFoundError):
-                    os.utime(folder)  # the study is quiet from now on
+            if (transfer := self._transfers.pop(association, None)) is None:
+                return
+            if left is None and time.monotonic() - transfer.last_file > LONGEST_SECONDS:
+                transfer.finish()  # the sender only kept its association open
+            with suppress(FileNotFoundError):
+                os.utime(transfer.study)  # the study is quiet from now on
 
-    def complete(self, quiet_seconds: float) -> list[Path]:
-        """The studies of which nothing has come for so long, the oldest first."""
-        now, found = time.time(), []
-        for association in [each for each in self._coming.copy() if not each.is_alive()]:
+    def complete(self, quiet_seconds: float, *, require_release: bool = True) -> list[Path]:
+        """The studies of which nothing has come for so long, the oldest first.
+
+        A sender that is still connected, or whose transfer broke off, has LONGEST_SECONDS to go on.
+        """
+        for association in [candidate for candidate in self._transfers.copy() if not candidate.is_alive()]:
             self.close(association)  # it has ended in the middle of a file for which there was no room
-        coming = {*self._coming.copy().values()}
+        unfinished = {transfer.study.name for transfer in self._transfers.copy().values()}
+        if require_release:
+            unfinished |= {marker.stem for marker in self._markers.iterdir()}
+        now, quiet = time.time(), []
         for folder in self._waiting.iterdir():
             with suppress(FileNotFoundError):
                 came = folder.stat().st_mtime
-                if abs(now - came) > (LONGEST_SECONDS if folder in coming else quiet_seconds):  # the clock may jump
-                    found.append((came, folder))
-        return [folder for _, folder in sorted(found)]
+                needed = max(LONGEST_SECONDS, quiet_seconds) if folder.name in unfinished else quiet_seconds
+                if abs(now - came) > needed:  # the clock may jump
+                    quiet.append((came, folder))
+        return [folder for _, folder in sorted(quiet)]
 
     def end(self, study: Path, files: Files) -> None:
         """Removes a study, unless others than these files are there by now: then all are answered together."""
@@ -104,29 +172,14 @@ class Studies:
         with self._lock:
             if files_of(study) == files:
                 study.rename(ended)  # at once: of half a study nobody must be asked
+                for marker in self._broken_markers(study):
+                    marker.unlink()
         shutil.rmtree(ended, ignore_errors=True)
 
 
 def files_of(study: Path) -> Files:
     """The files of a study that have come."""
     return {file: file.stat().st_ino for file in sorted(study.glob("*.dcm"))}
-
-
-def pictures_of(files: Files) -> list[Path]:
-    """Those at which a model may look.
-
-    Raises:
-        UnreadableData: some cannot be read now.
-    """
-    headers = dict[Path, Any]()
-    for file in files:
-        try:
-            headers[file] = identify(file)
-        except UnreadableData as error:
-            if error.may_pass:
-                raise
-    others = no_pictures(headers)
-    return [file for file, header in headers.items() if header.frames and file not in others]
 
 
 class Line(NamedTuple):
@@ -139,7 +192,8 @@ class Line(NamedTuple):
         asked: the digest of the pictures that the answer is about.
         objects: the UIDs of what was written: class, series and instance of each.
         state: "written" into a folder; or "sending" before anything leaves, "sent" once the archive has it, and
-            "revoked" once it is marked there. A revoked line without objects is about the version as a whole.
+            "revoked" once it is marked there; "refused" if the archive took no object. A revoked line
+            without objects is about the version as a whole.
     """
 
     time: str
@@ -156,7 +210,7 @@ class Results:
     def __init__(self, folder: Path) -> None:
         self.path = folder / "results.jsonl"
         self._end = 0  # as far as the list was read
-        self._asked, self._revoked = dict[tuple[str, str], tuple[str, str]](), set[str]()
+        self._asked, self._revoked = dict[tuple[str, str], Line](), set[str]()
 
     def _lines(self, begin: int = 0) -> Iterator[tuple[int, Line]]:
         """The lines from a place on, each with the place where it ends. Half a line, after a power cut, is none."""
@@ -173,8 +227,14 @@ class Results:
                     yield begin, Line(**told)
 
     def answers(self) -> list[Line]:
-        """The last line about each answer."""
-        return [*{line.objects[0][2]: line for _, line in self._lines() if line.objects}.values()]
+        """The last line about each answer. Lines of one answer share an object, but may omit a refused one."""
+        latest, first_uid = dict[str, Line](), dict[str, str]()
+        for _, line in self._lines():
+            if uids := [instance for _, _, instance in line.objects]:
+                key = next((first_uid[uid] for uid in uids if uid in first_uid), uids[0])
+                first_uid |= dict.fromkeys(uids, key)
+                latest[key] = line
+        return [*latest.values()]
 
     def add(self, line: Line) -> None:
         """Appends a line, which is on the disk when this returns."""
@@ -187,10 +247,10 @@ class Results:
             file.write(f"{text}\n".encode())
         fsync(self.path)
 
-    def find(self, asked: str, version: str) -> tuple[str, str]:
-        """When a version was asked about these very pictures, and the state of its answer; both "" if it was not."""
+    def find(self, asked: str, version: str) -> Line | None:
+        """The last line about a version's answer to these very pictures."""
         self._read_on()
-        return self._asked.get((asked, version), ("", ""))
+        return self._asked.get((asked, version))
 
     def is_revoked(self, version: str) -> bool:
         """True if a version no longer counts, also if another process has said so."""
@@ -203,7 +263,7 @@ class Results:
             if line.state == "revoked":
                 self._revoked.add(line.version)
             else:
-                self._asked[line.asked, line.version] = line.time, line.state
+                self._asked[line.asked, line.version] = line
 
 
 def numbers_of(each: Dataset) -> list[str]:

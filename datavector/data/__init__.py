@@ -10,7 +10,12 @@ from datavector.data.checks.records import DataSummary as DataSummary
 from datavector.data.checks.result import Checked as Checked
 from datavector.data.checks.result import check as check
 from datavector.data.checks.result import compare as compare
+from datavector.data.dicom import CAPTURES as CAPTURES
 from datavector.data.dicom import MAKER as MAKER
+from datavector.data.dicom import SCOUTS as SCOUTS
+from datavector.data.dicom import SCREENS as SCREENS
+from datavector.data.dicom import VIEWS as VIEWS
+from datavector.data.dicom import Identity as Identity
 from datavector.data.dicom import identify as identify
 from datavector.data.dicom import is_dicom as is_dicom
 from datavector.data.folder import is_aside as is_aside

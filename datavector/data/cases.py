@@ -20,6 +20,7 @@ import numpy as np
 
 from datavector.console import counted, listed, progress
 from datavector.data.decode import pictures_in
+from datavector.data.dicom import VIEWS
 from datavector.data.folder import possible_images
 from datavector.data.formats import VOLUMES, extension, stem
 from datavector.data.headers import no_pictures, pictures_of, read_headers, tell_kinds, tell_settled
@@ -30,7 +31,6 @@ from datavector.errors import DataError
 from datavector.labels import JOINED, Classes
 from datavector.names import plain
 
-VIEWS = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")  # modalities without slices
 MANY = Classes(pictures=2)  # all kinds of files that cases have
 
 

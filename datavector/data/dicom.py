@@ -55,6 +55,7 @@ KINDS = {  # of files that are no ordinary pictures, by modality, a word in the 
     "PATIENT_INFO": SCREENS, "RESULTS": SCREENS, "SCREEN SAVE": SCREENS, "Secondary": CAPTURES,
     "Processing": RAW,
 }  # fmt: skip
+VIEWS = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")  # modalities without slices
 NO_PICTURE = "waveform or other object"
 MAKER, ANSWER = "DataVector", "model's answer"  # as `datavector.archive` writes them into studies
 PALETTE = "PALETTE COLOR"

@@ -324,7 +324,8 @@ class Models:
             notes += [f"{counted(len(errors), 'picture')} left out, which cannot be read."]
         last = asked[-1].said
         asked[-1] = asked[-1]._replace(said={**last, "left_out": [*last["left_out"], *notes]})
-        return Answered(asked, model.input)
+        decoded = sum(len(answer.pictures) for answer in asked)
+        return Answered(asked, model.input, unreadable=len(found.pictures) - decoded)
 
     def _told(self, served: Served, answer: dict[str, Any]) -> dict[str, Any]:
         """A model's answer, with what the server knows besides."""

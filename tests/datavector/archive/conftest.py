@@ -1,14 +1,19 @@
 from __future__ import annotations
 
-from collections.abc import Callable
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from datavector.archive import node
+from datavector.archive.settings import ArchiveSettings, Peer
 from datavector.labels import Classes
+from tests.datavector.archive.pacs import Archive
 from tests.datavector.release.samples import CLASSES, release_of
 from tests.dicom import write_dicom
+from tests.integration.processes import free_port
 
 Scan = Callable[..., list[Path]]
 
@@ -42,3 +47,46 @@ def scan(tmp_path: Path) -> Scan:
         ]
 
     return write
+
+
+@pytest.fixture
+def archive() -> Iterator[Archive]:
+    found = Archive(free_port())
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def settings(archive: Archive, tmp_path: Path) -> ArchiveSettings:
+    return ArchiveSettings(
+        folder=tmp_path / "node",
+        results=Peer(title="PACS", address=f"127.0.0.1:{archive.port}"),
+        senders={"PACS": "127.0.0.1"},
+        listen=f"127.0.0.1:{free_port()}",
+        quiet_seconds=0.2,
+    )
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> tuple[Path, Path]:
+    """A certificate for both sides, which has signed itself, and its key."""
+    return self_signed(tmp_path / "node", "DNS:localhost,IP:127.0.0.1")
+
+
+def self_signed(stem: Path, hosts: str) -> tuple[Path, Path]:
+    certificate, key = stem.with_suffix(".crt"), stem.with_suffix(".key")
+    names = f"subjectAltName={hosts}"
+    subprocess.run(
+        ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2",
+         "-subj", f"/CN={stem.name}", "-addext", names, "-keyout", key, "-out", certificate],
+        check=True, capture_output=True,
+    )  # fmt: skip
+    return certificate, key
+
+
+@pytest.fixture
+def listener(settings: ArchiveSettings, monkeypatch: pytest.MonkeyPatch) -> ArchiveSettings:
+    """Settings under which a study is complete only when the test lets time pass, and retries come at once."""
+    monkeypatch.setattr(node, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(node, "AGAIN_SECONDS", 0.01)
+    return settings.model_copy(update={"quiet_seconds": 3600.0})

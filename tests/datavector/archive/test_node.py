@@ -3,145 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import ssl
-import subprocess
-import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
-from pydicom import Dataset, dcmread
-from pydicom.uid import CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage
-from pynetdicom import AE, _config, evt
-from pynetdicom.sop_class import KeyObjectSelectionDocumentStorage, StudyRootQueryRetrieveInformationModelFind
+from pydicom import dcmread
+from pydicom.uid import EnhancedSRStorage
 
 from datavector.archive import network
 from datavector.archive import node as nodes
 from datavector.archive.asked import Answered
-from datavector.archive.node import answer_studies
 from datavector.archive.revoke import revoke
-from datavector.archive.settings import ArchiveSettings, Peer, Tls
+from datavector.archive.settings import ArchiveSettings, Tls
 from datavector.archive.studies import Line, Results, open_studies
-from datavector.errors import TryAgain, UsageError
+from datavector.errors import UsageError
 from datavector.labels import Classes
-from datavector.release.predict import Model
 from datavector.serving.models import Models, Served
 from tests.datavector.archive.conftest import Scan
+from tests.datavector.archive.pacs import OWN_KIND, fall_quiet, mark, running, until, waiting
 from tests.datavector.release.samples import CLASSES, release_of
-from tests.integration.processes import free_port
-
-KINDS = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
-OWN_KIND = "1.2.3.4.5.6"  # as some vendors' archives have
-
-
-class Archive:
-    """An archive as others make them: it keeps what comes, tells of it, and sends studies."""
-
-    def __init__(self, port: int) -> None:
-        self.port, self.kept = port, dict[str, Dataset]()
-        self.entity = AE("PACS")
-        for kind in KINDS:
-            self.entity.add_supported_context(kind)
-            self.entity.add_requested_context(kind)
-        self.entity.add_requested_context(OWN_KIND)
-        self.entity.add_supported_context(StudyRootQueryRetrieveInformationModelFind)
-        self._server = None
-
-    def open(self, tls: object = None) -> None:
-        def keep(event: evt.Event) -> int:
-            dataset = event.dataset
-            dataset.file_meta = event.file_meta
-            self.kept[dataset.SOPInstanceUID] = dataset
-            return 0
-
-        def find(event: evt.Event) -> Iterator[tuple[int, Dataset | None]]:
-            for each in self.kept.values():
-                if each.StudyInstanceUID == event.identifier.StudyInstanceUID:
-                    yield 0xFF00, each[:0x00200011]
-                    break
-            yield 0, None
-
-        handlers = [(evt.EVT_C_STORE, keep), (evt.EVT_C_FIND, find)]
-        self._server = self.entity.start_server(
-            ("127.0.0.1", self.port), block=False, evt_handlers=handlers, ssl_context=tls
-        )
-
-    def close(self) -> None:
-        if self._server:
-            self._server.shutdown()
-
-    def send(self, settings: ArchiveSettings, paths: Sequence[Path], title: str = "PACS", tls: object = None) -> bool:
-        """Sends files to a node; false if it lets nobody of that name in."""
-        self.entity.ae_title = title
-        port = int(settings.listen.rpartition(":")[2])
-        association = self.entity.associate(
-            "127.0.0.1", port, ae_title=settings.title, tls_args=(tls, "localhost") if tls else None
-        )
-        if not association.is_established:
-            return False
-        assert [association.send_c_store(dcmread(path)).Status for path in paths] == [0] * len(paths)
-        association.release()
-        return True
-
-    def forget(self, study: str) -> None:
-        self.kept = {name: each for name, each in self.kept.items() if each.StudyInstanceUID != study}
-
-    def answers(self) -> list[Dataset]:
-        return [each for each in self.kept.values() if each.Manufacturer == "DataVector"]
-
-
-@pytest.fixture
-def archive() -> Iterator[Archive]:
-    found = Archive(free_port())
-    yield found
-    found.close()
-
-
-@pytest.fixture
-def settings(archive: Archive, tmp_path: Path) -> ArchiveSettings:
-    return ArchiveSettings(
-        folder=tmp_path / "node",
-        results=Peer(title="PACS", address=f"127.0.0.1:{archive.port}"),
-        senders={"PACS": "127.0.0.1"},
-        listen=f"127.0.0.1:{free_port()}",
-        quiet_seconds=0.2,
-    )
-
-
-@asynccontextmanager
-async def running(settings: ArchiveSettings, release: Path, models: Models | None = None) -> AsyncIterator[Models]:
-    """A node whose model answers, as `datavector serve` has them."""
-    models = models or Models()
-    models.take_over(Served("brain", release, Model.open(release, None)))
-    task = asyncio.create_task(answer_studies(settings, models))
-    await asyncio.sleep(0)
-    try:
-        yield models
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
-
-
-async def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 50
-    while not condition():
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.05)
-
-
-def waiting(settings: ArchiveSettings) -> list[Path]:
-    return list(settings.folder.rglob("*.dcm"))
-
-
-def fall_quiet(settings: ArchiveSettings) -> None:
-    """Lets all that waits have come long ago."""
-    for study in (settings.folder / "waiting").iterdir():
-        with suppress(FileNotFoundError):
-            os.utime(study, (0, 0))
 
 
 async def test_a_study_gets_one_answer_however_often_it_is_sent_and_nothing_stays(
@@ -221,20 +102,21 @@ async def test_what_comes_late_is_answered_with_the_rest(archive, settings, rele
     assert len(Results(settings.folder).answers()) == 1
 
 
-async def test_what_comes_while_a_study_is_answered_is_answered_too(archive, settings, release, scan: Scan):
+async def test_what_comes_while_a_study_is_answered_is_part_of_the_only_answer(archive, settings, release, scan: Scan):
     archive.open()
     first, *others = scan(pictures=4)
 
     class Slow(Models):
         async def ask_about(self, study: Path, settings: ArchiveSettings) -> Answered:
             found = await super().ask_about(study, settings)
-            if not archive.answers():
+            if len(waiting(settings)) == 1:
                 await asyncio.to_thread(archive.send, settings, others)
             return found
 
     async with running(settings, release, Slow()):
         await asyncio.to_thread(archive.send, settings, [first])
-        await until(lambda: len(archive.answers()) == 4 and not waiting(settings))
+        await until(lambda: archive.answers() and not waiting(settings))
+    assert [len(images) for images in archive.scored()] == [4]
 
 
 async def test_a_study_that_no_model_can_answer_is_told_why(archive, settings, release, scan: Scan):
@@ -275,7 +157,6 @@ async def test_an_archive_without_reports_gets_the_page(archive, settings, relea
     archive.open()
     async with running(settings.model_copy(update={"quiet_seconds": 3600.0}), release):
         await asyncio.to_thread(archive.send, settings, scan())
-        monkeypatch.setattr(_config, "UNRESTRICTED_STORAGE_SERVICE", False)  # the node's, which is for both here
         await until(lambda: fall_quiet(settings) or (archive.answers() and not waiting(settings)))
     assert [each.Modality for each in archive.answers()] == ["OT"]
 
@@ -345,35 +226,12 @@ async def test_a_revoked_model_answers_no_more(archive, settings, release, scan:
     assert len(waiting(settings)) == 3
 
 
-def mark(settings: ArchiveSettings, version: str) -> list[str]:
-    said = list[str]()
-    try:
-        for each in revoke(settings, version):
-            said.append(each)
-    except TryAgain as error:
-        said.append(error.message)
-    return said
-
-
 def test_half_a_line_spoils_none_after_it(tmp_path: Path):
     results = Results(tmp_path)
     line = Line("2026-01-01T00:00:00+00:00", "brain-1", "1.2.3", "", [["1.2", "1.3", "1.4"]])
     results.path.write_text('{"format": "datavector-results/1", "time": "20')
     results.add(line)
     assert results.answers() == [line]
-
-
-@pytest.fixture
-def pair(tmp_path: Path) -> tuple[Path, Path]:
-    """A certificate for both sides, which has signed itself, and its key."""
-    certificate, key = tmp_path / "node.crt", tmp_path / "node.key"
-    names = "subjectAltName=DNS:localhost,IP:127.0.0.1"
-    subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2",
-         "-subj", "/CN=localhost", "-addext", names, "-keyout", key, "-out", certificate],
-        check=True, capture_output=True,
-    )  # fmt: skip
-    return certificate, key
 
 
 async def test_tls_asks_both_sides_for_a_certificate(archive, settings, release, scan: Scan, pair: tuple[Path, Path]):

@@ -85,6 +85,7 @@ results = {{title = "ORTHANC", address = "127.0.0.1:{orthanc.dicom}"}}
     for path in scan(StudyDescription="MR Brain routine"):
         study = orthanc.ask("instances", path.read_bytes())["ParentStudy"]
     until(lambda: len(list((tmp_path / "node" / "waiting").rglob("*.dcm"))) == 3)
+    until(lambda: not list((tmp_path / "node" / "transfers").iterdir()))
     server.kill()
     server = Process(command, tmp_path / "second.log")
     try:

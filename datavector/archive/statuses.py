@@ -1,0 +1,42 @@
+"""The meaning of the status with which a PACS answers a C-STORE (PS3.4, B.2.3; PS3.7, annex C)."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+SUCCESS, OUT_OF_RESOURCES = 0x0000, 0xA700
+WARNINGS = (0x0001, 0x0107, 0x0116)  # besides Bxxx
+PROCESSING_FAILURE, DUPLICATE_INSTANCE, RESOURCE_LIMITATION = 0x0110, 0x0111, 0x0213
+DCM4CHEE_REFUSALS = range(0xA770, 0xA780)  # permanent, such as A772: a rejection note names an unknown instance
+
+
+class Outcome(Enum):
+    """What became of an object."""
+
+    STORED = auto()
+    BUSY = auto()  # out of resources: worth a retry
+    FAILED = auto()  # no response, or a failure that does not say whether it will last
+    REFUSED = auto()  # a retry would not help
+
+
+class Response(NamedTuple):
+    """The outcome for one object, with its reason for messages, such as "status A900"."""
+
+    outcome: Outcome
+    reason: str = ""
+
+
+def classify(status: int | None) -> Response:
+    """The meaning of a status; None stands for an abort or a timeout."""
+    if status is None:
+        return Response(Outcome.FAILED, "no response")
+    if status in (SUCCESS, DUPLICATE_INSTANCE, *WARNINGS) or status >> 12 == 0xB:
+        outcome = Outcome.STORED
+    elif status == RESOURCE_LIMITATION or (status & 0xFF00 == OUT_OF_RESOURCES and status not in DCM4CHEE_REFUSALS):
+        outcome = Outcome.BUSY
+    elif status == PROCESSING_FAILURE:
+        outcome = Outcome.FAILED
+    else:
+        outcome = Outcome.REFUSED
+    return Response(outcome, f"status {status:04X}")
