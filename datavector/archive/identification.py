@@ -35,7 +35,8 @@ KEYWORDS = ("SpecificCharacterSet", *REQUIRED, *OPTIONAL)
 def placeholder_identification() -> Dataset:
     """Empty attributes with which highdicom builds an object, before `copy_identification` fills them."""
     dataset = Dataset()
-    dataset.update(dict.fromkeys(REQUIRED, ""))
+    for keyword in REQUIRED:
+        setattr(dataset, keyword, "")
     dataset.SpecificCharacterSet = UTF8
     return dataset
 
@@ -94,7 +95,7 @@ def _decoded(source: Dataset, identification: Dataset, terms: list[str]) -> Data
     if not terms or not all(term in python_encoding for term in terms):
         return None
     decoded = Dataset()
-    decoded.update({element.tag: source[element.tag] for element in identification})
+    decoded.update({element.tag: source[element.tag] for element in identification if element.tag in source})
     if any("\ufffd" in str(element.value) for element in decoded.iterall()):
         return None
     _repair(decoded)

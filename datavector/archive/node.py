@@ -134,7 +134,8 @@ class _Node:
         if not primary and not lacks_series:
             say("files without a study's own images, such as localizers, screen captures or reports, get no answer")
             return
-        if not earlier <= present or not await asyncio.to_thread(inventory.covers_requests, study, images):
+        has_earlier = earlier <= {file.stem for file in files}  # one of them may count as a localizer by now
+        if not has_earlier or not await asyncio.to_thread(inventory.covers_requests, study, images):
             say(
                 "a part of an answered study has come, and gets no score: send the whole study again; "
                 f"if images were deleted from it, remove {inventory.path} first"
@@ -168,6 +169,8 @@ class _Node:
             return
         if await asyncio.to_thread(files_of, study) != files:
             raise _StillArriving
+        if line and line.state == "sent":  # the archive has the report, and needs only the page
+            self._settled.setdefault(study, {}).update({uid: Response(Outcome.STORED) for _, _, uid in line.objects})
         # What was on its way when this program ended may have arrived, and says when it was asked for.
         resumed = line if line and line.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)

@@ -21,6 +21,7 @@ from typing import Any
 from datavector.console import counted, listed
 from datavector.data.cases import demand_series, join_cases
 from datavector.data.folder import possible_images
+from datavector.data.grouping import separate_studies
 from datavector.data.headers import pictures_of, read_headers
 from datavector.data.records import REST, SERIES, SPLITS, UNSURE, Record, Table
 from datavector.data.sheet import refuse_large
@@ -72,7 +73,8 @@ def read_alone(path: Path, table: Table, tell: Callable[[str], None]) -> list[Re
         for record in found:
             patients[record.group].append(record)
         series, most = table.only.get(SERIES, ""), table.classes.pictures
-        found = [case for own in patients.values() for case in join_cases(own, most, lambda _: None, series=series)]
+        separated = [separate_studies(images, lambda _: None) for images in patients.values()]
+        found = [case for images in separated for case in join_cases(images, most, lambda _: None, series=series)]
         demand_series(found, series)
     return sorted(found)
 

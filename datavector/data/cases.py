@@ -2,7 +2,8 @@
 
 A case has the pictures of one study, as headers, a table or folders tell (`Record.study`). Of several series of slices
 it has one (`datavector.data.series`), or those that `Table.only` names by their SeriesDescription. A volume is a series
-with the name of its file. Views of any series belong together.
+with the name of its file. Views of any series belong together. Of a series with several stacks it has one
+(`datavector.data.stacks`).
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ import numpy as np
 
 from datavector.console import counted, listed, progress
 from datavector.data.decode import pictures_in
-from datavector.data.dicom import VIEWS
+from datavector.data.dicom import VIEWS, Plane
 from datavector.data.folder import possible_images
 from datavector.data.formats import VOLUMES, extension, stem
 from datavector.data.headers import no_pictures, pictures_of, read_headers, tell_kinds, tell_settled
 from datavector.data.nifti import tells_sides
 from datavector.data.records import SERIES, Picture, Record
 from datavector.data.series import ALL_VIEWS, Kind, Series, choose, names_of, tell_choice
+from datavector.data.stacks import Selection, Slices, describe_stacks
 from datavector.errors import DataError
 from datavector.labels import JOINED, Classes
 from datavector.names import plain
@@ -62,9 +64,12 @@ def join_cases(records: Sequence[Record], most: int, tell: Callable[[str], None]
         for kind, _ in each
     )
     found, many = list[Record](), list[int]()
+    selections = list[Selection]()
     for own, taken in zip(cases.values(), chosen, strict=True):
         if taken:
-            kind, pictures = taken
+            kind, candidate = taken
+            pictures, stacks = files.select(candidate)
+            selections += stacks
             (path, frame), *others = _evenly(pictures, most)
             of, shows = own[0], "" if wanted else names[kind.key]
             found.append(Record(path, of.labels, of.split, of.group, frame, of.traits, of.study, tuple(others), shows))
@@ -72,7 +77,7 @@ def join_cases(records: Sequence[Record], most: int, tell: Callable[[str], None]
     if left := len(cases) - len(found):
         tell(f"{counted(left, 'case')} left out, without a series called {series!r}.")
     choice = [] if wanted else tell_choice(candidates, [taken and taken[0] for taken in chosen], names)
-    for sentence in (*files.about(), *choice):
+    for sentence in (*files.about(), *choice, *describe_stacks(selections)):
         tell(sentence)
     if many:
         tell(f"{counted(len(many), 'case has', 'cases have')} {_too_many(max(many), most, 'up to ')}.")
@@ -116,10 +121,12 @@ def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Seque
         raise DataError(f"there is no series called {series!r}", remedy="give a SeriesDescription that the study has")
     if taken is None:
         raise DataError("there is no picture", remedy="give images, or a folder with the images of one study")
-    shown, pictures = taken
+    shown, candidate = taken
+    pictures, stacks = files.select(candidate)
     if others := [f"{kind} ({len(own)})" for kind, own in candidates if kind is not shown]:
         these = f"{shown} is taken, with {counted(len(pictures), 'picture')}, not {listed(others, 5)}"
         told.append(f"There are {len(candidates)} series: {these}.")
+    told += describe_stacks(stacks)
     if len(pictures) > most:
         told.append(f"There are {_too_many(len(pictures), most)}.")
     return _evenly(pictures, most), told
@@ -181,6 +188,16 @@ def _demand_one_label(cases: Iterable[Sequence[Record]]) -> None:
     )
 
 
+class _Candidate:
+    """What a case may show: one series, or several that belong together. Its length is the number of pictures."""
+
+    def __init__(self, parts: Sequence[Slices]) -> None:
+        self.parts = parts
+
+    def __len__(self) -> int:
+        return sum(map(len, self.parts))
+
+
 class _Files:
     """The files of cases.
 
@@ -212,8 +229,8 @@ class _Files:
         sides = f"{said} not say which side is left, and may be mirrored: save {whose} orientation."
         return [*tell_settled(self.headers), sides]
 
-    def series(self, given: Iterable[Picture], wanted: Collection[str] = ()) -> Series:
-        """The series of a case, each with its pictures in their order. All views are one, and so is what is wanted.
+    def series(self, given: Iterable[Picture], wanted: Collection[str] = ()) -> Series[_Candidate]:
+        """The series of a case. All views are one, and so is what is wanted.
 
         Args:
             wanted: names of series; without any all are given.
@@ -222,17 +239,30 @@ class _Files:
         for path, frame in sorted(given, key=_by_name):
             name = self.headers[path].series if path in self.headers else str(path) * (extension(path.name) in VOLUMES)
             by_name[name] += [(path, each) for each in ([frame] if frame else self._frames(path))]
-        views, slices = list[Picture](), list[tuple[Kind, Sequence[Picture]]]()
-        for own in by_name.values():
-            path = own[0][0]
-            header = self.headers.get(path)
-            if wanted and not self._is_called(path, wanted):
+        views, stacks = list[Slices](), list[tuple[Kind, _Candidate]]()
+        for pictures in by_name.values():
+            if wanted and not self._is_called(pictures[0][0], wanted):
                 continue
+            slices = Slices({picture: self._plane(picture) for picture in pictures})
+            path = slices.pictures[0][0]
+            header = self.headers.get(path)
             if wanted or (header.modality in VIEWS if header else extension(path.name) not in VOLUMES):
-                views += self._in_order(own)
+                views.append(slices)
             else:
-                slices.append((Kind.of(header, self._name(path)), self._in_order(own)))
-        return [*slices, *([(ALL_VIEWS, views)] if views else [])]
+                stacks.append((Kind.of(header, self._name(path)), _Candidate([slices])))
+        return [*stacks, *([(ALL_VIEWS, _Candidate(views))] if views else [])]
+
+    def select(self, candidate: _Candidate) -> tuple[list[Picture], list[Selection]]:
+        """The pictures of a candidate in their order, and the stack that was taken of each of its DICOM series."""
+        selections = [part.select() for part in candidate.parts]
+        pictures = [picture for selection in selections for picture in self._in_order(list(selection.pictures))]
+        return pictures, [selection for selection in selections if self._plane(selection.pictures[0])]
+
+    def _plane(self, picture: Picture) -> Plane | None:
+        """The plane of a slice; None for views, and for files that are no DICOM."""
+        path, frame = picture
+        header = self.headers.get(path)
+        return header.plane(frame) if header and header.modality not in VIEWS else None
 
     def _frames(self, path: Path) -> Sequence[int]:
         """The numbers of a file's pictures, in the order of their positions if it tells them; 0 for a single one."""

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.console import Progress
 from datavector.data.decode import MOST_PIXELS, read_pictures
-from datavector.data.formats import CLIPS, extension
+from datavector.data.formats import CLIPS, PICTURES, VOLUMES, extension
 from datavector.data.records import Picture
 from datavector.data.square import see
 from datavector.errors import UnreadableData
@@ -203,6 +203,8 @@ def _identity(path: Path, frame: int) -> list[object]:
     except OSError:
         return [name, frame, -1, -1]
     changed = ["square pixels"] if extension(path.name) in CLIPS else []  # earlier versions left clips as they are
+    if extension(path.name) not in (*PICTURES, *VOLUMES, *CLIPS):  # DICOM, whose VOI LUT 0.13 scaled by its descriptor
+        changed = ["used bits"]
     return [name, frame, status.st_size, status.st_mtime_ns, *changed]
 
 

@@ -11,15 +11,16 @@ import logging
 import operator
 import re
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cache
 from io import BytesIO
+from math import isfinite
 from pathlib import Path
 from sys import intern
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -60,8 +61,22 @@ NO_PICTURE = "waveform or other object"
 MAKER, ANSWER = "DataVector", "model's answer"  # as `datavector.archive` writes them into studies
 PALETTE = "PALETTE COLOR"
 HEADER = 1 << 16  # bytes that nearly all headers fit into
+LONGEST_VALUE = 64  # bytes of a binary attribute that may tell stacks apart; longer ones are protocols
 ESCAPE = b"\x1b"  # begins text of another character set, whose bytes look like ASCII
 ITEM = b"\xfe\xff\x00\xe0"  # compressed pixels begin with it
+
+
+class Plane(NamedTuple):
+    """Where an image lies in the patient (C.7.6.2.1.1).
+
+    Attributes:
+        position: along the normal, in mm.
+        origin: the centre of its first pixel, in mm.
+    """
+
+    normal: tuple[float, ...]
+    position: float
+    origin: tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +96,7 @@ class Identity:
         normal: of the slice's plane; () if the header does not say where the slice lies.
         position: of the slice along the normal, in mm.
         date: the day of the study, such as 20260131; "" if the header has none.
-        order: the numbers of the file's pictures by their positions; () if it does not tell these.
+        planes: of each picture in the file; None where it has none, and () if the file does not tell them.
         own: "study" or "series" if the header gave this slice one of its own: see `datavector.data.headers`.
     """
 
@@ -100,8 +115,21 @@ class Identity:
     normal: tuple[float, ...] = ()
     position: float = 0
     date: str = ""
-    order: tuple[int, ...] = ()
+    planes: tuple[Plane | None, ...] = ()
     own: str = ""
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """The numbers of several pictures, from 1, in the order of their positions; () if they are not all parallel."""
+        planes = [plane for plane in self.planes if plane]
+        if len(planes) < max(2, len(self.planes)) or len({plane.normal for plane in planes}) > 1:
+            return ()
+        return tuple(index + 1 for index in sorted(range(len(planes)), key=lambda index: planes[index].position))
+
+    def plane(self, frame: int) -> Plane | None:
+        """The plane of a picture, numbered from 1; 0 is the only one."""
+        index = max(frame, 1) - 1
+        return self.planes[index] if index < len(self.planes) else None
 
 
 def is_dicom(path: Path) -> bool:
@@ -132,6 +160,8 @@ def identify(path: Path) -> Identity:
     study, series, accession = (hashed(text[name]) for name in TAGS[1:4])
     birth, sex = text["PatientBirthDate"].strip(), text["PatientSex"].strip()
     frames = _frames(header)
+    plane = _plane(header)
+    planes = _frame_planes(path) if frames and "Enhanced" in _class(text) else ()
     return Identity(
         hashed(patient),
         study,
@@ -145,9 +175,10 @@ def identify(path: Path) -> Identity:
         text["InstanceNumber"].strip(),
         hashed(key(patient)),
         intern(text["Modality"].strip()),
-        *_plane(header),
+        plane.normal if plane else (),
+        plane.position if plane else 0,
         intern(text["StudyDate"].strip()),
-        _order(path) if frames > 1 and "Enhanced" in _class(text) else (),
+        planes or ((plane,) if frames == 1 else ()),
     )
 
 
@@ -163,15 +194,16 @@ def _read_begin(path: Path) -> Any:
     return _read_header(path, specific_tags=[*TAGS, *PLANE], stop_before_pixels=True)
 
 
-def _plane(header: Any) -> tuple[tuple[float, ...], float]:
-    """The normal of a slice's plane, and the slice's position along it (C.7.6.2.1.1)."""
+def _plane(header: Any) -> Plane | None:
+    """The plane of a slice; None if the header does not say where it lies."""
     with suppress(ValueError, TypeError):  # damaged numbers say nothing
         place, axes = (_numbers(header, name) for name in PLANE)
-        if len(place) == 3 and len(axes) == 6:
+        if len(place) == 3 and len(axes) == 6 and isfinite(sum(place) + sum(axes)):
             (a, b, c), (d, e, f) = axes[:3], axes[3:]
             normal = b * f - c * e, c * d - a * f, a * e - b * d
-            return tuple(round(each, 2) + 0.0 for each in normal), sum(map(operator.mul, normal, place))
-    return (), 0
+            rounded = tuple(round(component, 2) + 0.0 for component in normal)
+            return Plane(rounded, sum(map(operator.mul, normal, place)), tuple(place))
+    return None
 
 
 def _text(header: Any, name: str) -> str:
@@ -188,12 +220,12 @@ def _class(text: Mapping[str, str]) -> list[str]:
     return str(_pydicom().uid.UID(text["SOPClassUID"]).name).split()
 
 
-def _order(path: Path) -> tuple[int, ...]:
-    """The numbers of a file's pictures, from 1, in the order of their positions; () if they are not all parallel."""
+def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
+    """The plane of each picture in an enhanced multi-frame file."""
     with suppress(Exception):  # a file that says less has its pictures in stored order
         name = "FunctionalGroupsSequence"
         header = _read_header(path, specific_tags=[*PLANE, f"Shared{name}", f"PerFrame{name}"], stop_before_pixels=True)
-        found = []
+        planes = []
         for groups in header[f"PerFrame{name}"].value:
             frame = _pydicom().Dataset()
             frame.update(header)
@@ -201,10 +233,41 @@ def _order(path: Path) -> tuple[int, ...]:
                 for sequence in ("PlanePositionSequence", "PlaneOrientationSequence"):
                     for item in part.get(sequence) or []:
                         frame.update(item)
-            found.append(_plane(frame))
-        if len({normal for normal, _ in found}) == 1:
-            return tuple(at + 1 for at in sorted(range(len(found)), key=lambda at: found[at][1]))
+            planes.append(_plane(frame))
+        return tuple(planes)
     return ()
+
+
+def read_attributes(pictures: Iterable[tuple[Path, int]]) -> dict[tuple[Path, int], dict[str, str]]:
+    """The short attributes of pictures as text, with those of their functional groups, by keyword or private tag."""
+    attributes = dict[tuple[Path, int], dict[str, str]]()
+    last_path, common, per_frame = None, dict[str, str](), list[Any]()
+    for path, frame in sorted(pictures):
+        if path != last_path:
+            last_path, common, per_frame = path, {}, []
+            with suppress(UnreadableData):  # decoding the file reports it
+                header = read_header(path)
+                per_frame = header.get("PerFrameFunctionalGroupsSequence") or []
+                header.pop("PerFrameFunctionalGroupsSequence", None)
+                common = _flatten(header)
+        groups = per_frame[max(frame, 1) - 1 :][:1]
+        attributes[path, frame] = common | _flatten(groups[0]) if groups else common
+    return attributes
+
+
+def _flatten(dataset: Any) -> dict[str, str]:
+    """The attributes of a data set, and of the first item of each sequence in it."""
+    attributes = dict[str, str]()
+    for tag in list(dataset.keys()):
+        with suppress(Exception):  # a damaged element tells nothing apart
+            element = dataset[tag]
+            if element.VR == "SQ":
+                attributes = _flatten(element.value[0]) | attributes
+            elif not (element.is_empty or (isinstance(element.value, bytes) and len(element.value) > LONGEST_VALUE)):
+                values = element.value if element.VM > 1 else [element.value]
+                texts = (f"{value:.10g}" if isinstance(value, float) else str(value) for value in values)
+                attributes[element.keyword or str(tag)] = "\\".join(texts)
+    return attributes
 
 
 def _kind(text: Mapping[str, str], frames: int) -> str:
@@ -482,7 +545,7 @@ def _through_own_window(path: Path, header: Any, values: FloatArray) -> FloatArr
     centres, widths = (_numbers(header, name) for name in ("WindowCenter", "WindowWidth"))
     if not (centres and widths and widths[0] > 0):
         if table := _lookup(header, "VOILUTSequence", signed=_range(header)[0] < 0):
-            greys = to_greys(table(np.nan_to_num(values)).astype(np.float32), 0, 2**table.bits - 1)
+            greys = to_greys(table(np.nan_to_num(values)).astype(np.float32), 0, 2**table.used_bits - 1)
             greys[np.isnan(values)] = np.nan
             return greys
         if int(header.BitsStored) > 8:

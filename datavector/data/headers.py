@@ -12,8 +12,9 @@ from pathlib import Path
 
 from datavector.console import counted, listed, progress
 from datavector.data.clips import forget_clips
-from datavector.data.dicom import BESIDE, Identity, identify, is_dicom
+from datavector.data.dicom import BESIDE, SCOUTS, VIEWS, Identity, identify, is_dicom
 from datavector.data.formats import CLIPS, PICTURES, VOLUMES, extension, is_image, stem
+from datavector.data.geometry import by_position, main_plane
 from datavector.data.records import Picture
 from datavector.errors import UnreadableData
 from datavector.labels import ANY, Classes
@@ -22,6 +23,7 @@ from datavector.names import MASK_VOLUME
 AT_ONCE = 256  # headers read between two moments at which Ctrl-C works
 FEWEST_SLICES = 3  # that lie behind each other
 TOGETHER, UNEVEN = 0.05, 0.05  # mm between slices at one place; share of a distance by which others may differ
+LOCALIZER_SHARE = 0.25  # of the files of a series; more in another plane are a stack of their own
 REMEMBERED = 200_000  # headers, of some 500 bytes each
 
 
@@ -139,11 +141,46 @@ def no_pictures(headers: Mapping[Path, Identity]) -> dict[Path, str]:
     somebody has chosen them.
     """
     studies = {header.study for header in headers.values() if not header.kind}
-    return {
+    return dict.fromkeys(_localizers(headers), SCOUTS) | {
         path: header.kind
         for path, header in headers.items()
         if header.kind and (header.kind not in BESIDE or header.study in studies)
     }
+
+
+def _slices_by_series(headers: Mapping[Path, Identity]) -> list[dict[Path, Identity]]:
+    """The files with one slice each, by folder and series."""
+    series = defaultdict[object, dict[Path, Identity]](dict)
+    for path, header in headers.items():
+        if header.series and header.normal and header.frames == 1 and not header.kind and header.modality not in VIEWS:
+            series[path.parent, header.patient, header.study, header.series][path] = header
+    return list(series.values())
+
+
+def _localizers(headers: Mapping[Path, Identity]) -> list[Path]:
+    """The few files of a series that lie in another plane than its evenly spaced slices."""
+    localizers = list[Path]()
+    for series in _slices_by_series(headers):
+        stack = set(main_plane({path: header.plane(0) for path, header in series.items()}))
+        others = [path for path in series if path not in stack]
+        if not 0 < len(others) <= LOCALIZER_SHARE * len(series):
+            continue
+        levels = {round(series[path].position, 1): series[path] for path in stack}
+        if len(levels) >= FEWEST_SLICES and _are_stacked(levels.values()):
+            localizers += others
+    return localizers
+
+
+def tell_repeated(headers: Mapping[Path, Identity]) -> list[str]:
+    """A sentence on series with several stacks, for models that take each image as a sample."""
+    count = 0
+    for series in _slices_by_series(headers):
+        positions = by_position({path: header.plane(0) for path, header in series.items()})
+        count += 1 < len(positions) < len(series)
+    if not count:
+        return []
+    subject = counted(count, "series has", "series have")
+    return [f"{subject} several images per position, such as echoes or time points: each image is a sample."]
 
 
 def companions(

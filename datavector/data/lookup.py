@@ -26,6 +26,12 @@ class Lookup:
     first: int
     bits: int
 
+    @property
+    def used_bits(self) -> int:
+        """The bits that the entries span: `bits`, unless they exceed it, or stay below a quarter of its range."""
+        needed = int(self.entries.max()).bit_length()
+        return self.bits if 0 <= self.bits - needed <= 1 else max(needed, 8)
+
     def __call__(self, values: NDArray[Any]) -> NDArray[np.uint16]:
         places = np.clip(values, self.first, self.first + len(self.entries) - 1).astype(np.int32) - self.first
         found: NDArray[np.uint16] = self.entries[places]

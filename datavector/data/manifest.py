@@ -34,6 +34,7 @@ from datavector.console import counted, listed
 from datavector.data.days import on_days
 from datavector.data.dicom import Identity, hashed
 from datavector.data.formats import EXTENSIONS, VOLUMES, extensions
+from datavector.data.grouping import choose_patient_column
 from datavector.data.headers import read_headers
 from datavector.data.locate import MeantFiles, find_pictures, find_studied, narrow
 from datavector.data.patients import patients_of
@@ -48,6 +49,7 @@ from datavector.data.problems import (
     NO_SPLIT,
     SHORTENED,
     TORN,
+    Caution,
     Problem,
     refuse_lines,
     unmarked,
@@ -85,7 +87,7 @@ COLUMNS: Mapping[str, tuple[str, ...]] = {  # our name of a column, and the name
     "label": ("label", "labels"),
     "split": ("split",),
     "group": ("patient", "patient_id", "patientid", "subject", "subject_id", "lesion", "lesion_id", "patienten_id",
-        "patientennummer", "group",  # which may also be a ward, so that it counts last
+        "patientennummer", "group",  # which may also be a ward, so that it counts last: see `choose_patient_column`
     ),
     "frame": ("frame",),
     "reader": ("reader", "rad_id"),
@@ -116,6 +118,7 @@ CONVERT = (  # public tables that do not name images one by one, by a column of 
         "write a line for each eye: Left-Fundus with Left-Diagnostic Keywords as its label, and the right one likewise",
     ),
 )
+MOST_ABSENT = 0.2  # share of a list's patients without files, above which a drive may be away
 SCIENTIFIC = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)  # 1,23E+05: so spreadsheets shorten long numbers
 LONG = re.compile(r"\d{16,}")  # of such a number they keep 15 digits, and write zeros for the others
 PATIENT = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
@@ -192,7 +195,7 @@ def read_rows(path: Path, table: Table, tell: Tell = log.info) -> Rows:
         elif shortened & {patient, name, study}:
             found = SHORTENED
         if table.classes.of_cases and isinstance(place, MeantFiles) and not isinstance(found, Problem):
-            stands = name if place.many else ""
+            stands = name if place.many else _given(row, columns["lesion"])
             found = [_in_study(record, stands, study, headers.get(record.path)) for record in found]
         if not isinstance(found, Problem):
             reader = row.get(columns["reader"], "") if table.classes.several else ""
@@ -216,6 +219,14 @@ def _without_absent(
     if all(there):
         return lines, names, places
     tell(f"{counted(there.count(False), 'line')} left out, whose patient or study is not among the files.")
+    named = set(names)
+    absent = named - {name for name, is_present in zip(names, there, strict=True) if is_present}
+    if len(absent) > MOST_ABSENT * len(named):
+        text = (
+            f"{len(absent):,} of {len(named):,} patients or studies of the table have no files: see whether all drives "
+            "are mounted, and the export is complete."
+        )
+        tell(Caution(text))
     kept = [each for each, stays in zip(zip(lines, names, places, strict=True), there, strict=True) if stays]
     return [line for line, _, _ in kept], [name for _, name, _ in kept], [place for _, _, place in kept]
 
@@ -232,6 +243,10 @@ def _patients(
     Where DICOM headers name patients, that is left to `datavector.data.reading`.
     """
     found = [_given(row, columns["group"]) for row in rows]
+    if columns["lesion"]:
+        lesions = [_given(row, columns["lesion"]) for row in rows]
+        owners = {lesion: patient for lesion, patient in zip(lesions, found, strict=True) if lesion and patient}
+        found = [patient or owners.get(lesion, lesion) for lesion, patient in zip(lesions, found, strict=True)]
     if table.classes.several:
         found = [own or "".join(PATIENT.findall(name)[:1]) for own, name in zip(found, names, strict=True)]
     many = {
@@ -343,6 +358,7 @@ def _find_layout(path: Path, table: Table, tell: Tell) -> ListSheet:
 def _layout(where: str, sheet: Sheet, table: Table, tell: Tell) -> ListSheet:
     header, lines, torn = _read(sheet, table)
     columns = _columns(where, header, lines, table)
+    columns |= _patient_columns(header, lines, columns["group"], table, tell)
     if twice := sorted(torn & {*columns.values(), *table.only}):
         raise DataError(
             f"{where} has several columns called {twice[0]!r}, which say different things",
@@ -436,6 +452,19 @@ def _columns(where: str, header: Sequence[str], lines: NumberedRows, table: Tabl
     if missing or not (columns["file"] or columns["study"]):
         raise _lacks(where, [*missing, "file"][0], header, table)
     return columns
+
+
+def _patient_columns(
+    header: Sequence[str], lines: NumberedRows, first: str, table: Table, tell: Tell
+) -> dict[str, str]:
+    """The column of patients as `group`. If it replaces `first`, a column of lesions, that is `lesion`."""
+    patient = first
+    if first and table.columns.keys().isdisjoint(COLUMNS["group"]):
+        taken = {alike(name) for name in table.columns.values()}
+        free = {alike(name): name for name in reversed(header) if alike(name) not in taken}
+        names = [free[alike(name)] for name in COLUMNS["group"] if alike(name) in free]
+        patient = choose_patient_column({name: [_given(row, name) for _, row in lines] for name in names}, tell)
+    return {"group": patient, "lesion": "" if patient == first else first}
 
 
 def _classes(

@@ -20,6 +20,10 @@ class Problem:
     remedy: str
 
 
+class Caution(str):
+    """A note on reading the data that `datavector check` shows as a warning."""
+
+
 ASK_FOR_MEASURED = (
     "ask the site for a base model of measured values; "
     "a check with --values measured --percentiles 1 99 shows what that would see"

@@ -13,7 +13,8 @@ from datavector.console import listed
 from datavector.data.cases import demand_series, join_cases
 from datavector.data.dicom import Identity
 from datavector.data.folder import read_folder
-from datavector.data.headers import companions, no_pictures, read_headers, tell_kinds
+from datavector.data.grouping import separate_studies
+from datavector.data.headers import companions, no_pictures, read_headers, tell_kinds, tell_repeated
 from datavector.data.manifest import read_rows
 from datavector.data.patients import tell_apart
 from datavector.data.records import MANIFEST, REST, SERIES, TABLES, Record, Table
@@ -67,6 +68,8 @@ def read_records(source: Path, table: Table = USUAL, tell: Tell = log.info) -> l
         raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
     if table.classes.of_cases:
         series = [value for name, value in table.only.items() if alike(name) == alike(SERIES) not in columns]
+        if not in_folders:
+            records = separate_studies(records, tell)
         records = join_cases(records, table.classes.pictures, tell, series="".join(series[:1]))
         demand_series(records, "".join(series[:1]))
     return sorted(records)
@@ -155,6 +158,8 @@ def _with_patients(
                 remedy="export the images of these studies, too; to learn from such files, list them in a table",
             )
         tell(f"DICOM files that show nothing to learn from are passed over: {kinds}.")
+    for note in () if classes.of_cases else tell_repeated(headers):
+        tell(note)
     placeholder = _placeholder(records, headers) if classes.of_cases else ""
     if in_folders and classes.of_cases:
         accompany = companions([record.path for record in records], headers, classes, tell)

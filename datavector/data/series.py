@@ -8,12 +8,11 @@ the kind that most studies have, unless somebody names another.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence, Sized
+from typing import NamedTuple, TypeVar
 
 from datavector.console import counted, listed
 from datavector.data.dicom import Identity
-from datavector.data.records import Picture
 from datavector.names import plain
 
 LARGE = 0.5  # a series with a smaller share of the pictures of a case's largest one is no choice
@@ -55,11 +54,12 @@ class Kind(NamedTuple):
 
 ALL_VIEWS = Kind(name="views", description="views")  # single pictures of any series
 
-Series = Sequence[tuple[Kind, Sequence[Picture]]]
+Content = TypeVar("Content", bound=Sized)
+Series = Sequence[tuple[Kind, Content]]
 """The series of a case."""
 
 
-def choose(cases: Sequence[Series]) -> list[tuple[Kind, Sequence[Picture]] | None]:
+def choose(cases: Sequence[Series[Content]]) -> list[tuple[Kind, Content] | None]:
     """The series that each case has: of the kind that most cases have, then of the kind with most pictures.
 
     None for a case without any.
@@ -71,14 +71,14 @@ def choose(cases: Sequence[Series]) -> list[tuple[Kind, Sequence[Picture]] | Non
         for kind, own in series:
             pictures[kind.key] += len(own)
 
-    def rank(series: tuple[Kind, Sequence[Picture]]) -> tuple[int, int, tuple[str, str, str], int]:
+    def rank(series: tuple[Kind, Content]) -> tuple[int, int, tuple[str, str, str], int]:
         kind, own = series
         return -common[kind.key], -pictures[kind.key], kind.key, -len(own)
 
     return [min(series, key=rank, default=None) for series in able]
 
 
-def _large(series: Series) -> Series:
+def _large(series: Series[Content]) -> Series[Content]:
     most = max((len(own) for _, own in series), default=0)
     return [each for each in series if len(each[1]) >= LARGE * most]
 
@@ -97,7 +97,7 @@ def names_of(kinds: Iterable[tuple[object, Kind]]) -> Mapping[tuple[str, str, st
 
 
 def tell_choice(
-    cases: Sequence[Series], chosen: Sequence[Kind | None], names: Mapping[tuple[str, str, str], str]
+    cases: Sequence[Series[Content]], chosen: Sequence[Kind | None], names: Mapping[tuple[str, str, str], str]
 ) -> list[str]:
     """Sentences on which kinds of series cases have, and which not.
 

@@ -13,6 +13,7 @@ from datavector.data.checks.pixels import Looks, about_pixels, about_unreadable,
 from datavector.data.checks.records import DataSummary
 from datavector.data.checks.remarks import Remark, Verdict, verdict
 from datavector.data.images import Decoded, Images
+from datavector.data.problems import Caution
 from datavector.data.records import Record, Table
 from datavector.errors import DataError
 from datavector.labels import JOINED, Classes
@@ -80,7 +81,7 @@ def check(source: Path, table: Table, input: Input, *, validation: float, seed: 
     summary = parts.summary()
     kind = "cases" if classes.of_cases else "passed over" if source.is_dir() else "table"
     remarks = (
-        *(Remark("note", kind, note) for note in images.notes),
+        *(Remark("warning" if isinstance(note, Caution) else "note", kind, note) for note in images.notes),
         *summary.remarks,
         *about_headers(parts.records),
         *about_unreadable(pictures.records, opened.corrupt, allowed, classes),

@@ -99,6 +99,18 @@ async def test_what_only_accompanies_a_study_gets_no_score_before_or_after_it(
     assert archive.modalities() == ["OT", "SR"]
 
 
+async def test_an_unmarked_localizer_of_the_series_does_not_block_the_study(archive, listener, release, scan: Scan):
+    template = scan(Modality="MR")[0]
+    places = [(0, ORIENTATIONS[1]), *((5 * index, ORIENTATIONS[0]) for index in range(4))]
+    localizer, *slices = (
+        variant(template, "series", number, ImagePositionPatient=[0, 0, height], ImageOrientationPatient=axes)
+        for number, (height, axes) in enumerate(places)
+    )
+    async with running(listener, release):
+        await deliver(archive, listener, [localizer], [localizer, *slices])
+    assert archive.scored()[-1] == uids(slices)
+
+
 async def test_photographs_stored_as_secondary_captures_are_scored(archive, listener, release, scan: Scan):
     photo = variant(scan()[0], "photo", SOPClassUID=SecondaryCaptureImageStorage, Modality="OT")
     async with running(listener, release):

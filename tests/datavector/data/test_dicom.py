@@ -147,6 +147,19 @@ def test_greys_come_through_a_table_of_any_length(tmp_path: Path, entries: NDArr
     np.testing.assert_allclose(decode(path, COLOUR)[..., 0], RAMP / 16 * 255 / 256, atol=1)
 
 
+@pytest.mark.parametrize(("declared", "used"), [(16, 12), (16, 10), (16, 14), (12, 16)])
+def test_a_voi_lut_spans_the_bits_that_it_uses(tmp_path: Path, declared: int, used: int) -> None:
+    lut = table(np.linspace(0, 2**used - 1, 4096).astype(np.uint16))
+    lut.LUTDescriptor = [4096, 0, declared]
+    path = write_dicom(tmp_path / "a", RAMP, **TWELVE, VOILUTSequence=[lut])
+    np.testing.assert_allclose(decode(path, COLOUR)[..., 0], RAMP / 4095 * 255, atol=1)
+
+
+def test_a_voi_lut_that_stops_short_of_white_is_not_stretched(tmp_path: Path) -> None:
+    path = write_dicom(tmp_path / "a", RAMP, **TWELVE, VOILUTSequence=[table(np.arange(4096, dtype=np.uint16) * 7)])
+    np.testing.assert_allclose(decode(path, COLOUR)[..., 0], RAMP * 7.0 / 65535 * 255, atol=1)
+
+
 def test_a_table_begins_below_0_where_values_do(tmp_path: Path) -> None:
     entries = np.arange(4096, dtype=np.uint16) * 16
     scale = {"RescaleSlope": 1, "RescaleIntercept": -1024, "VOILUTSequence": Sequence([table(entries, 65536 - 1024)])}
