@@ -37,6 +37,7 @@ from highdicom.sr import (
 from numpy.typing import NDArray
 from pydicom import DataElement, Dataset, dcmread
 from pydicom.sr.codedict import codes
+from pydicom.sr.coding import Code
 from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.archive.asked import Asked
@@ -48,8 +49,8 @@ from datavector.errors import DataError
 from datavector.names import called
 
 SCHEME = "99DATAVECTOR"
-YES, NO = CodedConcept("373066001", "SCT", "Yes"), CodedConcept("373067005", "SCT", "No")
-UNKNOWN = CodedConcept("261665006", "SCT", "Unknown")
+YES, NO = Code("373066001", "SCT", "Yes"), Code("373067005", "SCT", "No")
+UNKNOWN = Code("261665006", "SCT", "Unknown")
 NEEDED = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "StudyInstanceUID")
 SHOWN = ("SeriesNumber", "InstanceNumber", "NumberOfFrames", "BurnedInAnnotation")
 
@@ -194,6 +195,7 @@ def _groups(
             name = _code(f"calibrated {label}", f"Share with such a score who have {label}")
             measured.append(Measurement(name, round(known, 4), codes.UCUM.NoUnits))
         names, reaches = thresholds(said, label), _code(f"reaches {label}", f"Reaches a threshold for {label}")
+        answers: Sequence[Code | CodedConcept]
         answers = [UNKNOWN] if names is None else [_code(name, name) for name in names] or [NO]
         evaluations = [*about, *(QualitativeEvaluation(reaches, answer) for answer in answers)]
         found.append(group(label, asked.decisive(label), measurements=measured, qualitative_evaluations=evaluations))
