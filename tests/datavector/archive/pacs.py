@@ -142,7 +142,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def waiting(settings: ArchiveSettings) -> list[Path]:
-    return list(settings.folder.rglob("*.dcm"))
+    folders = os.walk(settings.folder)  # which, unlike rglob, passes over a folder that is just being removed
+    return [Path(folder, name) for folder, _, names in folders for name in names if name.endswith(".dcm")]
 
 
 def fall_quiet(settings: ArchiveSettings) -> None:
