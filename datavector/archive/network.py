@@ -144,10 +144,13 @@ def _negotiate(association: Association) -> list[str]:
 
 def _storage_service(event: evt.Event) -> dict[UID, SOPClassCommonExtendedNegotiation]:
     """Assign all supported SOP classes to the storage service, which pynetdicom does only for those it knows."""
-    item = SOPClassCommonExtendedNegotiation()
-    item.service_class_uid = STORAGE_SERVICE
-    sop_classes = (UID(str(context.abstract_syntax)) for context in event.assoc.acceptor.supported_contexts)
-    return {sop_class: item for sop_class in sop_classes if is_storage(sop_class)}
+    items = dict[UID, SOPClassCommonExtendedNegotiation]()
+    for context in event.assoc.acceptor.supported_contexts:
+        sop_class = UID(str(context.abstract_syntax))
+        if is_storage(sop_class):
+            item = items[sop_class] = SOPClassCommonExtendedNegotiation()
+            item.sop_class_uid, item.service_class_uid = sop_class, STORAGE_SERVICE
+    return items
 
 
 def _is_at(address: str, host: str | None) -> bool:
@@ -189,7 +192,9 @@ def find_study(study: str, settings: ArchiveSettings) -> Dataset:
     """
     for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):  # it may refuse optional keys
         query = Dataset()
-        query.update({"QueryRetrieveLevel": "STUDY", "StudyInstanceUID": study, **dict.fromkeys(keywords)})
+        query.QueryRetrieveLevel, query.StudyInstanceUID = "STUDY", study
+        for keyword in keywords:
+            setattr(query, keyword, None)
         with _associated(settings, StudyRootQueryRetrieveInformationModelFind) as association:
             responses = [*association.send_c_find(query, StudyRootQueryRetrieveInformationModelFind)]
         if matches := [identifier for _, identifier in responses if identifier]:

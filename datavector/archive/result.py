@@ -100,14 +100,16 @@ def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str 
 def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
     """Derive the UIDs and times of an object from its names, so that a retry sends the same object."""
     dataset.SeriesInstanceUID = _uid(*names, "series")
-    dataset.SOPInstanceUID = dataset.file_meta.MediaStorageSOPInstanceUID = _uid(*names, "instance")
+    dataset.SOPInstanceUID = _uid(*names, "instance")
+    dataset.file_meta.MediaStorageSOPInstanceUID = dataset.SOPInstanceUID
     generated = (element for element in dataset.iterall() if element.keyword == "UID")  # of tracking and the observer
     for index, element in enumerate(generated):
         element.value = _uid(*names, str(index))
     local = created.astimezone()
     for prefix in ("Content{}", "InstanceCreation{}", "{}OfSecondaryCapture"):
         if prefix.format("Date") in dataset:
-            dataset.update({prefix.format("Date"): f"{local:%Y%m%d}", prefix.format("Time"): f"{local:%H%M%S}"})
+            setattr(dataset, prefix.format("Date"), f"{local:%Y%m%d}")
+            setattr(dataset, prefix.format("Time"), f"{local:%H%M%S}")
 
 
 def _uid(*names: str) -> str:
