@@ -83,7 +83,8 @@ def test_a_job_makes_the_release_which_the_hospital_fetches(hospital: Terminal, 
     fetch, bring = (line for line in page("docs/hospital.md").splitlines() if re.search(" /state[/ ]model", line))
     fetched = hospital.type(fetch)
     assert version in fetched
-    assert "FAIL" not in fetched
+    last_attempt = fetched.rpartition("fetching it again")[2]  # an evaluation may renew the release meanwhile
+    assert "FAIL" not in last_attempt
     hospital.type(bring)
     assert (hospital.folder / "model/release.json").is_file()
     assert json.loads((hospital.folder / "model.frequencies.json").read_bytes())["of"] == "north"
