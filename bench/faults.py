@@ -23,7 +23,8 @@ from aggregator.objects.common import Metadata, utc_now
 from aggregator.objects.policy import MergePolicy
 from aggregator.objects.vector import Artifact, DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
-from bench.accuracy import BRAIN, VALIDATION, Study, arguments, divide, scores, softmax
+from bench.accuracy import BRAIN, VALIDATION, Study, divide, guard_arguments, scores, softmax
+from datavector.artifacts.recipe import MAX_LEARNING_RATE
 from datavector.artifacts.vector import write_vector
 from datavector.data import Decoded, Images
 from datavector.data.records import assign_splits
@@ -51,8 +52,8 @@ FAULTS: Mapping[str, tuple[Fault, float]] = {  # what it does to the images, and
 
 
 def main() -> None:
-    chosen = arguments(__doc__).parse_args()
-    study = Study(chosen.data, chosen.output / "brain-0", BRAIN, 0, architecture=chosen.base)
+    chosen = guard_arguments(__doc__).parse_args()
+    study = Study(chosen.data, chosen.output / "brain-0", BRAIN, 0, architecture=chosen.base, blocks=chosen.blocks)
     for name, (fault, times) in FAULTS.items():
         wrong = faulty_vector(study, chosen.data, name, fault, times)
         for others in COMPANIES:
@@ -72,7 +73,8 @@ def faulty_vector(study: Study, data: Path, name: str, fault: Fault, times: floa
             images = Images([each for each in records if each.split == split], classes).decoded(study.base.input)
             sets.append(study.seen(fault(images), f"{name}.{split}"))
         settings = study.settings.model_copy(update={"learning_rate": times * study.settings.learning_rate})
-        result = train(study.base, *sets, settings, study.folder / name)
+        unlimited = replace(study.base, recipe=replace(study.base.recipe, max_learning_rate=MAX_LEARNING_RATE))
+        result = train(unlimited, *sets, settings, study.folder / name)
         write_vector(path, study.base, result.tensors(study.base))
     return path
 

@@ -56,7 +56,7 @@ def main() -> None:
 
 def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, str]:
     images, found = draw(base.input.size, IMAGES[device.type]), dict[str, str]()
-    if base.trained:
+    if base.caches_tokens:
         started = time.perf_counter()
         seen = embed_images(base, images.images, folder / "seen", device)
         found["frozen layers, images a second"] = f"{len(images) / (time.perf_counter() - started):.0f}"

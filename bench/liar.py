@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from aggregator.making.solve import solve
-from bench.accuracy import COLLECTIONS, Study, arguments
+from bench.accuracy import COLLECTIONS, Study, guard_arguments
 from datavector.data import Decoded
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.batchnorm import pooled_statistics
@@ -30,9 +30,9 @@ EPOCHS, IMAGES = 8, 200  # of each hospital; the table compares, and needs no be
 
 
 def main() -> None:
-    chosen = arguments(__doc__).parse_args()
+    chosen = guard_arguments(__doc__).parse_args()
     collection = replace(COLLECTIONS["skin"], hospital_images=IMAGES)
-    honest = Study(chosen.data, chosen.output / "honest", collection, 0, architecture=chosen.base)
+    honest = Study(chosen.data, chosen.output / "honest", collection, 0, architecture=chosen.base, blocks=chosen.blocks)
     honest.settings = honest.settings.model_copy(update={"epochs": EPOCHS})
     print(f"{'':<44}{'accuracy':>10}{'balanced':>10}{'melanoma':>10}", flush=True)
     for name, study, vectors in casts(honest):

@@ -26,7 +26,11 @@ from datavector.release.export import write_graph
 from datavector.release.graph import fill_graph
 from datavector.release.runtime import open_model
 
-ARCHITECTURES = ("dinov2_small", "efficientnet_lite0")
+NETWORKS = {  # architecture and blocks, by column
+    "dinov2_small": ("dinov2_small", None),
+    "with --blocks 2": ("dinov2_small", 2),
+    "efficientnet_lite0": ("efficientnet_lite0", None),
+}
 CLASSES = ("a", "b", "c", "d")
 IMAGES, VALIDATION, BATCH = 100, 15, 16  # of a hospital
 TIMES = 5  # of which the fastest counts
@@ -34,12 +38,14 @@ TIMES = 5  # of which the fastest counts
 
 def main() -> None:
     rows: dict[str, list[str]] = {}
-    for architecture in ARCHITECTURES:
+    for architecture, blocks in NETWORKS.values():
         with tempfile.TemporaryDirectory(prefix="dv-bench-") as folder:
-            base = create_base(Path(folder, "base"), architecture=architecture, classes=CLASSES, weights="random")
+            base = create_base(
+                Path(folder, "base"), architecture=architecture, classes=CLASSES, weights="random", blocks=blocks
+            )
             for name, value in measure(base, Path(folder)).items():
                 rows.setdefault(name, []).append(value)
-    print(f"\n{'':<52}" + "".join(f"{each:>20}" for each in ARCHITECTURES))
+    print(f"\n{'':<52}" + "".join(f"{column:>20}" for column in NETWORKS))
     for name, values in rows.items():
         print(f"{name:<52}" + "".join(f"{value:>20}" for value in values))
 
@@ -91,7 +97,7 @@ def plain_step(base: BaseModel, images: Decoded) -> Callable[[], None]:
     learning = [each for each in network.parameters() if each.requires_grad]
     optimiser = torch.optim.AdamW(learning, lr=1e-4)
     seen = preprocess(images.images, base.input)
-    if base.trained:
+    if base.caches_tokens:
         with torch.no_grad():
             seen = network.embed(seen)  # type: ignore[operator]
 

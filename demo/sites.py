@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,6 +16,7 @@ from aggregator.embedded.registry import SqliteRegistry
 from aggregator.objects.policy import PolicyStatus
 from aggregator.objects.version import ModelVersion, Phase, newest_ready
 from datavector.errors import DataVectorError, NotReady
+from datavector.interpreter import python_module
 
 LISTENING = "listening on "  # the aggregator logs this, and its address
 START_SECONDS, READY_SECONDS = 120, 600  # longest waits for the aggregator's start, and for a merged model
@@ -153,7 +153,7 @@ def _running(arguments: Sequence[str], log: Path) -> Iterator[subprocess.Popen[b
     try:
         with log.open("a", encoding="utf-8") as output, _signals_later():
             process = subprocess.Popen(
-                [sys.executable, "-m", "datavector", *arguments], stdout=output, stderr=subprocess.STDOUT
+                [*python_module("datavector"), *arguments], stdout=output, stderr=subprocess.STDOUT
             )
         yield process
     finally:

@@ -16,7 +16,8 @@ from aggregator.embedded.registry import REGISTRY, SqliteRegistry
 from aggregator.objects.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.networks import DEFAULT
+from datavector.artifacts.dinov2 import SHAPES
+from datavector.artifacts.networks import BLOCKS, DEFAULT
 from datavector.artifacts.pretrained import LITE0, find_weights
 from datavector.console import say
 from datavector.data import Images, Record
@@ -169,9 +170,14 @@ def _make_base(options: DemoOptions, source: Source) -> BaseModel:
     if source.site:
         images = folder / "site.csv"
         write_manifest(images, source.site, folder=folder)
+    architecture = options.architecture or _best_architecture()
+    blocks = BLOCKS if architecture in SHAPES else None
+    if blocks:
+        say(f"to finish in minutes, hospitals train only the last {blocks} blocks; the default is full fine-tuning")
     return create(
         folder / "base",
-        architecture=options.architecture or _best_architecture(),
+        architecture=architecture,
+        blocks=blocks,
         classes=folder / "classes.txt",
         images=images,
         seed=options.seed,

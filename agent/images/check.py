@@ -16,6 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Unpack
 
+import torch
 from rich.table import Table
 
 from agent.settings import Data
@@ -33,7 +34,9 @@ from datavector.learning.create import read_classes
 from datavector.learning.device import choose_device
 from datavector.learning.frozen import count_batches
 from datavector.learning.room import room, room_for_frozen
+from datavector.learning.schedule import Schedule
 from datavector.learning.settings import TrainSettings
+from datavector.learning.starting_head import MAX_IMAGES_PER_CLASS
 from datavector.learning.train import train
 
 
@@ -116,29 +119,45 @@ def estimate(images: Images, base: BaseModel | None, training: TrainSettings, **
 
     Without a base model, the usual network is measured, with random weights. They are as fast as others.
     """
-    learning, times = images.part("train"), list[float]()
+    learning = images.part("train")
     device = choose_device(training.device)
+    step_times: list[float] = []
     with tempfile.TemporaryDirectory() as folder, progress("measuring a few steps"):
         model = base or create_base(Path(folder, "base"), classes=images.classes, weights=RANDOM, **seeing)
+        min_steps = training.min_steps(model.recipe)
         training = training.complete(model.recipe)
         few_records = _some(learning.records, 2 * max(training.batch_size, BATCHES[device.type]))
-        if model.classes.several:  # a step takes as long with any labels
+        if model.classes.several:
             model = replace(model, classes=Classes(model.classes, several=False))
-            few_records = [replace(each, labels=(model.classes[at % 2],)) for at, each in enumerate(few_records)]
+        # A step takes as long with any labels. With these, two classes have enough images to be trained.
+        few_records = [replace(record, labels=(model.classes[at % 2],)) for at, record in enumerate(few_records)]
         few = Images(few_records, model.classes).decoded(model.input, max_corrupt=1)
-        two = training.model_copy(update={"epochs": 2, "processes": 1})
-        result = train(model, few, None, two, Path(folder, "training"), on_step=lambda *_: times.append(monotonic()))
+        two_epochs = training.model_copy(update={"epochs": 2, "processes": 1})
+        result = train(
+            model, few, None, two_epochs, Path(folder, "training"), on_step=lambda *_: step_times.append(monotonic())
+        )
     pictures = len(images.pictures)
-    seconds = training.epochs * len(learning.pictures) / result.history[-1].images_per_second
-    if model.trained:  # the first steps were batches of the frozen layers
-        seconds += count_batches(pictures, device) * (times[1] - times[0])
+    schedule = Schedule(len(learning), training, min_steps)
+    passes = schedule.steps / schedule.steps_per_pass
+    seconds = passes * len(learning.pictures) / result.history[-1].images_per_second
+    seconds += _forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     disk = room(model.layout.size, pictures, model.input.size, tuned=model.tuned_layout.size)
     disk += room_for_frozen(model, pictures)
     return (
-        f"{duration(seconds)} for {training.epochs} epochs of {model.architecture} at {model.input.size} pixels "
+        f"{duration(seconds)} for {passes:.0f} epochs of {model.architecture} at {model.input.size} pixels "
         f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk"
     )
+
+
+def _forward_batches(base: BaseModel, images: Images, epochs: int, device: torch.device) -> int:
+    """The batches of a training's forward passes that take noticeable time. A training reports such batches first."""
+    if base.caches_tokens:
+        return count_batches(len(images.pictures), device)
+    if not base.recipe.refits_head:
+        return 0
+    for_starting_head = sum(min(count, MAX_IMAGES_PER_CLASS) for count in images.part("train").counts.values())
+    return count_batches(for_starting_head + (epochs + 1) * len(images.part("val")), device)
 
 
 def _some(records: Sequence[Record], pictures: int) -> Sequence[Record]:

@@ -24,7 +24,7 @@ from datavector.artifacts.base_model import BaseModel
 def last_generation(policy: MergePolicy, base: BaseModel) -> int:
     """The number of the last generation of a policy.
 
-    It is 0 if all of the base model's network is trained: such networks have BatchNorm statistics, or change too much
+    It is 0 if every tensor of the base model is trained, as of CNNs: they have BatchNorm statistics, or change too much
     to be trained on.
     """
     return policy.spec.generations.most if base.trained else 0

@@ -1,4 +1,4 @@
-"""The reasons that keep a Ready version from clients: it has not passed the gate, or would end their alarms."""
+"""The reasons that keep a Ready version from clients: it has not passed the gate, or would serve them worse."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import numpy as np
 
 from aggregator.objects.policy import Demand, ReleaseGate
 from aggregator.objects.version import ModelVersion
+from datavector.artifacts.base_model import BaseModel
 from datavector.console import counted
 from datavector.histograms import FEWEST, Scores, at_threshold, auroc, operating_points
 from datavector.release.evaluation import pool_scores
@@ -29,6 +30,21 @@ def silences(version: ModelVersion, served: ModelVersion | None, alarming: Colle
     tried = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
     trial = f"trials on more patients ({counted(tried, 'hospital')} tried it)" if tried else "a hospital to try it"
     return f"it waits for {trial}, as it has no thresholds until then, and clients would get no alarms"
+
+
+def provisional(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
+    """The reason why a version's provisional head must not replace the served version's; empty if it may.
+
+    A fully fine-tuned network loses several points of accuracy until its head is solved from hospitals' feature
+    statistics. The version that is made with those is served, even if they had to be left out.
+    """
+    if not base.recipe.refits_head or version.spec.visits:
+        return ""
+    if served is None or served.spec.base_model_ref != version.spec.base_model_ref:
+        return ""
+    if served.status.head is None or served.status.head.kind != "hospitals":
+        return ""
+    return "its head is provisional; the next version has one from the feature statistics of two hospitals or more"
 
 
 def held_back(

@@ -90,7 +90,7 @@ class Site(NamedTuple):
 def _seen(base: BaseModel, reference: Reference) -> Seen:
     """The site's images after the layers that are never trained. The result is kept beside them for the next merge."""
     file = base.path / SEEN
-    if not base.trained:
+    if not base.caches_tokens:
         return reference.images
     try:
         found: Seen = np.load(file, allow_pickle=False)

@@ -32,12 +32,11 @@ from datavector.trial import Counts
 
 # How strongly a solved layer is drawn to the one before, as `solve_head` takes it.
 FIRST_STRENGTH = 20.0  # of the layer from the site's images, drawn to the merged one
-BETTER_STRENGTH = 0.3  # of the layer from everybody's sums, drawn to the first; 0.1 to 3 differ by less than 2 points
-OF_CASES_STRENGTH = 3.0  # the same where labels are of cases; with 0.3 balanced accuracy is 4 points lower
+OF_CASES_STRENGTH = 3.0  # in place of the recipe's `head_ridge`, with which balanced accuracy is 4 points lower
 PASSES = 2  # of solving the first layer where labels are of cases: what counts of a case depends on the layer before
 # The share of the previous layer's answers at the centre of the features that a solved layer keeps. The site's images
-# may come from other cameras, and have another centre than hospitals' images. Nothing is kept where the whole network
-# was trained: there merged layers answer badly.
+# may come from other cameras, and have another centre than hospitals' images. Nothing is kept where all blocks were
+# trained: the merge moves the features' centre, so that the merged layer's biases are wrong.
 KEPT = 0.5
 NOBODY = Guests()
 
@@ -93,7 +92,7 @@ def solve(
     own, classes = merged.site, apart(base.classes)
     if directions is None:
         count = count_directions(images, len(classes) - len(classes) // classes.rivals)
-        directions = choose_directions(layer.weight, _weights(base, vectors), count, classes.rivals)
+        directions = choose_directions(layer.weight, trained_heads(base, vectors), count, classes.rivals)
         if own and len(directions):
             directions = add_directions(directions, own.teaching.features, images)
     frame = guests.frame
@@ -122,17 +121,19 @@ class MergedNetwork:
         layer: the last layer as merged.
         site: the site's images, as the network sees them; None if there are none.
         kept: as `solve_head` takes it.
+        ridge: strength of the ridge of the head from hospitals' statistics.
     """
 
     layer: Layer
     site: Site | None
     kept: float
+    ridge: float
 
     @classmethod
     def find(cls, base: BaseModel, weights: Path) -> MergedNetwork:
         with base.open_tuned(weights) as file:
             layer = Layer.read(file, base)
-        return cls(layer, Site.find(base, weights), KEPT if base.trained else 0.0)
+        return cls(layer, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe.head_ridge)
 
     def solve_from_site(self) -> tuple[Layer, HeadReport]:
         """The last layer from the site's images, or the merged one if they do not suffice.
@@ -185,7 +186,7 @@ class MergedNetwork:
         places = weigh_sums([*honest.values(), *weighed.values(), *own], classes.rivals) if enough else []
         if not places or not solvable(pooled := add_sums(places), classes.rivals):
             return first, report.model_copy(update={"note": note or "hospitals' sums are of one class only"})
-        strength = OF_CASES_STRENGTH if classes.of_cases else BETTER_STRENGTH
+        strength = OF_CASES_STRENGTH if classes.of_cases else self.ridge
         layer = small.solved(pooled, strength=strength, kept=self.kept).turned(directions)
         # The site's part is the last one, and has no name.
         shares = [round(float(each.counts.sum() / pooled.counts.sum()), 3) for each in places]
@@ -208,13 +209,14 @@ def ask_merged(base: BaseModel, weights: Path) -> Counts:
 
 def ask_start(base: BaseModel) -> Counts:
     """The answers of the network that training starts from to the site's images, of which there must be some."""
-    site = Site.find(base, base.start or base.path / WEIGHTS)
+    weights = base.start or base.path / WEIGHTS
+    site = Site.find(base, weights)
     assert site  # noqa: S101
-    with base.open_start() as start:
+    with base.open_tuned(weights) as start:
         return site.every.answers(Layer.read(start, base))
 
 
-def _weights(base: BaseModel, vectors: Sequence[Path]) -> list[FloatArray]:
+def trained_heads(base: BaseModel, vectors: Sequence[Path]) -> list[FloatArray]:
     """The base model's last layer with each hospital's change, also where a hospital began from a merged network."""
     found = list[FloatArray]()
     with base.open() as pretrained:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from aggregator.making.faults import find_harmful
-from aggregator.making.solve import Solved, ask_merged, ask_start, solve
+from aggregator.making.solve import Solved, ask_merged, ask_start, solve, trained_heads
 from aggregator.objects.common import utc_now
 from aggregator.objects.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
@@ -22,7 +22,7 @@ from datavector.labels import count_images
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.batchnorm import pooled_statistics, statistic_norms
 from datavector.merge.cohort import DoubleArray, cosines
-from datavector.merge.outliers import find_outliers
+from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.weights import replace_tensors
 from datavector.release.evaluation import evaluate_site
 from datavector.release.familiar import Familiar
@@ -82,11 +82,19 @@ class Making:
         for generation in sorted({entry.generation for entry in known}):
             there = [entry for entry in known if entry.generation == generation]
             files = [self.vectors[entry.data_vector] for entry in there]
-            gram, statistics = gram_matrix(self.base, files), statistic_norms(self.base, [each.path for each in files])
-            reasons = zip(there, find_outliers(gram, statistics), strict=True)
+            gram = gram_matrix(self.base, files)
+            reasons = zip(there, self._find_outliers(there, gram), strict=True)
             found |= {entry.data_vector: reason for entry, reason in reasons if reason and not entry.held}
             cohort = _cohort([entry.hospital for entry in there], gram)
         return found, cohort
+
+    def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
+        paths = [self.vectors[entry.data_vector].path for entry in entries]
+        if not self.base.recipe.refits_head:
+            return find_outliers(gram, statistic_norms(self.base, paths))
+        heads = np.array([np.linalg.norm(weight.astype(np.float64)) for weight in trained_heads(self.base, paths)])
+        steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
+        return find_fully_tuned_outliers(gram, heads, steps)
 
     def merge(self, weights: Path, but: Set[str] = frozenset()) -> None:
         """Adds the vectors to the network from which the version starts; for a trial without those of some names."""

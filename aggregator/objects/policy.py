@@ -89,7 +89,7 @@ class GenerationSettings(Part):
         ge=0,
         le=100,
         description="How often hospitals that come by may train on from a merged network. 0: only from the base model. "
-        "It counts with base models of which only a part is trained.",
+        "It counts with DINOv2 base models.",
     )
     min_hospitals: int | None = Field(
         default=None,

@@ -89,12 +89,13 @@ base: ""
 
 # How the base model is fine-tuned.
 training:
-  # Passes over the training images; 0 is as many as the base model says.
+  # Passes over the training images; 0 is as many as the base model says, and more at a hospital too small for its
+  # minimum number of steps.
   epochs: 0
   # Images a step, over all GPUs together; a quarter as many cases.
   batchSize: 16
   # Peak learning rate of AdamW; 0 is the one that the base model says. Above 0.001 vectors no longer add up, so more is
-  # refused.
+  # refused. A base model may have a lower limit, to which the rate is lowered.
   learningRate: 0
   # Weight decay; norms and biases have none.
   weightDecay: 0.01

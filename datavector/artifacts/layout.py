@@ -96,11 +96,15 @@ class TensorFile:
     """A file opened for reading, one tensor or part of it at a time.
 
     Raises WrongLayout if the file's length or header does not fit the layout.
+
+    Args:
+        overrides: tensors that are read in place of the file's, by name.
     """
 
-    def __init__(self, path: Path, layout: Layout) -> None:
+    def __init__(self, path: Path, layout: Layout, *, overrides: Mapping[str, FloatArray] | None = None) -> None:
         self.path = path
         self.layout = layout
+        self._overrides = overrides or {}
         self._descriptor = os.open(path, os.O_RDONLY)
         try:
             self._check()
@@ -130,6 +134,9 @@ class TensorFile:
 
     def read_slice(self, values: FloatArray, tensor: str, start: int) -> None:
         """Fills a contiguous array with the elements of a tensor from `start` on."""
+        if tensor in self._overrides:
+            values.reshape(-1)[:] = self._overrides[tensor].reshape(-1)[start : start + values.size]
+            return
         offset = self.layout.offsets[tensor] + start * FLOAT.itemsize
         if not read_at(self._descriptor, values.reshape(-1).data.cast("B"), offset):
             raise WrongLayout(f"{self.path} ends too early", remedy="it changed while it was read: make it again")

@@ -25,10 +25,12 @@ from torchvision import models
 from torchvision.models.vision_transformer import interpolate_embeddings
 
 from datavector.artifacts import dinov2
-from datavector.artifacts.base_model import WEIGHTS, BaseModel, Input, Recipe, Seeing, save_base
+from datavector.artifacts.base_model import WEIGHTS, BaseModel, Input, Seeing, save_base
 from datavector.artifacts.dinov2 import SHAPES, Dinov2
+from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.layout import FloatArray, TensorSpec
 from datavector.artifacts.pretrained import LITE0, OF_LITE0, find_weights
+from datavector.artifacts.recipe import LAST_BLOCKS, LAST_BLOCKS_MULTI_IMAGE, Recipe, full_fine_tuning
 from datavector.cases import SHARPNESS
 from datavector.errors import BaseModelError, UsageError, WrongLayout, needs_extra
 from datavector.files import sha256_file
@@ -36,9 +38,7 @@ from datavector.labels import Classes
 
 DEFAULT = "dinov2_small"
 LITE0_SIZE = 128
-BLOCKS = 2  # the last ones of a transformer are trained
-TRANSFORMERS = Recipe(learning_rate=2e-4, method="mean")
-OF_CASES = replace(TRANSFORMERS, learning_rate=5e-5)  # a case rests on few pictures, which a larger step would upset
+BLOCKS = 2  # the last ones that multi-label and multi-image models train; full fine-tuning is unmeasured for them
 IMAGENET_MEAN, IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 AUXILIARY_HEADS = ("googlenet", "inception_v3")  # not supported: in training they return tuples
 WRAPPERS = re.compile(r"^((module|_orig_mod|model)\.)+")  # DistributedDataParallel's, torch.compile's, Lightning's
@@ -84,27 +84,23 @@ def create_base(
         name: what policies call the base model; by default the architecture.
         size: side of the input images in pixels. The default is 126 for DINOv2, 128 for EfficientNet-Lite0, and for
             other networks the size with which the published weights were trained.
-        blocks: number of DINOv2's last blocks that are trained, by default BLOCKS. Other networks are trained as a
-            whole.
+        blocks: train only this many of DINOv2's last blocks, without augmentation, as agents before 0.14.0 can. By
+            default DINOv2 is fully fine-tuned, but multi-label and multi-image models train BLOCKS. Other networks are
+            trained as a whole.
         seed: of the new head, and of random weights.
         seeing: how images are seen, as in `datavector.artifacts.base_model.Input`.
     """
     _demand_known(architecture)
     input_ = replace(_native_input(architecture, size), **seeing)
-    network = _instantiate(architecture, len(classes), input_.size, seed)
-    head, shape = _head(architecture, input_.size), SHAPES.get(architecture)
-    if blocks is not None and shape is None:
-        raise UsageError(f"{architecture} is trained as a whole", remedy="leave the number of blocks out")
-    blocks = BLOCKS if blocks is None else blocks
-    if shape and not 1 <= blocks <= shape.blocks:
-        raise UsageError(f"{blocks} blocks", remedy=f"{architecture} has {shape.blocks}: train 1 or more of them")
+    trained, recipe = _choose_recipe(architecture, Classes(classes), input_, blocks)
+    network = _instantiate(architecture, len(classes), input_.size, seed, layer_scale=not recipe.is_basic)
+    head = _head(architecture, input_.size)
     found = find_weights(architecture, weights, licence)
     if found.file is not None:
         _load_pretrained(network, found.file, architecture, head, input_.size)
     if found.mean and found.std:
         input_ = replace(input_, mean=found.mean, std=found.std)
     _initialise(network, head, seed)
-    recipe = (OF_CASES if Classes(classes).of_cases else TRANSFORMERS) if shape else Recipe()
     return save_base(
         path,
         name=name or architecture,
@@ -114,10 +110,27 @@ def create_base(
         head_seed=seed,
         pretrained=sha256_file(found.file) if found.file else "",
         origin=found.origin,
-        trained=dinov2.last_blocks(shape, blocks) if shape else (),
+        trained=trained,
         recipe=recipe,
         tensors=export_tensors(network),
     )
+
+
+def _choose_recipe(
+    architecture: str, classes: Classes, input_: Input, blocks: int | None
+) -> tuple[tuple[str, ...], Recipe]:
+    """The parts of a new base model that are trained, and its recipe."""
+    shape = SHAPES.get(architecture)
+    if shape is None:
+        if blocks is not None:
+            raise UsageError(f"{architecture} is trained as a whole", remedy="leave the number of blocks out")
+        return (), Recipe()
+    if blocks is None and not classes.several and not classes.of_cases:
+        return dinov2.all_blocks(shape), full_fine_tuning(any_orientation=input_.mirror == "both")
+    blocks = BLOCKS if blocks is None else blocks
+    if not 1 <= blocks <= shape.blocks:
+        raise UsageError(f"{blocks} blocks", remedy=f"{architecture} has {shape.blocks}: train 1 or more of them")
+    return dinov2.last_blocks(shape, blocks), LAST_BLOCKS_MULTI_IMAGE if classes.of_cases else LAST_BLOCKS
 
 
 def build(base: BaseModel) -> nn.Module:
@@ -127,7 +140,10 @@ def build(base: BaseModel) -> nn.Module:
     """
     try:
         _demand_known(base.architecture)
-        network = _instantiate(base.architecture, len(base.classes), base.input.size, base.head_seed)
+        layer_scale = bool(scaled_layers(base.layout.by_name))
+        network = _instantiate(
+            base.architecture, len(base.classes), base.input.size, base.head_seed, layer_scale=layer_scale
+        )
         load_file(network, base, base.path / WEIGHTS)
         if base.start:
             load_file(network, base, base.start)
@@ -138,8 +154,14 @@ def build(base: BaseModel) -> nn.Module:
     for tensor, parameter in network.named_parameters():
         parameter.requires_grad_(base.is_trained(tensor))
     if isinstance(network, Dinov2):
-        network.frozen = dinov2.count_frozen(SHAPES[base.architecture], base.trained)
+        network.frozen = dinov2.count_frozen(SHAPES[base.architecture], base.trained) if base.caches_tokens else 0
+        network.patch_dropout = base.recipe.patch_dropout
     return network.eval()
+
+
+def blocks_above(architecture: str, tensor: str) -> int:
+    """The number of blocks between a trained tensor and the head, for layer-wise learning rates; 0 without blocks."""
+    return dinov2.blocks_above(SHAPES[architecture], tensor) if architecture in SHAPES else 0
 
 
 def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
@@ -222,12 +244,12 @@ def _native_input(architecture: str, size: int | None) -> Input:
     return Input(size or preset.crop_size[0], tuple(preset.mean), tuple(preset.std))
 
 
-def _instantiate(architecture: str, classes: int, size: int, seed: int = 0) -> nn.Module:
+def _instantiate(architecture: str, classes: int, size: int, seed: int = 0, *, layer_scale: bool = False) -> nn.Module:
     """A network with random weights that depend only on `seed`. torch's global generator is left as it was."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         if architecture in SHAPES:
-            network: nn.Module = Dinov2(SHAPES[architecture], classes, size)
+            network: nn.Module = Dinov2(SHAPES[architecture], classes, size, layer_scale=layer_scale)
         else:
             network = _lite0(classes, size) if architecture == LITE0 else _torchvision(architecture, classes, size)
     for layer in batchnorm_modules(network).values():
@@ -275,7 +297,7 @@ def _load_pretrained(network: nn.Module, file: Path, architecture: str, head: fr
     remedy = f"give weights of {architecture}, or name the architecture that the file is of"
     try:
         if architecture in SHAPES:
-            state = dinov2.convert(state, size)
+            state = dinov2.convert(state, size, layer_scale=bool(scaled_layers(network.state_dict())))
         elif architecture.startswith("vit"):
             patch = network.patch_size
             state = dict(interpolate_embeddings(size, patch, state)) if patch else state

@@ -72,11 +72,17 @@ def base_create(
     mirror: Annotated[
         Literal["none", "left-right", "both"],
         typer.Option(
-            help="How training may mirror images without changing their labels; DINOv2 sees them as they are."
+            help="How augmentation may mirror images without changing their labels; with both, DINOv2 is also "
+            "trained on images rotated by any angle."
         ),
     ] = "none",
     blocks: Annotated[
-        int | None, typer.Option(min=1, help="How many of DINOv2's last blocks hospitals train; by default 2.")
+        int | None,
+        typer.Option(
+            min=1,
+            help="Train only this many of DINOv2's last blocks, without augmentation: faster, less accurate, and "
+            "readable by agents before 0.14.0. Default: full fine-tuning; 2 with --labels several or --pictures.",
+        ),
     ] = None,
     labels: LabelsOption = "one",
     pictures: PicturesOption = 1,
@@ -87,7 +93,13 @@ def base_create(
         typer.Option(metavar="NAME=YOURS", help="Your name for a column of the table, such as label=diagnosis."),
     ] = None,
     seed: Annotated[int, typer.Option(help="Seed of the new last layer and of training.")] = 0,
-    epochs: Annotated[int, typer.Option(min=1, help="Passes over the images.")] = 16,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Passes over --images. Default: 16; for a fully fine-tuned DINOv2 none, and only its head is fitted.",
+        ),
+    ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
 ) -> None:
     """Make the base model that an aggregator hands to every hospital."""

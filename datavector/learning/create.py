@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
-from datavector.artifacts.base_model import BASE_3, BASE_4, BASE_5, BASE_6, DESCRIPTION, BaseModel
+from datavector.artifacts.base_model import BASE_3, BASE_4, BASE_5, BASE_6, BASE_7, DESCRIPTION, BaseModel
 from datavector.artifacts.networks import Network, build, create_base
 from datavector.console import counted, progress, say
 from datavector.data import Table, means_nothing
@@ -15,7 +15,7 @@ from datavector.errors import UsageError
 from datavector.files import read_text
 from datavector.labels import JOINED, Classes, pairs
 from datavector.learning.settings import TrainSettings
-from datavector.learning.teach import EPOCHS, read_labelled, read_lesson, teach, teaching_settings
+from datavector.learning.teach import read_labelled, read_lesson, teach, teaching_settings
 from datavector.release.export import OPSET, write_graph
 
 
@@ -26,7 +26,7 @@ def create(
     images: Path | None = None,
     table: Table = Table(),  # noqa: B008  it never changes
     seed: int = 0,
-    epochs: int = EPOCHS,
+    epochs: int | None = None,
     opset: int = OPSET,
     **network: Unpack[Network],
 ) -> BaseModel:
@@ -36,13 +36,13 @@ def create(
         classes: text file with one class a line; by default the labels of the images, sorted.
         images: folder or table of labelled images. A copy stays at the site, beside the base model.
         table: the meaning of the images' labels, and whether each image has several. Then the classes are findings.
-        epochs: of teaching.
+        epochs: of training on the images; by default as `teaching_settings` says.
         seed, network: as for `create_base`.
     """
     output = output.resolve()
     there = output / DESCRIPTION
     text = there.read_text(encoding="utf-8", errors="replace") if there.is_file() else BASE_6
-    if not any(known in text for known in (BASE_6, BASE_5, BASE_4, BASE_3)):
+    if not any(known in text for known in (BASE_7, BASE_6, BASE_5, BASE_4, BASE_3)):
         raise UsageError(f"{output} holds an older base model, or a damaged one", remedy="give another folder")
     folder = output.with_name(f".{output.name}.teaching")
     table = replace(table, classes=_classes(classes, images, table))
@@ -55,7 +55,7 @@ def create(
 
 
 def _taught(
-    untaught: BaseModel, images: Path, table: Table, output: Path, folder: Path, settings: TrainSettings
+    untaught: BaseModel, images: Path, table: Table, output: Path, folder: Path, settings: TrainSettings | None
 ) -> BaseModel:
     with progress("decoding images") as show:
         lesson = read_lesson(images, table, untaught.input, progress=show)

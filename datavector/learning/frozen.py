@@ -90,7 +90,7 @@ def seen_by_all(base: BaseModel, images: torch.Tensor, folder: Path, device: tor
         images: uint8, shape (images, 3, size, size).
         folder: for a file that is removed again.
     """
-    if not base.trained or not len(images):
+    if not base.caches_tokens or not len(images):
         return images
     with tempfile.TemporaryDirectory(dir=folder) as place:
         return embed_images(base, images, Path(place) / "frozen.bin", device)  # stays readable without its name

@@ -11,7 +11,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate
@@ -36,12 +36,12 @@ from datavector.labels import UNKNOWN, count_labels, only
 from datavector.learning.answers import ask
 from datavector.learning.augment import change, draw, seed_from
 from datavector.learning.device import in_words, precision_of, send
+from datavector.learning.schedule import Schedule, learning_rate, parameter_groups
 from datavector.learning.settings import TrainSettings
 from datavector.scores import Confusion, accuracy, balanced_accuracy
 
 CHECKPOINT_FORMAT = "datavector-training/1"
 CHECKPOINT, BEST = "checkpoint.pt", "best.safetensors"
-WARM_UP = 0.1  # share of all steps in which the learning rate rises
 TOGETHER = 64  # pictures of cases that pass through the network together: more would only take memory
 # Added to each class's number of images, so that the logarithm is finite for a class without any. With half an image
 # instead, training pushes absent classes down, which costs the merged model 8 points under label skew (.758 -> .676).
@@ -72,6 +72,8 @@ class Job:
         labels, val_labels: int64, as `datavector.labels.Labels`.
         folder: for checkpoints.
         sizes, val_sizes: as in `datavector.data.Decoded`.
+        min_steps: of the whole training; see `Schedule`.
+        starting_head: tensors that replace the network's head before the first step. They follow from the rest.
     """
 
     base: BaseModel
@@ -83,6 +85,12 @@ class Job:
     folder: Path
     sizes: Sizes = ()
     val_sizes: Sizes = ()
+    min_steps: int = 0
+    starting_head: Mapping[str, torch.Tensor] = field(default_factory=dict)
+
+    @property
+    def schedule(self) -> Schedule:
+        return Schedule(len(self.labels), self.settings, self.min_steps)
 
     @cached_property
     def starts(self) -> Sequence[int]:
@@ -93,6 +101,8 @@ class Job:
         """A digest of everything that changes the result, except the machine. It takes all images: compute it once."""
         fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
         relevant = self.settings.model_dump(include=fields) | {"label_adjust": 1.0}  # which was a setting once
+        if self.min_steps:
+            relevant["min_steps"] = self.min_steps
         shapes: list[Sizes] = [self.images.shape, self.val_images.shape]
         shapes += [self.sizes, self.val_sizes] if self.sizes else []
         start = [sha256_file(self.base.start)] if self.base.start else []
@@ -176,15 +186,21 @@ def fit(
     and `stop` are those of `train`.
     """
     settings, device = job.settings, team.device
+    recipe = job.base.recipe
     model = build(job.base)
+    model.load_state_dict(job.starting_head, strict=False)
     be_deterministic(model, device)
     model = model.to(device)
     model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # a third faster, on CPUs too
     if team.world > 1 and device.type == "cuda":
         model = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
-    groups = _parameter_groups(model, settings.weight_decay)
-    optimizer = torch.optim.AdamW(groups, lr=settings.learning_rate, fused=True)
-    learning = [each for group in groups for each in group["params"]]
+    groups = parameter_groups(model, job.base, settings.weight_decay)
+    optimizer = torch.optim.AdamW(
+        [{"params": group.parameters, "weight_decay": group.weight_decay} for group in groups],
+        lr=settings.learning_rate,
+        fused=True,
+    )
+    learning = [parameter for group in groups for parameter in group.parameters]
     precision = precision_of(device)
     scaler = GradScaler(device.type, enabled=precision is torch.float16)
     log_prior = class_log_prior(job.labels, len(job.base.classes)).to(device)
@@ -206,12 +222,12 @@ def fit(
         with atomic_write(job.folder / CHECKPOINT, mode=0o600) as file:
             save_file({"format": CHECKPOINT_FORMAT, "key": key, "progress": asdict(state), **parts}, file)
 
-    steps = len(epoch_batches(len(job.labels), settings, 0))
+    steps = job.schedule.steps_per_epoch
     while state.epoch < settings.epochs:
         epoch, started = state.epoch, time.monotonic()
         total_loss, seen = torch.tensor(state.loss, dtype=torch.float64, device=device), 0
         model.train()
-        for batch in epoch_batches(len(job.labels), settings, epoch)[state.step :]:
+        for batch in job.schedule.batches(epoch)[state.step :]:
             if team.any(stop.is_set()):
                 state.loss = total_loss.item()
                 team.write(partial(save, best=False))
@@ -219,20 +235,23 @@ def fit(
                     f"training stopped in epoch {epoch + 1} of {settings.epochs}", remedy="start it again to go on"
                 )
             rate = learning_rate(epoch * steps + state.step, settings.epochs * steps, settings.learning_rate)
-            for group in optimizer.param_groups:
-                group["lr"] = rate
+            for options, group in zip(optimizer.param_groups, groups, strict=True):
+                options["lr"] = rate * group.rate_factor
             torch.manual_seed(seed_from(settings.seed, "step", epoch, state.step, team.rank))  # for dropout
             optimizer.zero_grad(set_to_none=True)
-            own = batch[team.rank :: team.world]
+            own = batch.indices[team.rank :: team.world]
             loss, known = torch.zeros((), device=device), (job.labels[own] != UNKNOWN).sum()
             for chosen in _parts(own, job.sizes, team):
-                images, sizes = _pictures(job, chosen, epoch, device)
+                images, sizes = _pictures(job, chosen, batch.data_pass, device)
                 answers = answer(model, job.base, images, sizes, precision)
                 part = loss_of(answers + log_prior, send(job.labels[chosen], device), known)
                 scaler.scale(part).backward()  # type: ignore[no-untyped-call]
                 loss += part.detach()
                 seen += team.world * len(images)
             team.average([loss, *(each.grad for each in learning if each.grad is not None)])
+            if recipe.max_gradient_norm:
+                scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(learning, recipe.max_gradient_norm)
             scaler.step(optimizer)
             scaler.update()
             total_loss += loss
@@ -290,7 +309,7 @@ def _parts(chosen: Sequence[int], sizes: Sizes, team: Team) -> Iterator[Sequence
         yield part.tolist()
 
 
-def _pictures(job: Job, chosen: Sequence[int], epoch: int, device: torch.device) -> tuple[torch.Tensor, Sizes]:
+def _pictures(job: Job, chosen: Sequence[int], data_pass: int, device: torch.device) -> tuple[torch.Tensor, Sizes]:
     """The images with these labels, changed at random, on the device; and the number of images of each case.
 
     The output of frozen layers is left as it is.
@@ -302,9 +321,10 @@ def _pictures(job: Job, chosen: Sequence[int], epoch: int, device: torch.device)
         images = job.images[chosen]
     if images.dtype == torch.float16:
         return send(images, device), sizes
-    draws = draw(job.settings.seed, epoch, chosen)
+    draws = draw(job.settings.seed, data_pass, chosen)
     draws = draws.repeat_interleave(torch.tensor(sizes), dim=0) if sizes else draws  # images of a case change alike
-    return change(send(images, device), send(draws, device), job.base.input.mirror), sizes
+    base = job.base
+    return change(send(images, device), send(draws, device), base.input.mirror, base.recipe.augmentation), sizes
 
 
 def answer(
@@ -323,14 +343,6 @@ def _of_cases(logits: torch.Tensor, sizes: Sizes, base: BaseModel) -> torch.Tens
     if base.classes.several:  # what counts is the difference between "there" and "not there"
         logits = logits - logits[:, ::2].repeat_interleave(2, dim=1)
     return torch.cat([soft_maximum(each) for each in torch.split(logits, list(sizes))])
-
-
-def learning_rate(step: int, steps: int, peak: float) -> float:
-    """Linear warm-up over the first WARM_UP of all steps, then a cosine down to 0."""
-    warm_up = max(1, round(WARM_UP * steps))
-    if step < warm_up:
-        return peak * (step + 1) / warm_up
-    return peak * 0.5 * (1 + math.cos(math.pi * (step - warm_up) / max(1, steps - warm_up)))
 
 
 def loss_of(logits: torch.Tensor, labels: torch.Tensor, of: torch.Tensor | None = None) -> torch.Tensor:
@@ -366,26 +378,6 @@ def clearly_worse(score: float, best: float, images: int) -> bool:
         return False
     share = (best * images + 1) / (images + 2)  # Agresti and Coull: few images never give certainty
     return best - score > 2 * math.sqrt(share * (1 - share) / images)
-
-
-def epoch_batches(images: int, settings: TrainSettings, epoch: int) -> list[list[int]]:
-    """Image indices of each step of an epoch, for all processes together.
-
-    All batches have the same size. Images left over are in no batch of this epoch.
-    """
-    processes = max(1, settings.processes)
-    size = min(processes * max(1, settings.batch_size // processes), images)
-    generator = torch.Generator().manual_seed(seed_from(settings.seed, "order", epoch))
-    order = torch.randperm(images, generator=generator).tolist()
-    return [order[begin : begin + size] for begin in range(0, images - size + 1, size)]
-
-
-def _parameter_groups(network: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
-    parameters = [each for each in network.parameters() if each.requires_grad]
-    return [
-        {"params": [each for each in parameters if each.dim() > 1], "weight_decay": weight_decay},
-        {"params": [each for each in parameters if each.dim() <= 1], "weight_decay": 0.0},
-    ]
 
 
 def _validate(

@@ -29,4 +29,4 @@ def room_for_frozen(base: BaseModel, images: int) -> int:
 
     The output is removed when training is done.
     """
-    return 2 * images * base.layout.by_name["encoder.pos_embedding"].elements if base.trained else 0
+    return 2 * images * base.layout.by_name["encoder.pos_embedding"].elements if base.caches_tokens else 0

@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from datavector.artifacts.base_model import MOST_LEARNING_RATE, Recipe
+from datavector.artifacts.recipe import DEFAULT_BATCH_SIZE, MAX_LEARNING_RATE, Recipe
 from datavector.config import Section
 
 IMAGES_A_CASE = 4  # images that count as much as a case in the size of a step
@@ -16,17 +16,20 @@ class TrainSettings(Section):
     """The fine-tuning of a base model: `TrainSettings(epochs=3, device="cpu")`."""
 
     epochs: int = Field(
-        default=0, ge=0, description="Passes over the training images; 0 is as many as the base model says."
+        default=0,
+        ge=0,
+        description="Passes over the training images; 0 is as many as the base model says, and more at a hospital too "
+        "small for its minimum number of steps.",
     )
     batch_size: int = Field(
-        default=16, ge=2, description="Images a step, over all GPUs together; a quarter as many cases."
+        default=DEFAULT_BATCH_SIZE, ge=2, description="Images a step, over all GPUs together; a quarter as many cases."
     )
     learning_rate: float = Field(
         default=0,
         ge=0,
-        le=MOST_LEARNING_RATE,
+        le=MAX_LEARNING_RATE,
         description="Peak learning rate of AdamW; 0 is the one that the base model says. Above 0.001 vectors no longer "
-        "add up, so more is refused.",
+        "add up, so more is refused. A base model may have a lower limit, to which the rate is lowered.",
     )
     weight_decay: float = Field(default=0.01, ge=0, description="Weight decay; norms and biases have none.")
     seed: int = Field(default=0, ge=0, description="Seed of data order, augmentation and the validation split.")
@@ -44,6 +47,10 @@ class TrainSettings(Section):
         return self.model_copy(update={"batch_size": max(2, self.batch_size // IMAGES_A_CASE)})
 
     def complete(self, recipe: Recipe) -> TrainSettings:
-        """These settings, with epochs and learning rate from the base model's recipe where they are 0."""
-        rates = {"epochs": self.epochs or recipe.epochs, "learning_rate": self.learning_rate or recipe.learning_rate}
-        return self.model_copy(update=rates)
+        """These settings with the recipe's epochs and learning rate where they are 0, and within its rate limit."""
+        learning_rate = min(self.learning_rate or recipe.learning_rate, recipe.max_learning_rate)
+        return self.model_copy(update={"epochs": self.epochs or recipe.epochs, "learning_rate": learning_rate})
+
+    def min_steps(self, recipe: Recipe) -> int:
+        """The recipe's minimum number of steps; 0 if these settings fix the number of passes."""
+        return 0 if self.epochs else recipe.min_steps

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,13 +34,13 @@ from datavector.learning.loop import (
     Job,
     Team,
     TrainingState,
-    epoch_batches,
     fit,
     write_weights,
 )
 from datavector.learning.processes import fit_together
 from datavector.learning.room import FROZEN, RESULT
 from datavector.learning.settings import TrainSettings
+from datavector.learning.starting_head import choose_images, fit_starting_head
 from datavector.scores import Confusion
 
 TUNED = "tuned.safetensors"
@@ -99,22 +99,24 @@ def train(
         raise DataError(f"{len(train_set)} training images", remedy="give at least two; some hundred make sense")
     device = choose_device(settings.device)
     processes = min(count_processes(settings, device), len(train_set) // 2)
+    if settings.learning_rate > base.recipe.max_learning_rate:
+        say(
+            f"training.learning_rate is {settings.learning_rate:g}, above the limit of the base model {base.name}: "
+            f"training with {base.recipe.max_learning_rate:g}; remove the setting for its {base.recipe.learning_rate:g}"
+        )
+    min_steps = settings.min_steps(base.recipe)
     settings = settings.complete(base.recipe).model_copy(update={"processes": processes})
     settings = settings.of_cases() if base.classes.of_cases else settings
     images = train_set.images
     labels = torch.from_numpy(teaching(train_set.labels.numpy(), len(base.classes), fewest))
     validation = (val_set.images, val_set.labels) if val_set else (images[:0], labels[:0])
     sizes = train_set.sizes, val_set.sizes if val_set else ()
-    job = Job(base, images, labels, *validation, settings, folder, *sizes)
+    job = Job(base, images, labels, *validation, settings, folder, *sizes, min_steps=min_steps)
     key = job.key()
     if (result := _finished(job, key)) is not None:
         return result
     stop = stop or threading.Event()
-    if base.trained and images.dtype == torch.uint8:
-        steps = settings.epochs * len(epoch_batches(len(labels), settings, 0))
-        before = count_batches(len(images) + len(job.val_images), device)
-        job = embed(job, key, device, on_step=lambda done, _: on_step(done, before + steps), stop=stop)
-        show, on_step = on_step, lambda done, total: show(before + done, before + total)
+    job, on_step = _prepare(job, key, device, on_step, stop)
     # A checkpoint of another machine does not fit: with float16 it holds the state of a gradient scaler.
     checkpoint = f"{key} {precision_of(device)} {processes}"
     if processes > 1:
@@ -123,6 +125,30 @@ def train(
     else:
         state = fit(job, checkpoint, Team(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
     return _finish(job, key, state, device)
+
+
+def _prepare(
+    job: Job, key: str, device: torch.device, on_step: Progress, stop: threading.Event
+) -> tuple[Job, Progress]:
+    """Run the forward pass that comes before the first step: for cached tokens, or for the starting head.
+
+    Returns:
+        The job with its result, and the progress callback for the training steps, which counts that pass as done.
+    """
+    batches = 0
+    steps = job.schedule.steps
+
+    def on_batch(done: int, _total: int) -> None:
+        on_step(done, batches + steps)
+
+    if job.base.caches_tokens and job.images.dtype == torch.uint8:
+        batches = count_batches(len(job.images) + len(job.val_images), device)
+        job = embed(job, key, device, on_step=on_batch, stop=stop)
+    elif job.base.recipe.refits_head:
+        batches = count_batches(len(choose_images(job.labels)), device)
+        head = fit_starting_head(job.base, job.images, job.labels, device, on_step=on_batch, stop=stop)
+        job = replace(job, starting_head=head)
+    return job, lambda done, total: on_step(batches + done, batches + total)
 
 
 def _finish(job: Job, key: str, state: TrainingState, device: torch.device) -> TrainResult:

@@ -60,7 +60,8 @@ def merge_vectors(
 ) -> None:
     """Writes the merged weights: theta + share * merge(vectors), where theta is what training started from.
 
-    The file has only the tensors that are trained.
+    The file has only the tensors that are trained. A head that hospitals refit is no small change that could be scaled
+    or summed: it becomes the plain mean of their heads, whatever the method.
 
     Args:
         vectors: of this base, in any order: the output's bytes are the same.
@@ -81,6 +82,8 @@ def merge_vectors(
             write_at(file.fileno(), values.data.cast("B"), layout.offsets[tensor] + start * FLOAT.itemsize)
 
         merge_tensors(theta, cohort, chosen, write, share=share, progress=progress)
+        if heads := _refitted_head(base):
+            merge_tensors(theta, replace(cohort, tensors=heads), choose("mean", {}), write)
         write_at(file.fileno(), layout.header, 0)
         for spec in layout.tensors:
             if is_statistic(spec.name):
@@ -137,9 +140,14 @@ def merge_tensors(
 
 
 def gram_matrix(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
-    """Inner products of all vectors over everything that is merged: shape (hospitals, hospitals)."""
+    """Inner products of all vectors over the tensors that merge methods see: shape (hospitals, hospitals)."""
     with open_cohort(base, vectors) as cohort, threadpool_limits(1, "blas"):
         return cohort.gram
+
+
+def _refitted_head(base: BaseModel) -> tuple[TensorSpec, ...]:
+    """The head's tensors, if hospitals refit it. Merge methods, lengths and cosines leave them out."""
+    return tuple(base.layout.by_name[name] for name in base.head_tensors) if base.recipe.refits_head else ()
 
 
 @contextmanager
@@ -147,9 +155,10 @@ def open_cohort(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[Coho
     """The vectors, open for reading, in the order given."""
     if not vectors:
         raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has sent one")
+    head = _refitted_head(base)
     with ExitStack() as files:
         yield Cohort(
-            tensors=tuple(spec for spec in base.tuned_layout.tensors if not is_statistic(spec.name)),
+            tensors=tuple(spec for spec in base.tuned_layout.tensors if not (is_statistic(spec.name) or spec in head)),
             sources=tuple(files.enter_context(open_vector(each.path, base)) for each in vectors),
             samples=tuple(each.samples for each in vectors),
             keys=tuple(each.digest for each in vectors),

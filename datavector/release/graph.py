@@ -8,7 +8,6 @@ module needs onnx, not torch.
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Mapping, Set
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -21,9 +20,11 @@ from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
 from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
+from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.layout import FLOAT
 from datavector.console import say
 from datavector.errors import ReleaseError, TryAgain
+from datavector.interpreter import python_module
 from datavector.release import UNFAMILIAR
 from datavector.release.familiar import Familiar
 from datavector.release.runtime import open_model
@@ -36,7 +37,7 @@ WEIGHT_PREFIX = "network."  # of a weight's name in the graph, before its name i
 
 
 def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
-    """The base model's graph with the weights of a file in it.
+    """The base model's graph with the weights of a file in it, and with LayerScale folded into them.
 
     Args:
         weights: file of the tensors that are trained; the others are taken from the base model.
@@ -52,7 +53,25 @@ def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
                 tensor.raw_data = file.read(name).tobytes()
                 tensor.ClearField("data_location")
                 tensor.ClearField("external_data")
+    _fold_layer_scale(model.graph)
     return model
+
+
+def _fold_layer_scale(graph: onnx.GraphProto) -> None:
+    """Multiply each LayerScale into the linear layer before it, and remove its node from the graph."""
+    weights = {tensor.name: tensor for tensor in graph.initializer}
+    layers = scaled_layers(weights)
+    for scale, layer in layers.items():
+        factors = numpy_helper.to_array(weights[scale])
+        for tensor in (weights[f"{layer}.weight"], weights[f"{layer}.bias"]):
+            tensor.raw_data = (numpy_helper.to_array(tensor).T * factors).T.tobytes()
+        graph.initializer.remove(weights[scale])
+    products = [node for node in graph.node if layers.keys() & set(node.input)]
+    unscaled = {node.output[0]: next(name for name in node.input if name not in layers) for node in products}
+    for node in products:
+        graph.node.remove(node)
+    for node in graph.node:
+        node.input[:] = [unscaled.get(name, name) for name in node.input]
 
 
 def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
@@ -61,9 +80,9 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
     Args:
         images: uint8, shape (images, size, size, 3).
     Returns:
-        float16, shape (images, tokens, width); the images themselves, if everything is trained.
+        float16, shape (images, tokens, width); the images themselves, if the base model caches no tokens.
     """
-    if not base.trained:
+    if not base.caches_tokens:
         return images
     model = fill_graph(base, base.path / WEIGHTS)
     return _run(model, PIXELS, _first_trained(model, base), images.transpose(0, 3, 1, 2)).astype(np.float16)
@@ -193,7 +212,7 @@ def _make_graph(base: BaseModel) -> None:
             "docs/upgrading-from-november.md says how in a cluster",
         )
     say(f"makes {GRAPH} of the older base model {base.name}, once: that takes minutes")
-    command = [sys.executable, "-m", "datavector", "base", "graph", str(base.path)]
+    command = [*python_module("datavector"), "base", "graph", str(base.path)]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ReleaseError(

@@ -83,14 +83,15 @@ def test_a_released_agent_names_the_format_of_a_base_model_that_it_cannot_train(
     shared.mkdir()
     for name in ("certs", "data"):
         (shared / name).symlink_to(release.place.shared / name)
-    base = small_base(shared / "base", tuple(COLOURS))
+    base = small_base(shared / "base", tuple(COLOURS), blocks=None)
     write_graph(base, build(base))
     place = replace(release.place, shared=shared, folder=tmp_path)
     site = place.site(ROOT, baseModelRef=base.name)
     agent = place.hospital(code, "centre", site.address, "agent", "--once")
     assert agent.wait() == 1
-    format_4 = r"base\.json (has the format 'datavector-base/4'|is altered or of another format)"
-    assert re.search(f"{format_4}|unknown architecture 'dinov2_tiny'", agent.output)  # it is known to these tests alone
+    names_version = "def refuse_newer" in (code / "datavector/files.py").read_text()
+    format_7 = r"base\.json (has the format 'datavector-base/7'|is altered or of another format)"
+    assert re.search(r"needs DataVector 0\.14\.0 or newer" if names_version else format_7, agent.output), agent.output
     assert "Traceback" not in agent.output
 
 

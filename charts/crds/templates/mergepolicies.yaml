@@ -100,6 +100,7 @@ spec:
                     - mean
                     - median
                     - model-stock
+                    - rescaled-mean
                     - scaled-sum
                     - sum
                     - ties
@@ -166,7 +167,7 @@ spec:
                 properties:
                   most:
                     description: 'How often hospitals that come by may train on from a merged network. 0: only from
-                      the base model. It counts with base models of which only a part is trained.'
+                      the base model. It counts with DINOv2 base models.'
                     type: integer
                     minimum: 0
                     maximum: 100

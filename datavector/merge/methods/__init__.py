@@ -10,6 +10,7 @@ from datavector.merge.methods import krum as krum
 from datavector.merge.methods import mean as mean
 from datavector.merge.methods import median as median
 from datavector.merge.methods import model_stock as model_stock
+from datavector.merge.methods import rescaled_mean as rescaled_mean
 from datavector.merge.methods import scaled_sum as scaled_sum
 from datavector.merge.methods import sum as sum
 from datavector.merge.methods import ties as ties

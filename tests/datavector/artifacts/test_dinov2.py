@@ -1,5 +1,6 @@
-"""DINOv2: the same features as the original, of which only a part is trained."""
+"""DINOv2: the same features as the original, fully fine-tuned or in part."""
 
+import json
 import math
 
 import pytest
@@ -9,6 +10,7 @@ from torch.nn import functional
 
 from datavector.artifacts.networks import build, create_base, preprocess
 from datavector.errors import BaseModelError, UsageError
+from datavector.labels import Classes, pairs
 from datavector.learning.answers import ask
 from tests.datavector.learning.dinov2 import ARCHITECTURE, FORM, published, small_dinov2
 
@@ -82,11 +84,12 @@ def make(path, **changes):
     )
 
 
+@pytest.mark.parametrize("blocks", [2, None], ids=["folded LayerScale", "full fine-tuning"])
 @pytest.mark.parametrize("renamed", [dict, as_their_authors_have_it], ids=["transformers", "authors"])
-def test_features_are_those_of_the_original(tmp_path, renamed):
+def test_features_are_those_of_the_original(tmp_path, renamed, blocks):
     state = published()
     save_file(renamed(state), tmp_path / "w.safetensors")
-    base = make(tmp_path / "base", weights=tmp_path / "w.safetensors")
+    base = make(tmp_path / "base", weights=tmp_path / "w.safetensors", blocks=blocks)
     network, features = build(base), []
     network.heads.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0]))
     images = torch.randint(0, 256, (3, 3, 42, 42), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
@@ -118,6 +121,47 @@ def test_the_last_blocks_are_trained_and_nothing_before_them(tmp_path):
     assert list(base.tuned_layout.by_name) == [name for name in base.layout.by_name if name.startswith(parts)]
     learning = {name for name, parameter in build(base).named_parameters() if parameter.requires_grad}
     assert learning == set(base.tuned_layout.by_name)
+
+
+def test_by_default_all_but_the_embedding_and_layer_scale_is_trained(tmp_path):
+    base = make(tmp_path, weights="random", blocks=None)
+    frozen = base.layout.by_name.keys() - base.tuned_layout.by_name.keys()
+    scales = {f"encoder.layers.encoder_layer_{block}.scale_{branch}" for block in range(3) for branch in (1, 2)}
+    assert frozen == {"class_token", "conv_proj.weight", "conv_proj.bias", "encoder.pos_embedding", *scales}
+    description = json.loads((tmp_path / "base.json").read_text())
+    assert (description["format"], description["needs"]) == ("datavector-base/7", "0.14.0")
+
+
+@pytest.mark.parametrize(
+    ("changes", "number"),
+    [
+        ({"blocks": 3}, 4),
+        ({"blocks": None, "classes": pairs(("a", "b"))}, 5),
+        ({"blocks": None, "classes": Classes("ab", pictures=4)}, 6),
+    ],
+    ids=["blocks", "multi-label", "multi-image"],
+)
+def test_other_base_models_keep_the_formats_and_recipes_that_older_agents_read(tmp_path, changes, number):
+    assert make(tmp_path, weights="random", **changes).caches_tokens
+    description = json.loads((tmp_path / "base.json").read_text())
+    assert description["format"] == f"datavector-base/{number}"
+    assert description["recipe"].keys() == {"epochs", "learning_rate", "method"}
+
+
+@pytest.mark.parametrize(("mirror", "degrees"), [("none", 12), ("left-right", 12), ("both", 180)])
+def test_only_images_without_an_up_and_down_are_rotated_freely(tmp_path, mirror, degrees):
+    assert make(tmp_path, weights="random", blocks=None, mirror=mirror).recipe.augmentation.degrees == degrees
+
+
+def test_patches_are_dropped_in_training_only_and_the_class_token_never(tmp_path):
+    network = build(make(tmp_path, weights="random", blocks=None, size=56))
+    images = torch.randn(1, 3, 56, 56).expand(2, -1, -1, -1)
+    every = network.embed(images)
+    some = network.train().embed(images)
+    assert (every.shape[1], some.shape[1]) == (17, 9)
+    positions = torch.cdist(some, every).argmin(dim=2)
+    assert positions[:, 0].tolist() == [0, 0]
+    assert [len(set(row)) for row in positions.tolist()] == [9, 9]
 
 
 @pytest.mark.parametrize(

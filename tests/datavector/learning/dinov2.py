@@ -19,10 +19,10 @@ def small_dinov2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SHAPES, ARCHITECTURE, FORM)
 
 
-def small_base(path: Path, classes: tuple[str, ...], size: int = 42) -> BaseModel:
-    """Its last two blocks are trained."""
+def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = 2) -> BaseModel:
+    """Its last two blocks are trained; with `blocks=None` it is fully fine-tuned."""
     return create_base(
-        path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=2
+        path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=blocks
     )
 
 

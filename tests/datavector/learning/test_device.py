@@ -50,7 +50,7 @@ def test_a_step_of_training_leaves_no_tensor_on_the_cpu(
         network._apply(lambda tensor: fake.from_tensor(tensor).to("cuda"))
         given = (images.images, draw(0, 0, range(8)), own)
         pictures, draws, labels = (fake.from_tensor(each).to("cuda") for each in given)
-        logits = answer(network, base, change(pictures, draws, "both"), sizes, precision)
+        logits = answer(network, base, change(pictures, draws, "both", base.recipe.augmentation), sizes, precision)
         assert (logits.device.type, logits.dtype, len(logits)) == ("cuda", torch.float32, len(own))
         assert loss_of(logits + torch.zeros(3, device="cuda"), labels).device.type == "cuda"
         with pytest.raises(RuntimeError, match="two different devices"):

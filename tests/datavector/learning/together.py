@@ -14,7 +14,8 @@ import torch
 from torch import distributed
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.learning.loop import Job, Team, epoch_batches, fit
+from datavector.learning.loop import Job, Team, fit
+from datavector.learning.schedule import Schedule
 from datavector.learning.settings import TrainSettings
 
 SETTINGS = TrainSettings(epochs=1, batch_size=24, learning_rate=3e-4, device="cpu", processes=3)
@@ -33,7 +34,7 @@ def averages(team: Team) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
 def main() -> None:
     base, folder = BaseModel.load(Path(sys.argv[1])), Path(sys.argv[2])
     images, labels = torch.load(folder / "set.pt", weights_only=True)
-    (batch,) = epoch_batches(len(labels), SETTINGS, 0)
+    ((batch, _),) = Schedule(len(labels), SETTINGS).batches(0)
     world = SETTINGS.processes
     team = Team(torch.device("cpu"), int(sys.argv[3]), world)
     distributed.init_process_group("gloo", init_method=f"file://{folder}/meeting", rank=team.rank, world_size=world)

@@ -12,6 +12,7 @@ from datavector.artifacts.layout import TensorSpec
 from datavector.errors import ConfigError, DataVectorError
 from datavector.merge import MergeInput, choose, method_names
 from datavector.merge.methods.model_stock import ratios_of
+from datavector.merge.methods.rescaled_mean import rescaling_factor
 from datavector.merge.methods.ties import kth_largest
 from tests.datavector.merge.small import flat, matrix, merged_bytes, read, read_changes
 
@@ -75,6 +76,12 @@ def plain_model_stock(taus):
     return merged
 
 
+def plain_rescaled_mean(taus):
+    points = np.stack([flat(tau) for tau in taus])
+    factor = np.sqrt(np.mean(np.linalg.norm(points, axis=1) ** 2)) / np.linalg.norm(points.mean(axis=0))
+    return weighted(taus, [round(factor, 3) / len(taus)] * len(taus))
+
+
 def plain_trimmed(taus, cut):
     ordered = {name: np.sort([tau[name] for tau in taus], axis=0) for name in taus[0]}
     return {name: each[cut : len(taus) - cut].mean(axis=0) for name, each in ordered.items()}
@@ -87,6 +94,7 @@ PLAIN = {
     "weighted-mean": lambda taus, inputs: weighted(
         taus, [each.samples / sum(other.samples for other in inputs) for each in inputs]
     ),
+    "rescaled-mean": lambda taus, _: plain_rescaled_mean(taus),
     "ties": lambda taus, _: plain_ties(taus),
     "iso-c": lambda taus, _: plain_iso(taus),
     "trimmed-mean": lambda taus, _: plain_trimmed(taus, 1),
@@ -110,6 +118,21 @@ def test_a_method_gives_what_its_plain_definition_gives(base, inputs, tmp_path, 
 def test_vectors_that_point_away_from_each_other_leave_the_base_as_it_is():
     gram = np.array([[1, -0.999_999], [-0.999_999, 1]])
     assert ratios_of(SimpleNamespace(grams={"head.bias": gram})) == {"head.bias": 0}
+
+
+@pytest.mark.parametrize(
+    ("gram", "factor"),
+    [
+        (np.ones((4, 4)), 1),
+        (np.eye(4), 2),
+        (np.eye(40), 3),
+        (np.array([[1, -1], [-1, 1]]), 1.414),
+        (np.zeros((4, 4)), 2),
+    ],
+    ids=["alike", "orthogonal", "many", "opposed", "zero"],
+)
+def test_the_rescaling_factor_is_capped(gram, factor):
+    assert rescaling_factor(SimpleNamespace(gram=gram)) == factor
 
 
 def test_every_method_but_the_random_one_has_a_plain_definition():

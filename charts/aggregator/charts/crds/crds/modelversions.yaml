@@ -105,6 +105,7 @@ spec:
                     - mean
                     - median
                     - model-stock
+                    - rescaled-mean
                     - scaled-sum
                     - sum
                     - ties

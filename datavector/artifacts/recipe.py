@@ -1,0 +1,152 @@
+"""The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
+
+The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals train alike. Formats up to
+datavector-base/6 store only BASIC_FIELDS; the defaults of all other fields are how those base models are trained.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from datavector.errors import UsageError
+
+MAX_LEARNING_RATE = 1e-3  # with a higher one, vectors no longer add up
+MAX_MIN_STEPS = 100_000  # the aggregator writes the recipe, and must not be able to occupy a hospital's GPU for good
+DEFAULT_BATCH_SIZE = 16
+BASIC_FIELDS = ("epochs", "learning_rate", "method")
+
+
+@dataclass(frozen=True)
+class Augmentation:
+    """The ranges of the random changes to training images. Mirroring follows the base model's `Input.mirror`.
+
+    Attributes:
+        degrees: largest rotation, in either direction.
+        shift: largest translation, as a share of the image's side.
+        zoom, zoom_spread: the magnification is drawn from `zoom` ± `zoom_spread`.
+        light: largest relative change of brightness, and of contrast.
+        smooth: interpolate bilinearly and fill the borders by reflection; else take the nearest pixel, and black.
+    """
+
+    degrees: float = 10
+    shift: float = 0.05
+    zoom: float = 1.0
+    zoom_spread: float = 0.05
+    light: float = 0.1
+    smooth: bool = False
+
+    def __post_init__(self) -> None:
+        geometry_ok = 0 <= self.degrees <= 180 and 0 <= self.shift <= 0.5 and 0 <= self.zoom_spread < self.zoom <= 4
+        if not (geometry_ok and 0 <= self.light < 1):
+            raise UsageError(f"{self} is out of range", remedy="give a milder augmentation")
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """The defaults for training and merging a base model. A hospital's settings and a policy override the first three.
+
+    Attributes:
+        epochs: passes over a hospital's training images.
+        learning_rate: peak learning rate of the last block.
+        method: name of the merge method.
+        min_steps: optimiser steps of a training at least: at a small hospital an epoch has several passes.
+        max_learning_rate: a higher rate in a hospital's settings is lowered to this one.
+        layer_decay: each block's learning rate is that of the block above it times this.
+        head_rate_factor: the head's learning rate, as a multiple of the last block's.
+        max_gradient_norm: gradients are clipped to this norm; 0 does not clip.
+        patch_dropout: share of each image's patches that a training step leaves out (arXiv 2208.07220).
+        head_scale: if not 0, training starts with the hospital's own ridge head times this. A head at full scale is
+            overconfident, and collapses the features.
+        head_ridge: ridge strength of the released head, in units of the mean feature variance.
+        augmentation: of training images. Training on cached tokens has none.
+    """
+
+    epochs: int = 8
+    learning_rate: float = 3e-4
+    method: str = "scaled-sum"
+    min_steps: int = 0
+    max_learning_rate: float = MAX_LEARNING_RATE
+    layer_decay: float = 1.0
+    head_rate_factor: float = 1.0
+    max_gradient_norm: float = 0.0
+    patch_dropout: float = 0.0
+    head_scale: float = 0.0
+    head_ridge: float = 0.3  # with two trained blocks, 0.1 to 3 differ by less than 2 points
+    augmentation: Augmentation = Augmentation()
+
+    def __post_init__(self) -> None:
+        in_range = {
+            "epochs": self.epochs >= 1,
+            "learning_rate": 0 < self.learning_rate <= self.max_learning_rate,
+            "method": isinstance(self.method, str),
+            "min_steps": isinstance(self.min_steps, int) and 0 <= self.min_steps <= MAX_MIN_STEPS,
+            "max_learning_rate": self.max_learning_rate <= MAX_LEARNING_RATE,
+            "layer_decay": 0 < self.layer_decay <= 1,
+            "head_rate_factor": 0 < self.head_rate_factor <= 100,
+            "max_gradient_norm": self.max_gradient_norm >= 0,
+            "patch_dropout": 0 <= self.patch_dropout <= 0.9,
+            "head_scale": 0 <= self.head_scale <= 1,
+            "head_ridge": 0 < self.head_ridge <= 1000,
+        }
+        for name, valid in in_range.items():
+            if not valid:
+                raise UsageError(f"the recipe's {name} is {getattr(self, name)!r}", remedy="give a value in its range")
+
+    @classmethod
+    def parse(cls, content: Mapping[str, Any]) -> Recipe:
+        """Read what `dump` wrote.
+
+        Raises:
+            TypeError, UsageError: a field is unknown or out of range.
+        """
+        augmentation = Augmentation(**content.get("augmentation", {}))
+        return cls(**{**content, "augmentation": augmentation})
+
+    def dump(self) -> dict[str, Any]:
+        """The fields for `base.json`. A basic recipe has only BASIC_FIELDS, which older software reads."""
+        fields = asdict(self)
+        return {name: fields[name] for name in BASIC_FIELDS} if self.is_basic else fields
+
+    def expected_steps(self, images: int) -> float:
+        """About the optimiser steps of a hospital with so many training images and default settings."""
+        return max(self.min_steps, self.epochs * images / DEFAULT_BATCH_SIZE)
+
+    @property
+    def is_basic(self) -> bool:
+        """True if all but BASIC_FIELDS have their defaults."""
+        return self == Recipe(self.epochs, self.learning_rate, self.method)
+
+    @property
+    def refits_head(self) -> bool:
+        """True if each hospital trains a head of its own, rather than a small change of the shared one."""
+        return self.head_scale > 0
+
+
+LAST_BLOCKS = Recipe(learning_rate=2e-4, method="mean")
+LAST_BLOCKS_MULTI_IMAGE = replace(LAST_BLOCKS, learning_rate=5e-5)  # a case rests on few images: larger steps upset it
+
+
+def full_fine_tuning(*, any_orientation: bool) -> Recipe:
+    """The recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence for it.
+
+    Args:
+        any_orientation: the images have no up and down, as in dermoscopy, so they may be rotated by any angle.
+    """
+    return Recipe(
+        epochs=5,
+        learning_rate=5e-5,
+        method="rescaled-mean",
+        min_steps=200,
+        max_learning_rate=1e-4,
+        layer_decay=0.9,
+        head_rate_factor=6.0,
+        max_gradient_norm=1.0,
+        patch_dropout=0.5,
+        head_scale=0.25,
+        head_ridge=0.01,
+        augmentation=Augmentation(
+            degrees=180 if any_orientation else 12, shift=0.04, zoom=1.1, zoom_spread=0.15, light=0.15, smooth=True
+        ),
+    )
