@@ -1,0 +1,281 @@
+"""A whole consortium in one process: the agent's training and feature statistics, and the aggregator's real merge Job.
+
+Every result is kept in the federation's folder, so an interrupted run resumes, and a finished one only reads.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from agent.settings import Data
+from agent.training.visit import sum_answers
+from aggregator.control.world import World
+from aggregator.job import make
+from aggregator.objects.common import Metadata, utc_now
+from aggregator.objects.policy import MergePolicy
+from aggregator.objects.vector import Artifact, DataVector, VectorSpec, VectorStatus
+from aggregator.objects.version import HeadReport, ModelVersion, Phase
+from aggregator.store.files import Store
+from bench.consortia import Consortium
+from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
+from datavector.artifacts.layout import FloatArray
+from datavector.artifacts.networks import build, load_file
+from datavector.artifacts.vector import write_vector
+from datavector.console import progress
+from datavector.data import Decoded, Images
+from datavector.data.manifest import write_manifest
+from datavector.files import atomic_write, sha256_file
+from datavector.labels import count_labels, teaching
+from datavector.learning.answers import Answers, ask
+from datavector.learning.create import create
+from datavector.learning.settings import TrainSettings
+from datavector.learning.starting_head import choose_images, solve_starting_head
+from datavector.learning.train import train
+from datavector.merge.cases import Layer
+from datavector.merge.head import IMAGES_PER_DIRECTION, FeatureSums
+from datavector.merge.weights import write_tuned
+from datavector.trial import SMALLEST_CLASS, People
+
+
+@dataclass(frozen=True)
+class Hospital:
+    """A hospital's images, split as an agent with default settings splits them."""
+
+    train: Decoded
+    val: Decoded
+    test: Decoded
+
+    def announced(self, classes: int) -> list[int]:
+        """The training images of each class as the aggregator hears of them: 0 for classes with too few patients."""
+        labels = self.train.labels.numpy()
+        patients = People.find(labels, [record.group for record in self.train.records])
+        return np.where(patients.tellable(classes, SMALLEST_CLASS), count_labels(labels, classes), 0).tolist()
+
+
+@dataclass(frozen=True)
+class Generation:
+    """The two releases of a merged network.
+
+    Attributes:
+        provisional: the first one, which is made from the vectors alone. Hospitals train on from it.
+        final: the one whose head is solved from the hospitals' feature statistics.
+        vectors: all that are in it, those of earlier generations included.
+        quarantined: the Job's reasons, by vector.
+    """
+
+    store: Store
+    provisional: ModelVersion
+    final: ModelVersion
+    vectors: tuple[DataVector, ...]
+    quarantined: Mapping[str, str]
+
+    @property
+    def provisional_weights(self) -> Path:
+        return self.store.weights(self.provisional.name)
+
+    @property
+    def weights(self) -> Path:
+        return self.store.weights(self.final.name)
+
+
+class Federation:
+    """The base model, hospitals and releases of one consortium and seed.
+
+    Args:
+        blocks, epochs: as `base create` takes them.
+    """
+
+    def __init__(
+        self,
+        data: Path,
+        folder: Path,
+        consortium: Consortium,
+        seed: int,
+        *,
+        blocks: int | None = None,
+        epochs: int | None = None,
+    ) -> None:
+        self.folder = folder
+        self.seed = seed
+        self.division = consortium.divide(data, seed)
+        for part in ("vectors", "features"):
+            (folder / part).mkdir(parents=True, exist_ok=True)
+        if not (folder / "base" / GRAPH).is_file():
+            write_manifest(folder / "aggregator.csv", self.division.aggregator, folder=folder)
+            classes = sorted({record.label for record in self.division.test})
+            (folder / "classes.txt").write_text("\n".join(classes), encoding="utf-8")
+            create(
+                folder / "base",
+                classes=folder / "classes.txt",
+                images=folder / "aggregator.csv",
+                seed=seed,
+                mirror=consortium.mirror,
+                size=consortium.size,
+                blocks=blocks,
+                epochs=epochs,
+            )
+        self.base = BaseModel.load(folder / "base")
+
+    @cached_property
+    def hospitals(self) -> Mapping[str, Hospital]:
+        defaults = Data(path=self.folder)
+        hospitals = {}
+        for name, records in self.division.hospitals.items():
+            images = Images(records, self.base.classes)
+            images = images.divided(validation=defaults.validation, seed=self.seed, test=defaults.test)
+            hospitals[name] = Hospital(
+                *(images.part(split).decoded(self.base.input) for split in ("train", "val", "test"))
+            )
+        return hospitals
+
+    @cached_property
+    def test(self) -> Decoded:
+        return Images(self.division.test, self.base.classes).decoded(self.base.input)
+
+    # --- Hospitals
+
+    def train(self, name: str, hospital: Hospital, base: BaseModel | None = None, *, seed: int | None = None) -> Path:
+        """Train a vector with default settings, unless there is one of this name, and return its file."""
+        path = self.folder / "vectors" / f"{name}.safetensors"
+        base = base or self.base
+        if not path.is_file():
+            settings = TrainSettings(seed=self.seed if seed is None else seed)
+            checkpoints = self.folder / "training" / name
+            with progress(f"{self.folder.name}: training {name}") as show:
+                result = train(base, hospital.train, hospital.val, settings, checkpoints, on_step=show)
+            write_vector(path, base, result.tensors(base))
+        return path
+
+    def vectors(self, previous: Generation | None = None) -> dict[str, Path]:
+        """Every hospital's vector of the generation after `previous`."""
+        number = previous.final.spec.generation + 1 if previous else 0
+        base = self.base.going_on(previous.provisional_weights) if previous else self.base
+        return {
+            name: self.train(f"{name}.{number}", hospital, base, seed=self.seed + 1000 * number)
+            for name, hospital in self.hospitals.items()
+        }
+
+    def zero_vectors(self) -> dict[str, Path]:
+        """The control: every hospital's vector without a training step. It holds nothing but the starting head."""
+        base = self.base
+        with base.open() as file:
+            unchanged = {spec.name: file.read(spec.name) for spec in base.tuned_layout.tensors}
+        paths = {}
+        for name, hospital in self.hospitals.items():
+            paths[name] = self.folder / "vectors" / f"{name}.zero.safetensors"
+            if paths[name].is_file():
+                continue
+            labels = teaching(hospital.train.labels.numpy(), len(base.classes))
+            chosen = choose_images(torch.from_numpy(labels))
+            features = self.features(base.path / WEIGHTS, hospital.train)
+            write_vector(paths[name], base, unchanged | solve_starting_head(base, features[chosen], labels[chosen]))
+        return paths
+
+    def own_model(self, vector: Path, base: BaseModel | None = None) -> Path:
+        """Write the weights that a vector was computed from, into a file that the next call overwrites."""
+        write_tuned(self.folder / "own.safetensors", base or self.base, vector)
+        return self.folder / "own.safetensors"
+
+    def statistics(self, weights: Path, hospital: Hospital, directions: FloatArray) -> FeatureSums | None:
+        """The feature statistics that a hospital sends for a network; None if it has too few images for them."""
+        features = torch.from_numpy(self.features(weights, hospital.train))
+        logits = torch.from_numpy(self.logits(weights, hospital.train))
+        announced = np.array(hospital.announced(len(self.base.classes))) > 0
+        answers = Answers(logits, features, logits)
+        images, sums = sum_answers(answers, hospital.train, directions, self.base.classes, announced, SMALLEST_CLASS)
+        return sums if images >= IMAGES_PER_DIRECTION * len(directions) else None
+
+    # --- Inference
+
+    def features(self, weights: Path, images: Decoded) -> FloatArray:
+        """The head's input for images. It is computed once for all networks that differ only in the head."""
+        key = hashlib.sha256(images.images.contiguous().numpy().data)
+        with self.base.open_tuned(weights) as file:
+            for spec in self.base.tuned_layout.tensors:
+                if spec.name not in self.base.head_tensors:
+                    key.update(file.read(spec.name).data)
+        path = self.folder / "features" / f"{key.hexdigest()[:24]}.npy"
+        if not path.is_file():
+            network = build(self.base)
+            load_file(network, self.base, weights)
+            with atomic_write(path) as output:
+                np.save(output, ask(network, self.base, images.images).features.numpy())
+        return np.load(path)
+
+    def logits(self, weights: Path, images: Decoded) -> FloatArray:
+        with self.base.open_tuned(weights) as file:
+            return Layer.read(file, self.base).logits(self.features(weights, images))
+
+    # --- The aggregator
+
+    def release(
+        self,
+        name: str,
+        files: Mapping[str, Path],
+        previous: Generation | None = None,
+        *,
+        hospitals: Mapping[str, Hospital] | None = None,
+    ) -> Generation:
+        """Merge vectors with a default policy, let their hospitals send feature statistics, and release again.
+
+        Args:
+            name: of the store. A later generation needs that of `previous`.
+            files: the vectors, by hospital.
+            hospitals: their images, if these are not the federation's.
+        """
+        hospitals = hospitals or self.hospitals
+        store = Store(self.folder / "stores" / name)
+        base = store.import_base(self.base.path)
+        policy = MergePolicy.parse({"metadata": {"name": "bench"}, "spec": {"baseModelRef": base.digest}})
+        uploaded = [self._upload(store, sender, hospitals[sender], file, previous) for sender, file in files.items()]
+        vectors = (*(previous.vectors if previous else ()), *uploaded)
+        earlier = (previous.provisional,) if previous else ()
+
+        provisional, quarantined = _make(store, World(policy, base, vectors, earlier))
+        body = provisional.spec.body
+        directions = store.directions(body)
+        for sender in files if directions is not None and len(directions) else ():
+            sums = self.statistics(store.weights(provisional.name), hospitals[sender], directions)
+            if sums is not None:
+                store.save_sums(body, sender, sums)
+        final, _ = _make(store, World(policy, base, vectors, earlier, visits={body: store.visits(body)}))
+        return Generation(store, provisional, final, vectors, quarantined)
+
+    def _upload(
+        self, store: Store, name: str, hospital: Hospital, file: Path, previous: Generation | None
+    ) -> DataVector:
+        """Put a vector into a store, as the receiver does."""
+        digest = f"sha256:{sha256_file(file)}"
+        blob = store.blob(name, digest)
+        if not blob.is_file():
+            blob.parent.mkdir(parents=True, exist_ok=True)
+            blob.hardlink_to(file)
+        generation = previous.final.spec.generation + 1 if previous else 0
+        spec = VectorSpec(
+            hospital=name,
+            base_model_ref=self.base.digest,
+            sequence=1 + generation,
+            artifact=Artifact(digest=digest, size=blob.stat().st_size),
+            sample_count=len(hospital.train),
+            class_counts=hospital.announced(len(self.base.classes)),
+            generation=generation,
+            start=previous.provisional.name if previous else None,
+        )
+        metadata = Metadata(name=f"{name}-{generation}")
+        return DataVector(metadata=metadata, spec=spec, status=VectorStatus(stored_at=utc_now()))
+
+
+def _make(store: Store, world: World) -> tuple[ModelVersion, dict[str, str]]:
+    """Run the Job of the version that the planner wants. Returns it as Ready, and the reasons for any quarantine."""
+    version = world.wanted
+    store.write_version(version.name, version.dump())
+    report = make(store, version.name)
+    head = HeadReport.model_validate(report["head"])
+    return version.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now(), head=head), report["outliers"]
