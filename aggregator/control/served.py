@@ -36,15 +36,21 @@ def provisional(version: ModelVersion, served: ModelVersion | None, base: BaseMo
     """The reason why a version's provisional head must not replace the served version's; empty if it may.
 
     A fully fine-tuned network loses several points of accuracy until its head is solved from hospitals' feature
-    statistics. The version that is made with those is served, even if they had to be left out.
+    statistics. Once all of its hospitals have sent theirs, no better head will come, even if they had to be left out.
     """
-    if not base.recipe.refits_head or version.spec.visits:
+    if not base.recipe.refits_head or served is None or served.spec.base_model_ref != version.spec.base_model_ref:
         return ""
-    if served is None or served.spec.base_model_ref != version.spec.base_model_ref:
+    missing = set(version.hospitals) - {visit.hospital for visit in version.spec.visits}
+    if not missing or _has_final_head(version) or not _has_final_head(served):
         return ""
-    if served.status.head is None or served.status.head.kind != "hospitals":
-        return ""
-    return "its head is provisional; the next version has one from the feature statistics of two hospitals or more"
+    return (
+        "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
+        "(docs/policy.md, A gate before readers)"
+    )
+
+
+def _has_final_head(version: ModelVersion) -> bool:
+    return version.status.head is not None and version.status.head.kind == "hospitals"
 
 
 def held_back(

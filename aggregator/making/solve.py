@@ -92,7 +92,8 @@ def solve(
     own, classes = merged.site, apart(base.classes)
     if directions is None:
         count = count_directions(images, len(classes) - len(classes) // classes.rivals)
-        directions = choose_directions(layer.weight, trained_heads(base, vectors), count, classes.rivals)
+        heads = [head.weight for head in trained_heads(base, vectors)]
+        directions = choose_directions(layer.weight, heads, count, classes.rivals)
         if own and len(directions):
             directions = add_directions(directions, own.teaching.features, images)
     frame = guests.frame
@@ -216,13 +217,13 @@ def ask_start(base: BaseModel) -> Counts:
         return site.every.answers(Layer.read(start, base))
 
 
-def trained_heads(base: BaseModel, vectors: Sequence[Path]) -> list[FloatArray]:
-    """The base model's last layer with each hospital's change, also where a hospital began from a merged network."""
-    found = list[FloatArray]()
+def trained_heads(base: BaseModel, vectors: Sequence[Path]) -> list[Layer]:
+    """The base model's head with each hospital's change, also where a hospital began from a merged network."""
+    heads = []
     with base.open() as pretrained:
-        own = Layer.read(pretrained, base)
-        for path in vectors:
-            with open_vector(path, base) as difference:
-                weight: FloatArray = own.weight + Layer.read(difference, base).weight
-                found.append(weight)
-    return found
+        shared = Layer.read(pretrained, base)
+    for path in vectors:
+        with open_vector(path, base) as difference:
+            change = Layer.read(difference, base)
+        heads.append(Layer(shared.weight + change.weight, shared.bias + change.bias, base.classes))
+    return heads

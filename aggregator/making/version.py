@@ -92,7 +92,7 @@ class Making:
         paths = [self.vectors[entry.data_vector].path for entry in entries]
         if not self.base.recipe.refits_head:
             return find_outliers(gram, statistic_norms(self.base, paths))
-        heads = np.array([np.linalg.norm(weight.astype(np.float64)) for weight in trained_heads(self.base, paths)])
+        heads = np.array([head.norm for head in trained_heads(self.base, paths)])
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
         return find_fully_tuned_outliers(gram, heads, steps)
 

@@ -188,7 +188,7 @@ def fit(
     settings, device = job.settings, team.device
     recipe = job.base.recipe
     model = build(job.base)
-    model.load_state_dict(job.starting_head, strict=False)
+    _load_tensors(model, job.starting_head)
     be_deterministic(model, device)
     model = model.to(device)
     model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # a third faster, on CPUs too
@@ -207,7 +207,7 @@ def fit(
 
     state = TrainingState()
     if (saved := _load_checkpoint(job, key)) is not None:
-        model.load_state_dict(saved["network"], strict=not job.base.trained)
+        _load_tensors(model, saved["network"])
         for group in saved["optimizer"]["param_groups"]:
             group["fused"] = True  # checkpoints of 0.12.0 and older say None
         optimizer.load_state_dict(saved["optimizer"])
@@ -279,6 +279,13 @@ def fit(
         team.write(partial(save, best=state.best == state.epoch))
         on_epoch(report)
     return state
+
+
+def _load_tensors(network: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Replace some of a network's tensors."""
+    state = network.state_dict()  # it has the layers' versions, without which MNASNet loads nothing
+    state.update(tensors)
+    network.load_state_dict(state)
 
 
 def be_deterministic(network: nn.Module, device: torch.device) -> None:

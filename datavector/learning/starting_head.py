@@ -19,6 +19,7 @@ from datavector.console import Progress
 from datavector.errors import Interrupted
 from datavector.labels import UNKNOWN, Labels
 from datavector.learning.answers import BATCHES, ask
+from datavector.learning.loop import be_deterministic
 from datavector.merge.cases import Layer
 from datavector.merge.head import solvable, sum_features
 
@@ -53,6 +54,7 @@ def fit_starting_head(
         on_step: called with the number of batches done, and of all.
     """
     network = build(base)
+    be_deterministic(network, device)
     chosen = choose_images(labels)
     batch_size = BATCHES[device.type]
     batches = [chosen[first : first + batch_size] for first in range(0, len(chosen), batch_size)]

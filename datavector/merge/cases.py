@@ -86,6 +86,11 @@ class Layer:
         """The same by the names that the network gives them."""
         return dict(zip((f"{base.head}.weight", f"{base.head}.bias"), self.for_network(), strict=True))
 
+    @property
+    def norm(self) -> float:
+        """The Euclidean norm of weight and bias together."""
+        return float(np.linalg.norm(np.column_stack([self.weight, self.bias]).astype(np.float64)))
+
     def logits(self, features: FloatArray) -> FloatArray:
         """The answers for images, or for pictures of cases: shape (images, classes)."""
         weight, bias = self.for_network()

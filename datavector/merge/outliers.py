@@ -21,6 +21,7 @@ LEAST_COSINE = 0.1  # of the median of all mean cosines: noise has a thousandth 
 
 # The limits for fully fine-tuned networks, whose honest vectors are nearly orthogonal.
 STEPS_EXPONENT = 0.75  # a norm may grow as this power of the steps: a random walk has 0.5, a straight line 1
+MAX_ALLOWANCE = 5.0  # but by no more than this factor: the number of images is only what a hospital claims
 HEAD_TIMES = 10.0  # a trained head's norm may be so many times the median
 NOISE_COSINE = 0.002  # ten times what noise of 21 million values has with anything; honest vectors have 0.02 or more
 LEAST_AGREEMENT = 0.02  # directions are judged only if the other vectors have this mean cosine among themselves
@@ -64,7 +65,7 @@ def find_fully_tuned_outliers(gram: DoubleArray, heads: DoubleArray, steps: Doub
     """
     count = len(gram)
     norms = np.sqrt(np.diag(gram))
-    allowances = np.maximum(steps / np.median(steps), 1) ** STEPS_EXPONENT
+    allowances = np.clip((steps / np.median(steps)) ** STEPS_EXPONENT, 1, MAX_ALLOWANCE)
     mean_cosines = _mean_cosines(gram)
     matrix = cosines(gram)
 

@@ -93,13 +93,13 @@ def test_honest_fully_tuned_vectors_are_in_line(vector, changes):
     ("vector", "changes", "says"),
     [
         (10 * CLINICS[0], {}, "norm is 10 times"),
-        (100 * CLINICS[0], {"steps": 6000.0}, "norm is 100 times"),
+        (100 * CLINICS[0], {"steps": 1e8}, "norm is 100 times"),
         (-CLINICS[0], {}, "cosine to the others is -0.080"),
         (CLINICS[4], {}, "cosine to the others is 0.000"),
         (CLINICS[0], {"head": 50.0}, "head is 50 times"),
         (0 * CLINICS[0], {}, "nothing was learnt"),
     ],
-    ids=["long", "long for its images too", "flipped", "noise", "head", "zero"],
+    ids=["long", "long, whatever images it claims", "flipped", "noise", "head", "zero"],
 )
 def test_faulty_fully_tuned_vectors_are_out_of_line(vector, changes, says):
     assert says in look_at_clinics(vector, **changes)
