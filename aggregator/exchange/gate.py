@@ -40,6 +40,8 @@ Behaviour = Callable[[Any, "Call"], Awaitable[Any]]
 # The methods that readers may call. BeginVisit tells them only which of their releases were revoked.
 READING = frozenset({"Describe", "DescribeRelease", "Fetch", "BeginVisit", "Post"})
 
+WRITTEN_AT = "written_at"  # in the auth context of a call that came in a letter
+
 
 class Call:
     """A call that has passed the gate.
@@ -57,6 +59,12 @@ class Call:
         self._contact = contact
         self._context = context
         self._idle_timeout = idle_timeout_seconds
+
+    @property
+    def written_at(self) -> int | None:
+        """When the hospital wrote the call into a letter, in Unix time; 0 if it never did. None for a live call."""
+        values = self._context.auth_context().get(WRITTEN_AT)
+        return int(values[0]) if values else None
 
     def note(self, **facts: object) -> None:
         """Adds facts to the call's line in the log: `call.note(vector="north-1a2b")`. Empty values are left out."""

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel
 
 from aggregator.exchange.contacts import Contact
-from aggregator.exchange.gate import Behaviour, Call, CallGate
+from aggregator.exchange.gate import WRITTEN_AT, Behaviour, Call, CallGate
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
@@ -152,6 +152,7 @@ class PostOffice:
             self._gate.demand_welcome(read_report(letter.certificate))
             carry_out = self._look_up
         parts = map(Part.FromString, letter.parts(key)) if letter.opens_with(key) else _first()
+        written_at = letter.number if letter.opens_with(key) else 0  # the hospital has not asked what FIRST asks
         seen = set[str]()
         with write_letter(
             file,
@@ -162,7 +163,7 @@ class PostOffice:
             to=letter.reply_to,
             reply_to=key.public_key(),
         ) as seal:
-            answer = _Answer(letter.certificate, seal, carry_out, self._is_settled)
+            answer = _Answer(letter.certificate, written_at, seal, carry_out, self._is_settled)
             if letter.sealed_for and not letter.opens_with(key):
                 seal(Part(refusal=UNREAD).SerializeToString())
             for (method, call), own in groupby(parts, attrgetter("method", "call")):
@@ -246,6 +247,7 @@ class _Answer:
     """What is written in answer to a letter.
 
     Attributes:
+        written_at: as `Call.written_at`.
         seal: adds a part.
         run: has a call carried out.
         is_settled: False for a release that is just being written anew.
@@ -253,6 +255,7 @@ class _Answer:
     """
 
     certificate: bytes
+    written_at: int
     seal: Callable[[bytes], None]
     run: Callable[[_Played], Awaitable[Message | None]]
     is_settled: Callable[[DescribeReleaseReply], bool]
@@ -260,7 +263,7 @@ class _Answer:
 
     async def carry_out(self, method: str, call: str, messages: Iterator[bytes]) -> tuple[Message | None, Part]:
         """Has a call carried out, and writes what became of it."""
-        played = _Played(self.certificate, method, messages)
+        played = _Played(self.certificate, self.written_at, method, messages)
         reply = await self.run(played)
         part = Part(method=method, call=call, refusal=played.refusal)
         if reply is not None:
@@ -288,7 +291,8 @@ class _Answer:
                     self.seal(Part(method="Fetch", call=sha256, message=data).SerializeToString())
 
                 take(b"")  # with which a file begins
-                await self.run(_Played(self.certificate, "Fetch", iter([request.SerializeToString()]), take))
+                messages = iter([request.SerializeToString()])
+                await self.run(_Played(self.certificate, self.written_at, "Fetch", messages, take))
                 if digest.hexdigest() != info.sha256:
                     return False
                 self.there.add(info.sha256)
@@ -306,13 +310,18 @@ class _Played:
     """
 
     certificate: bytes
+    written_at: int
     method: str
     requests: Iterator[bytes]
     take: Callable[[bytes], None] = lambda _: None
     refusal: Refusal | None = None
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        return {"ssl_tls_version": [b"TLSv1.3"], "x509_pem_cert": [self.certificate]}
+        return {
+            "ssl_tls_version": [b"TLSv1.3"],
+            "x509_pem_cert": [self.certificate],
+            WRITTEN_AT: [b"%d" % self.written_at],
+        }
 
     async def read(self) -> Any:
         await asyncio.sleep(0)  # others have their turn

@@ -353,7 +353,7 @@ class Receiver:
             raise ProtocolError("a withdrawal names what is no digest", remedy="use a matching version")
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         if not request.preview:
-            self._hold.confirm(call.hospital)
+            self._hold.confirm(call.hospital, call.written_at)
             self._wake()
             call.note(vectors=vectors, revoked=versions, reason=request.reason)
         return WithdrawReply(vectors=vectors, revoked_versions=versions)
@@ -372,7 +372,7 @@ class Receiver:
         version, served, network, alone = None, None, None, False
         # `release fetch` calls too, but repeats no withdrawal. It always names the release that it holds.
         if call.hospital and (request.guest or not request.only_looks or not request.held):
-            self._hold.confirm(call.hospital)
+            self._hold.confirm(call.hospital, call.written_at)
         with suppress(NotFound):  # revoked releases are told even if no policy is found
             policy = request.policy or self._only_policy()
             versions = self._versions(policy) if call.hospital else []

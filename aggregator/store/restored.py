@@ -53,12 +53,19 @@ class RestoreHold:
         self._wake = wake
         self._listed = False
 
-    def confirm(self, hospital: str) -> None:
-        """Note that a hospital's agent has connected, and so repeats any withdrawal that the store lacks."""
+    def confirm(self, hospital: str, written_at: int | None) -> None:
+        """Note that a hospital's agent has connected, and so repeats any withdrawal that the store lacks.
+
+        Args:
+            written_at: the Unix time of a call in a letter. One from before the hospital was listed confirms nothing,
+                since a withdrawal may have followed it.
+        """
         with suppress(OSError):  # usually there is no such file
             self._list_hospitals()
-            (self._store.root / UNCONFIRMED / hospital).unlink()
-            self._wake()
+            marker = self._store.root / UNCONFIRMED / hospital
+            if written_at is None or written_at > marker.stat().st_mtime:
+                marker.unlink()
+                self._wake()
 
     async def watch(self) -> None:
         """End each hold after `HEARING`. Time during which the receiver does not listen does not count."""

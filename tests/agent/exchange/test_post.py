@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -561,3 +563,24 @@ def test_what_is_no_letter_is_refused(south: South, receiver: Serving, content: 
     with pytest.raises((ArtifactError, CertificateError)):
         south.carry()
     assert [path.name for path in (receiver.store.root / "post").iterdir()] == [], "nothing stays"
+
+
+def test_only_a_letter_written_after_a_restore_confirms_consent(south: South, receiver: Serving, monkeypatch):
+    south.work()
+    unsealed = Path(shutil.copy(south.letter, south.stick.with_name("unsealed")))
+    south.journey()
+    restored_at = int(time.time()) + 100
+    marker = receiver.store.root / "unconfirmed" / "south"
+    marker.parent.mkdir()
+    marker.touch()
+    os.utime(marker, (restored_at, restored_at))
+    for letter in (south.certificates / "south.crt", unsealed, south.letter, south.letter):
+        south.carry(letter)
+        assert marker.exists(), letter
+    monkeypatch.setattr("agent.exchange.letterbox.next_number", lambda last: max(last, restored_at) + 1)
+    south.work()
+    (receiver.store.root / "post" / "key.pem").unlink()
+    south.journey()
+    assert marker.exists(), "the site could not read that letter"
+    south.carry()
+    assert not marker.exists()
