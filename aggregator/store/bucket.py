@@ -21,6 +21,7 @@ from obstore.exceptions import BaseError, NotFoundError
 from obstore.store import ObjectStore, from_url
 
 from aggregator.store.place import Gone, TargetError
+from datavector.console import say
 from datavector.errors import ConfigError
 from datavector.files import BLOCK
 
@@ -54,7 +55,14 @@ class Bucket:
         if not url.startswith(("gs:", "az", "abfs", "adl:", "file:")):
             _clean_aws_variables()
             if bundle := os.environ.get("AWS_CA_BUNDLE"):
-                options["root_certificate"] = _read_ca_bundle(Path(bundle))
+                certificates = _read_ca_bundle(Path(bundle))
+                if takes_ca_bundle():
+                    options["root_certificate"] = certificates
+                else:
+                    say(
+                        f"warning: AWS_CA_BUNDLE is ignored: it needs obstore 0.11.1 or newer, and this is "
+                        f"{obstore.__version__}; for a private CA upgrade obstore, or set SSL_CERT_FILE"
+                    )
         with self._translate_errors():
             self._writer = _connect(url, options | {"timeout": UPLOAD_TIMEOUT}, retry_for=timedelta(minutes=10))
             self._reader = _connect(url, options | {"timeout": DOWNLOAD_TIMEOUT}, retry_for=timedelta(seconds=90))
@@ -104,6 +112,11 @@ class Bucket:
             yield
         except _ERRORS as error:
             raise TargetError(f"{self.name} cannot be used ({_reason(error)})", remedy=_REMEDY) from error
+
+
+def takes_ca_bundle() -> bool:
+    """True if the installed obstore has the option `root_certificate`."""
+    return tuple(map(int, re.findall(r"\d+", obstore.__version__)[:3])) >= (0, 11, 1)
 
 
 def _connect(url: str, options: dict[str, Any], *, retry_for: timedelta) -> ObjectStore:

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from aggregator.store.backup import restore
-from aggregator.store.bucket import Bucket
+from aggregator.store.bucket import Bucket, takes_ca_bundle
 from aggregator.store.place import TargetError
 from datavector.errors import ConfigError
 
@@ -82,6 +82,15 @@ def test_an_empty_bucket_starts_a_new_store_and_a_missing_one_does_not(server, t
         restore("s3://misspelt/site", tmp_path / "new", at=None, if_empty=True)
 
 
+def test_an_older_obstore_goes_on_without_the_ca_bundle(server, authority, monkeypatch, capsys):
+    if takes_ca_bundle():
+        monkeypatch.setattr("obstore.__version__", "0.11.0")
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(authority / "ca.crt"))
+    assert Bucket("s3://copies/site").sizes("copies") == {}
+    assert "needs obstore 0.11.1 or newer" in capsys.readouterr().out
+
+
+@pytest.mark.skipif(not takes_ca_bundle(), reason="needs obstore 0.11.1")
 def test_a_private_ca_is_trusted_once_it_is_named(server, authority, monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority / "aggregator.crt", authority / "aggregator.key")
