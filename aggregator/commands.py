@@ -43,10 +43,9 @@ RECEIVER_FLAGS = FLAGS | {"--namespace": "namespace"}
 def aggregator(config: Config = None, given: Set = None) -> None:
     """Take vectors in, merge them as the policy says, and release the result. Needs no cluster."""
     from aggregator.embedded.main import run
-    from aggregator.settings import PREFIX, AggregatorSettings
-    from datavector.config import load_settings
+    from aggregator.settings import load_aggregator_settings
 
-    run(load_settings(AggregatorSettings, config, assigned(given), prefix=PREFIX))
+    run(load_aggregator_settings(config, assigned(given)))
 
 
 @app.command(rich_help_panel=SITE)

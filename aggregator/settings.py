@@ -6,11 +6,15 @@ descriptions below to docs/aggregator.md and to the chart's values.
 
 from __future__ import annotations
 
+import os
+import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, Json
 
+from datavector import config
 from datavector.config import LogFormat, MetricsPort, Section
 from datavector.errors import ConfigError
 from datavector.identity.certificate import TRUST_DOMAIN
@@ -18,6 +22,7 @@ from datavector.identity.certificate import TRUST_DOMAIN
 PREFIX = "DATAVECTOR_AGGREGATOR_"
 RECEIVER_PREFIX = "DATAVECTOR_RECEIVER_"
 OPERATOR_PREFIX = "DATAVECTOR_OPERATOR_"
+URL_SCHEME = re.compile(r"\s*[a-z][a-z0-9]+:(//)?")  # of a backup target that is no folder
 
 
 class Tls(Section):
@@ -113,6 +118,16 @@ class AggregatorSettings(ClusterReceiverSettings):
         default=None, description="Target of `datavector backup`, from which an empty store is restored at start."
     )
     signing: Signing | None = None
+
+
+def load_aggregator_settings(file: Path | None, flags: Mapping[str, Any]) -> AggregatorSettings:
+    """Load the settings. A folder that the file gives as `restore_from` is relative to the file, like other paths."""
+    settings = config.load_settings(AggregatorSettings, file, flags, prefix=PREFIX)
+    target = settings.restore_from
+    is_overridden = "restore_from" in flags or f"{PREFIX}RESTORE_FROM" in os.environ
+    if file is None or is_overridden or not target or URL_SCHEME.match(target):
+        return settings
+    return settings.model_copy(update={"restore_from": str(file.parent.absolute() / target)})
 
 
 class OperatorSettings(Section):

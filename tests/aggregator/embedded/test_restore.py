@@ -18,7 +18,7 @@ from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.exchange.records import Records
 from aggregator.objects.version import Phase
-from aggregator.settings import AggregatorSettings
+from aggregator.settings import AggregatorSettings, load_aggregator_settings
 from aggregator.store.backup import restore, save
 from aggregator.store.files import Store
 from aggregator.store.place import TargetError
@@ -190,3 +190,15 @@ def test_an_embedded_aggregator_restores_an_empty_store(store, authority, tmp_pa
     assert not (tmp_path / "new").exists()
     run(AggregatorSettings(**settings, restore_from=str(tmp_path / "target")))
     assert Store(tmp_path / "new").blobs() == store.blobs()
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"), [("copies", "{}/copies"), ("/mnt/copies", "/mnt/copies"), ("s3://a/b", "s3://a/b"), ("", "")]
+)
+def test_a_relative_target_is_relative_to_the_settings_file(tmp_path, value, expected):
+    file = tmp_path / "aggregator.toml"
+    file.write_text(
+        f'store = "s"\npolicy = "p"\nrestore_from = "{value}"\ntls = {{certificate = "c", key = "k", ca = "a"}}\n'
+    )
+    assert load_aggregator_settings(file, {}).restore_from == expected.format(tmp_path)
+    assert load_aggregator_settings(file, {"restore_from": "typed"}).restore_from == "typed"
