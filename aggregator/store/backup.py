@@ -13,7 +13,6 @@ import hashlib
 import json
 import math
 import os
-import re
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
+from aggregator.settings import URL_SCHEME
 from aggregator.store.bucket import Bucket
 from aggregator.store.copies import (
     LASTING,
@@ -64,7 +64,7 @@ class NoCopies(NotFound):
 
 def open_place(name: str) -> Place:
     """Open the backup target at a path or URL."""
-    scheme = re.match(r"\s*[a-z][a-z0-9]+:(//)?", name)
+    scheme = URL_SCHEME.match(name)
     if scheme and not scheme[1]:
         raise UsageError(f"{name} is neither a folder nor an address", remedy="write s3://bucket/folder, or ./NAME")
     return Bucket(name.strip()) if scheme else Folder(Path(name))
@@ -80,6 +80,7 @@ class Backup:
 
     def __init__(self, place: str, *, made: bool = False) -> None:
         self._place = open_place(place)
+        self._dropped: list[str] = []  # copies that the running backup has removed as damaged
         if made and isinstance(self._place, Folder):
             self._place.create()
 
@@ -106,6 +107,7 @@ class Backup:
         if isinstance(self._place, Folder) and self._place.path.is_relative_to(root.resolve()):
             raise UsageError(f"{self._place.name} is in the store itself", remedy="name a place on another disk")
         with locked(root / "copying", TryAgain(f"{root} is just being copied", remedy="wait until that has ended")):
+            self._dropped.clear()
             try:
                 copy = self._save(root, keep, verify)
             except PermissionError as error:
@@ -231,6 +233,7 @@ class Backup:
         except Damaged as error:
             say(f"{error.message}, and is removed")
             self._place.remove(f"copies/{name}.json")
+            self._dropped.append(name)
             return None
 
     def _read_all(self) -> list[Copy]:
@@ -307,7 +310,7 @@ class Backup:
         _in_threads("verifying", check, sorted(content_sizes(self._place)))
 
     def _require_complete(self) -> None:
-        """Raise ArtifactError if a copy needs a content that the target lacks."""
+        """Raise ArtifactError if a copy needs a content that the target lacks, or was removed as damaged."""
         present = content_sizes(self._place)
         lost = [
             (copy.name, path)
@@ -321,6 +324,12 @@ class Backup:
                 f"the new copy is complete, but copies from {shown(lost[0][0])} to {shown(lost[-1][0])} (UTC) have "
                 f"lost files that the store no longer has: {paths}",
                 remedy=f"check the disk of {self._place.name}; this error ends when those copies expire",
+            )
+        if self._dropped:
+            times = listed([shown(name) for name in sorted(self._dropped)])
+            raise ArtifactError(
+                f"copies with a damaged manifest are removed: {times} (UTC)",
+                remedy=f"check the disk of {self._place.name}, and verify again",
             )
 
     # --- Restore

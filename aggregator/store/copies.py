@@ -1,13 +1,15 @@
 """The copies at a backup target, and which files of a store belong in one.
 
     files/<sha256>        each content once, however many copies have it
-    copies/<time>.json    the manifest of a copy: each file's path, with its digest, size, mode and time
+    copies/<time>.json    the manifest of a copy: each file's path, with its digest, size, mode and time;
+                          and, since 0.14.0, a digest of the manifest itself
 
 Transient files are in no copy, nor is the registry of an embedded aggregator: `view.json` has all of its objects.
 """
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import os
@@ -71,12 +73,20 @@ class Copy:
         try:
             manifest = json.loads(b"".join(place.blocks(f"copies/{name}.json")))
             refuse_newer(Path(place.name), manifest, FORMAT, UsageError)
-            return cls(name, manifest["store"], {path: File(*file) for path, file in manifest["files"].items()})
+            copy = cls(name, manifest["store"], {path: File(*file) for path, file in manifest["files"].items()})
+            if "sha256" in manifest and manifest["sha256"] != copy.digest():
+                raise ValueError("the manifest does not match its digest")
+            return copy
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise Damaged(f"copies/{name}.json at {place.name} is damaged", remedy="name another time") from error
 
+    def digest(self) -> str:
+        """The SHA-256 of the manifest's content. Older versions neither write nor read it."""
+        return hashlib.sha256(json.dumps([self.store, self.files], sort_keys=True).encode()).hexdigest()
+
     def write(self, place: Place) -> None:
-        manifest = json.dumps({"format": FORMAT, "store": self.store, "files": self.files}).encode()
+        content = {"format": FORMAT, "store": self.store, "files": self.files, "sha256": self.digest()}
+        manifest = json.dumps(content).encode()
         place.put(f"copies/{self.name}.json", io.BytesIO(manifest), len(manifest))
 
 

@@ -474,3 +474,25 @@ def test_verify_repairs_damage_that_keeps_the_size_and_reports_what_it_cannot_re
     with pytest.raises(ArtifactError, match="blobs/east"):
         save(place, store.root, keep_days=30, verify=True)
     assert Backup(place).restore(tmp_path / "again")[1] == []
+
+
+@pytest.mark.parametrize(("intact", "damaged"), [("view.json", "viex.json"), ("{", "X")])
+def test_verify_fails_when_it_drops_a_damaged_manifest(store, place, intact, damaged):
+    save(place, store.root, keep_days=30)
+    age_copies(place, 2)
+    save(place, store.root, keep_days=30)
+    manifest = min(Path(place, "copies").iterdir())
+    manifest.write_text(manifest.read_text().replace(intact, damaged, 1))
+    with pytest.raises(ArtifactError, match="damaged manifest"):
+        save(place, store.root, keep_days=30, verify=True)
+    assert not manifest.exists()
+    assert "all copies are verified" in save(place, store.root, keep_days=30, verify=True)
+
+
+def test_a_manifest_without_a_digest_is_read(store, place):
+    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    path = Path(place, "copies", f"{copy.name}.json")
+    manifest = json.loads(path.read_text())
+    del manifest["sha256"]
+    path.write_text(json.dumps(manifest))
+    assert Backup(place).read(copy.name) == copy
