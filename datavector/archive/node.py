@@ -76,6 +76,7 @@ class _Node:
         self._again = dict[Path, tuple[float, str]]()  # when to try a study again, and what keeps it waiting
         self._retries = dict[Path, int]()  # of studies whose result the archive could not store
         self._settled = dict[Path, dict[str, Response]]()  # their objects that need no retry, by SOPInstanceUID
+        self._unconfirmed = dict[Path, set[str]]()  # their objects that an earlier delivery may have stored
 
     async def run(self) -> None:
         """Listens, and answers AT_ONCE studies at once."""
@@ -107,6 +108,7 @@ class _Node:
             await asyncio.to_thread(self._studies.end, study, files)
             self._retries.pop(study, None)
             self._settled.pop(study, None)
+            self._unconfirmed.pop(study, None)
             if self._again.pop(study, None) and not self._again:
                 say("all studies are answered again")
         except _StillArriving:
@@ -171,6 +173,8 @@ class _Node:
             raise _StillArriving
         if line and line.state == "sent":  # the archive has the report, and needs only the page
             self._settled.setdefault(study, {}).update({uid: Response(Outcome.STORED) for _, _, uid in line.objects})
+        if line and line.state == "unconfirmed":
+            self._unconfirmed[study] = {uid for _, _, uid in line.objects}
         # What was on its way when this program ended may have arrived, and says when it was asked for.
         resumed = line if line and line.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
@@ -186,12 +190,11 @@ class _Node:
         if not resumed:
             await asyncio.to_thread(results.add, line)  # what may be in the archive can be found, whatever ends this
         await self._demand_valid(answered.version)  # who revokes it now finds the line
-        stored = await asyncio.to_thread(self._deliver, study, result, retry=datetime.now(UTC) - now < RETRY_FOR)
-        line = line._replace(objects=stored, state="sent") if stored else line._replace(state="refused")
+        line = await asyncio.to_thread(self._deliver, study, result, line, retry=datetime.now(UTC) - now < RETRY_FOR)
         await asyncio.to_thread(results.add, line)
         if error_text := answered.asked[0].said.get("error"):
             say(f"a study of {size} gets no score: {error_text}")
-        elif stored:
+        elif line.state == "sent":
             say(f"{answered.version} has answered about a study of {size}")
 
     async def _ask(self, study: Path, images: Headers, version: str) -> Answered:
@@ -202,8 +205,8 @@ class _Node:
                 raise
             return _no_answer(error.message, version, images)
 
-    def _deliver(self, study: Path, result: Result, *, retry: bool) -> list[list[str]]:
-        """Store the page, then the report. Returns the UIDs of the objects that the archive has, or may have.
+    def _deliver(self, study: Path, result: Result, line: Line, *, retry: bool) -> Line:
+        """Store the page, then the report. Returns the line with the objects that the archive has, or may have.
 
         Raises:
             TryAgain: the archive is away, or, if `retry` is set, cannot store an object now.
@@ -224,8 +227,15 @@ class _Node:
                 say(f"{title} does not take the {name} ({response.reason}), which is given up; see its log")
         if pending:
             raise _NotStoredYet(f"{title} cannot store {' and '.join(pending)} now", remedy="see its log")
-        kept = (Outcome.STORED, Outcome.FAILED)
-        return [numbers_of(dataset) for dataset in result if settled[dataset.SOPInstanceUID].outcome in kept]
+        stored = {uid for uid, response in settled.items() if response.outcome is Outcome.STORED}
+        failed = {uid for uid, response in settled.items() if response.outcome is Outcome.FAILED}
+        unconfirmed = (failed | self._unconfirmed.get(study, set())) - stored
+        objects = [uids for uids in line.objects if uids[2] in stored | unconfirmed]
+        if not objects:
+            return line._replace(state="refused")
+        return line._replace(
+            objects=objects, state="unconfirmed" if result.page.SOPInstanceUID in unconfirmed else "sent"
+        )
 
     async def _demand_valid(self, version: str) -> None:
         """Raises TryAgain if a version no longer counts."""

@@ -2,7 +2,7 @@
 
     arriving/           files that have not arrived as a whole
     waiting/<study>/    the files of a study
-    transfers/          an empty file for each transfer that is under way or broke off, named after its study
+    transfers/          empty files, <study>.<time>-<series>, for transfers that are under way or broke off
     received/           digests of the images of answered studies (`datavector.archive.completeness`)
     ended/              studies that are being removed
     results.jsonl       what became of each answer: no patient, but numbers that the archive knows
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 FORMAT = "datavector-results/1"
 LONGEST_SECONDS = 600.0  # that a file of a study takes while its association is open
-NAMES = ("StudyInstanceUID", "SOPInstanceUID", "Manufacturer")
+NAMES = ("StudyInstanceUID", "SOPInstanceUID", "Manufacturer", "SOPClassUID", "SeriesInstanceUID", "Rows")
+ANY_SERIES = ""  # of a transfer that has brought no image yet
 
 Files = Mapping[Path, int]
 """The files of a study, each with its inode: one that has come again has another."""
@@ -56,18 +57,35 @@ class _Transfer:
     """The files of one study that come over one association.
 
     Attributes:
-        marker: exists until the transfer ends in order, so that it also outlasts a crash.
-        refused: the names of files that could not be kept.
+        series: that of the latest image; None once the transfer has ended in order.
+        refused: the series of each file that could not be kept, by the name of the file.
+        markers: a file for each series that may be incomplete, so that this also outlasts a crash.
     """
 
     study: Path
-    marker: Path
+    marker_folder: Path
+    series: str | None = ANY_SERIES
     last_file: float = field(default_factory=time.monotonic)
-    refused: set[str] = field(default_factory=set)
+    refused: dict[str, str] = field(default_factory=dict)
+    markers: dict[str, Path] = field(default_factory=dict)
+
+    def update_markers(self) -> None:
+        """Mark the series that is arriving, and those that lost a file."""
+        incomplete = {series for series in (self.series, *self.refused.values()) if series is not None}
+        for series in incomplete - self.markers.keys():
+            marker = self.marker_folder / f"{self.study.name}.{time.time_ns()}-{series}"
+            marker.touch()
+            self.markers[series] = marker
+            fsync(self.marker_folder)
+        for series in self.markers.keys() - incomplete:
+            self.markers.pop(series).unlink(missing_ok=True)
 
     def finish(self) -> None:
-        if not self.refused:
-            self.marker.unlink(missing_ok=True)
+        self.series = None
+        if set(self.refused.values()) - self.markers.keys():
+            return  # the disk had no room for a marker, so the others stand in for it
+        for series in self.markers.keys() - self.refused.values():
+            self.markers.pop(series).unlink(missing_ok=True)
 
 
 class Studies:
@@ -90,40 +108,47 @@ class Studies:
         if header.get("Manufacturer") == MAKER:
             return
         study, name = (digest([str(header.get(keyword, ""))]) for keyword in NAMES[:2])
-        folder = self._waiting / study
+        # Some scanners put other objects into a series of images, so the SOP class is a part of its name.
+        series = digest([str(header.get(keyword, "")) for keyword in ("SOPClassUID", "SeriesInstanceUID")])
+        folder, is_image = self._waiting / study, "Rows" in header
         with self._lock:
             transfer = self._transfer_of(association, folder)
-            transfer.refused.add(name)
+            transfer.refused[name] = series
+            if is_image:
+                transfer.series = series
+            transfer.update_markers()
         fsync(arrived)
         with self._lock:
             folder.mkdir(exist_ok=True)
             arrived.rename(folder / f"{name}.dcm")
             fsync(folder)
-            transfer.refused.discard(name)
+            del transfer.refused[name]
+            transfer.update_markers()
+            self._resume(folder, {series, ANY_SERIES} if is_image else {series})
             transfer.last_file = time.monotonic()
 
     def _transfer_of(self, association: Association, study: Path) -> _Transfer:
-        """The transfer to which a file belongs. A new one counts as resuming those of its study that broke off."""
+        """The transfer to which a file belongs."""
         transfer = self._transfers.get(association)
         if transfer and transfer.study == study:
             return transfer
         if transfer:
             transfer.finish()
-        broken = self._broken_markers(study)
-        marker = self._markers / f"{study.name}.{time.time_ns()}"
-        marker.touch()
-        fsync(self._markers)
-        transfer = self._transfers[association] = _Transfer(study, marker)
-        for old_marker in broken:
-            old_marker.unlink()
+        transfer = self._transfers[association] = _Transfer(study, self._markers)
         return transfer
 
+    def _resume(self, study: Path, series: set[str]) -> None:
+        """Forget the transfers that broke off in these series. The one that resumes them has its own marker."""
+        for marker in self._broken_markers(study):
+            if marker.suffix.partition("-")[2] in series:
+                marker.unlink()
+
     def _broken_markers(self, study: Path) -> set[Path]:
-        under_way = {transfer.marker for transfer in self._transfers.values()}
+        under_way = {marker for transfer in self._transfers.values() for marker in transfer.markers.values()}
         return {*self._markers.glob(f"{study.name}.*")} - under_way
 
     def is_interrupted(self, study: Path) -> bool:
-        """True if the latest transfer of a study broke off, or lost a file."""
+        """True if a transfer of a study broke off or lost a file, and no other has resumed that series."""
         with self._lock:
             lost_file = any(transfer.refused for transfer in self._transfers.values() if transfer.study == study)
             return lost_file or bool(self._broken_markers(study))
@@ -192,8 +217,8 @@ class Line(NamedTuple):
         asked: the digest of the pictures that the answer is about.
         objects: the UIDs of what was written: class, series and instance of each.
         state: "written" into a folder; or "sending" before anything leaves, "sent" once the archive has it, and
-            "revoked" once it is marked there; "refused" if the archive took no object. A revoked line
-            without objects is about the version as a whole.
+            "revoked" once it is marked there; "refused" if the archive took no object; "unconfirmed" if the
+            page was given up, but may have arrived. A revoked line without objects is about the version as a whole.
     """
 
     time: str

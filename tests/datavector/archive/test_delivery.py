@@ -82,6 +82,24 @@ async def test_a_refused_page_comes_with_the_next_transfer(archive, listener, re
     assert [len(line.objects) for line in Results(listener.folder).answers()] == [2]
 
 
+@pytest.mark.parametrize("status", [0x0110, ABORT])
+async def test_a_page_that_was_given_up_stays_revocable_and_comes_with_the_next_transfer(
+    archive, listener, release, scan: Scan, monkeypatch, status
+):
+    monkeypatch.setattr(node, "RETRY_FOR", timedelta(0))
+    archive.open()
+    async with running(listener, release):
+        for response, state, stored in (
+            (respond("OT", status), "unconfirmed", ["SR"]),
+            (lambda _: 0x0124, "unconfirmed", ["SR"]),
+            (lambda _: 0, "sent", ["OT", "SR"]),
+        ):
+            archive.status = response
+            await deliver(archive, listener, scan())
+            (line,) = Results(listener.folder).answers()
+            assert (line.state, len(line.objects), archive.modalities()) == (state, 2, stored)
+
+
 async def test_a_pacs_without_secondary_captures_gets_the_report(archive, listener, release, scan: Scan):
     archive.entity.remove_supported_context(SecondaryCaptureImageStorage)
     archive.open()

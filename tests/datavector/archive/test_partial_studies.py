@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from pydicom import dcmread
-from pydicom.uid import SecondaryCaptureImageStorage
+from pydicom.uid import EnhancedSRStorage, SecondaryCaptureImageStorage
 
 from datavector.archive.studies import Line, Results, digest, open_studies
 from datavector.labels import Classes
@@ -152,6 +152,21 @@ async def test_an_aborted_transfer_that_is_resumed_is_scored_whole(archive, list
         await asyncio.to_thread(break_off, listener, paths[:2])
         await deliver(archive, listener, paths[2:])
     assert archive.scored() == [uids(paths)]
+
+
+@pytest.mark.parametrize("kind", ["report", "other series", "rest of the series"])
+async def test_only_the_series_that_broke_off_resumes_a_transfer(archive, listener, release, scan: Scan, kind: str):
+    paths = scan(pictures=4)
+    localizer = variant(paths[0], "localizer", ImageType=["ORIGINAL", "PRIMARY", "LOCALIZER"])
+    report = dcmread(report_path := variant(paths[0], "report", SOPClassUID=EnhancedSRStorage, Modality="SR"))
+    del report[0x00280000:]
+    report.save_as(report_path)
+    later = {"report": report_path, "other series": localizer, "rest of the series": paths[3]}[kind]
+    async with running(listener, release):
+        await asyncio.to_thread(break_off, listener, [localizer, *paths[:3]])
+        await deliver(archive, listener, [later])
+    assert archive.modalities() == ["OT", "SR"]
+    assert archive.scored() == ([uids(paths)] if later in paths else [])
 
 
 async def test_senders_that_never_release_can_be_trusted(archive, listener, release, scan: Scan):
