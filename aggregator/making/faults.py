@@ -22,6 +22,7 @@ LEAST_WAY, MOST_WAY = 0.45, 3.0
 # Images that the site must have of a class to judge by it, and to judge at full strictness. The last layer is solved
 # from the same images: if they are few, classes seem to lie further apart than they do.
 FEWEST_OF_CLASS, ENOUGH_OF_CLASS = 10, 40
+STANDARD_ERRORS = 2  # of a hospital's class means: what its sample of patients may explain
 
 
 def find_harmful(
@@ -89,6 +90,8 @@ def contradicting_site(
     visits: Mapping[str, FeatureSums],
     classes: Classes,
     doubts: Mapping[str, DoubleArray] = MappingProxyType({}),
+    *,
+    sampling_error: bool = False,
 ) -> dict[str, str]:
     """The hospitals whose sums contradict the site's images, as sums of swapped labels do, each with the reason.
 
@@ -102,6 +105,9 @@ def contradicting_site(
             tells them apart.
         features, labels: of the site: a row for each known label, and its class.
         doubts: standard deviations of noise in the means of guests, by class. What noise explains is no contradiction.
+        sampling_error: nor is what the sampling error of a hospital's means explains; and its classes of fewer than
+            FEWEST_OF_CLASS images do not serve as the other class. Base models before datavector-base/7 are judged
+            without this, so that their releases stay the same.
     """
     images = np.bincount(labels)
     judged = np.flatnonzero(images >= FEWEST_OF_CLASS).tolist()
@@ -115,12 +121,16 @@ def contradicting_site(
             # What counts of cases without a class are slices that hardly differ from those of cases with it.
             least_way = np.std(features @ direction) if classes.of_cases else 0.0
             if sums.counts[own] and ours > theirs + least_way:
-                both = sums.counts[other] > 0
+                both = sums.counts[other] >= FEWEST_OF_CLASS if sampling_error else sums.counts[other] > 0
                 begin = sums.sums[other] / sums.counts[other] @ direction if both else theirs
                 way = float((sums.sums[own] / sums.counts[own] @ direction - begin) / (ours - theirs))
                 doubt = 3 * float(
                     np.hypot(noise[own], noise[other] * both) * np.linalg.norm(direction) / (ours - theirs)
                 )
+                if sampling_error:
+                    variance = np.mean([np.var(features[labels == label] @ direction) for label in (own, other)])
+                    variance *= 1 / sums.counts[own] + (1 / sums.counts[other] if both else 0)
+                    doubt += STANDARD_ERRORS * float(np.sqrt(variance) / (ours - theirs))
                 strictness = (min(images[own], images[other]) - FEWEST_OF_CLASS) / (ENOUGH_OF_CLASS - FEWEST_OF_CLASS)
                 least = LEAST_APART * min(strictness, 1) if both else LEAST_WAY
                 ways.append((way + doubt - least, way - doubt, classes[own], classes[other]))

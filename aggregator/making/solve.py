@@ -14,6 +14,7 @@ from aggregator.making.site import Site
 from aggregator.objects.version import HeadReport
 from datavector.artifacts.base_model import WEIGHTS, BaseModel
 from datavector.artifacts.layout import FloatArray
+from datavector.artifacts.recipe import Recipe
 from datavector.artifacts.vector import open_vector
 from datavector.labels import count_images
 from datavector.merge.cases import Layer, apart
@@ -122,19 +123,19 @@ class MergedNetwork:
         layer: the last layer as merged.
         site: the site's images, as the network sees them; None if there are none.
         kept: as `solve_head` takes it.
-        ridge: strength of the ridge of the head from hospitals' statistics.
+        recipe: the base model's.
     """
 
     layer: Layer
     site: Site | None
     kept: float
-    ridge: float
+    recipe: Recipe
 
     @classmethod
     def find(cls, base: BaseModel, weights: Path) -> MergedNetwork:
         with base.open_tuned(weights) as file:
             layer = Layer.read(file, base)
-        return cls(layer, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe.head_ridge)
+        return cls(layer, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe)
 
     def solve_from_site(self) -> tuple[Layer, HeadReport]:
         """The last layer from the site's images, or the merged one if they do not suffice.
@@ -174,7 +175,9 @@ class MergedNetwork:
         contradicting, own, weighed = dict[str, str](), list[FeatureSums](), dict[str, FeatureSums]()
         if site:
             seen = site.every.by_label(first, directions)
-            contradicting = contradicting_site(small.weight, *seen, visits, classes)
+            contradicting = contradicting_site(
+                small.weight, *seen, visits, classes, sampling_error=self.recipe.refits_head
+            )
             # Without the site's own sums accuracy on skin was 4 points lower.
             own = [site.teaching.sum(first, directions)]
         honest = {name: sums for name, sums in visits.items() if name not in contradicting}
@@ -187,7 +190,7 @@ class MergedNetwork:
         places = weigh_sums([*honest.values(), *weighed.values(), *own], classes.rivals) if enough else []
         if not places or not solvable(pooled := add_sums(places), classes.rivals):
             return first, report.model_copy(update={"note": note or "hospitals' sums are of one class only"})
-        strength = OF_CASES_STRENGTH if classes.of_cases else self.ridge
+        strength = OF_CASES_STRENGTH if classes.of_cases else self.recipe.head_ridge
         layer = small.solved(pooled, strength=strength, kept=self.kept).turned(directions)
         # The site's part is the last one, and has no name.
         shares = [round(float(each.counts.sum() / pooled.counts.sum()), 3) for each in places]

@@ -69,3 +69,26 @@ def test_noise_is_no_reason_to_leave_a_guest_out_but_swapped_labels_of_many_pati
     assert share_of_guests_left_out(30, swapped=False) < 0.05
     assert share_of_guests_left_out(400, swapped=False) < 0.05
     assert share_of_guests_left_out(400, swapped=True) > 0.9
+
+
+def share_left_out_with_a_rare_class(*, swapped: bool, sampling_error: bool) -> float:
+    """How often a hospital is left out that has 300 images of one class and 5 of another, which overlap much."""
+    random = np.random.default_rng(0)
+    left_out = 0
+    for _ in range(DRAWS):
+        features, labels = draw(random, 60, 0.8)
+        nothing = np.zeros((CLASSES, FEATURES), np.float32)
+        weight, _ = solve_head(sum_features(features, labels, CLASSES), nothing, nothing[:, 0], strength=0.3)
+        images, truth = draw(random, 300, 0.8)
+        chosen = np.concatenate([np.flatnonzero(truth == 0), np.flatnonzero(truth == 1)[:5]])
+        visits = {"north": sum_features(images[chosen], 1 - truth[chosen] if swapped else truth[chosen], CLASSES)}
+        left_out += bool(
+            contradicting_site(weight, features, labels, visits, Classes("abc"), sampling_error=sampling_error)
+        )
+    return left_out / DRAWS
+
+
+def test_the_sampling_error_of_a_rare_class_is_no_contradiction_and_hides_no_swap():
+    assert share_left_out_with_a_rare_class(swapped=False, sampling_error=False) > 0.03
+    assert share_left_out_with_a_rare_class(swapped=False, sampling_error=True) < 0.015
+    assert share_left_out_with_a_rare_class(swapped=True, sampling_error=True) > 0.95
