@@ -372,7 +372,7 @@ def test_a_vector_that_a_newer_one_has_replaced_is_refused_with_what_to_do(
     client.send_upload(whole((path.read_bytes(), newer)))
     data, info = vector
     info.sequence = 3
-    with pytest.raises(Refused, match=r"was replaced by a newer vector; change training\.seed"):
+    with pytest.raises(Refused, match=r"was replaced by a newer vector; .*change training\.seed"):
         client.begin_upload(info)
     with pytest.raises(Refused, match="was replaced by a newer vector"):
         client.send_upload(whole((data, info)))
