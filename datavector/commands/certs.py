@@ -29,12 +29,12 @@ def certs_init(
 ) -> None:
     """Make an authority, the aggregator's certificate, and the one that signs releases.
 
-    The aggregator's certificate is also valid for localhost and for site-receiver.datavector.svc.
+    The aggregator's certificate is also valid for localhost, and with --server-name for site-receiver.datavector.svc.
     """
     from datavector.identity.agent_values import LOOPBACK_NAMES, SERVICE_NAME
     from datavector.identity.authority import demand_server_names, init_authority, issue_aggregator, issue_releases
 
-    names = _joined([*LOOPBACK_NAMES, SERVICE_NAME], server_name)
+    names = _joined([*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES], server_name)
     demand_server_names(names)  # before anything is written: an authority is made only once
     init_authority(output, trust_domain=trust_domain)
     typer.echo(f"{output / 'ca.crt'}: authority of {trust_domain}")
