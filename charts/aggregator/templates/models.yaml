@@ -1,5 +1,5 @@
 {{- range $kind, $objects := dict "BaseModel" .Values.baseModels "MergePolicy" .Values.policies }}
-{{- range $name, $spec := deepCopy $objects }}
+{{- range $name, $spec := deepCopy ($objects | default dict) }}
 {{- /* A CRD cannot accept `cpu: 0.5`, so quantities become strings. */}}
 {{- range $quantities := dig "job" "resources" dict $spec }}
 {{- range $resource, $quantity := $quantities }}
