@@ -89,7 +89,7 @@ def test_a_released_agent_names_the_format_of_a_base_model_that_it_cannot_train(
     site = place.site(ROOT, baseModelRef=base.name)
     agent = place.hospital(code, "centre", site.address, "agent", "--once")
     assert agent.wait() == 1
-    names_version = "def refuse_newer" in (code / "datavector/files.py").read_text()
+    names_version = any("refuse_newer" in path.read_text() for path in (code / "datavector").rglob("*.py"))
     format_7 = r"base\.json (has the format 'datavector-base/7'|is altered or of another format)"
     assert re.search(r"needs DataVector 0\.14\.0 or newer" if names_version else format_7, agent.output), agent.output
     assert "Traceback" not in agent.output
