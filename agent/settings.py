@@ -149,7 +149,7 @@ class VisitSettings(Section):
         default=10,
         gt=0,
         description="How far a release may be from the base model, as a multiple of this hospital's distance. Honest "
-        "ones reach 3.",
+        "ones of base models with --blocks 2 reach 3.",
     )
     images_per_direction: int = Field(
         default=IMAGES_PER_DIRECTION,

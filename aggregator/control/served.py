@@ -35,8 +35,8 @@ def silences(version: ModelVersion, served: ModelVersion | None, alarming: Colle
 def provisional(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
     """The reason why a version's provisional head must not replace the served version's; empty if it may.
 
-    A fully fine-tuned network loses several points of accuracy until its head is solved from hospitals' feature
-    statistics. Once all of its hospitals have sent theirs, no better head will come, even if they had to be left out.
+    A provisional head can miss rare classes far more often than one from hospitals' feature statistics. Once all of the
+    version's hospitals have sent theirs, no better head will come, even if they had to be left out.
     """
     if not base.recipe.refits_head or served is None or served.spec.base_model_ref != version.spec.base_model_ref:
         return ""

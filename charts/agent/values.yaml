@@ -123,7 +123,8 @@ training:
 visits:
   # Look at releases with this hospital's images. Its vector is merged either way.
   enabled: true
-  # How far a release may be from the base model, as a multiple of this hospital's distance. Honest ones reach 3.
+  # How far a release may be from the base model, as a multiple of this hospital's distance. Honest ones of base models
+  # with --blocks 2 reach 3.
   largestDistance: 10
   # Training images for each direction in which their features are summed.
   imagesPerDirection: 8
