@@ -60,19 +60,19 @@ def test_todays_agent_takes_part_at_a_released_site(commit: str, release: Releas
     printed = place.hospital(ROOT, "centre", site.address, "agent", "--once").succeed()
     assert "delivered: centre-" in printed
     assert ("looking at" in printed) == (commit not in NO_VISITS)
-    assert consents(place) == ["Granted"]
+    await_consents(place, site, "Granted")
 
     asked = ask_and_say_no(place.folder / "centre/agent.toml")
     assert "nothing was withdrawn" in asked
     assert consents(place) == ["Granted"]
     assert "withdrawn: centre-" in place.withdraw(ROOT, "centre", site.address)
-    assert consents(place) == ["Withdrawn"]
+    await_consents(place, site, "Withdrawn")
 
     # the agent says an earlier withdrawal again at each start, which must not take back what came later
     place.hospital(ROOT, "centre", site.address, "rejoin").succeed()
     for _ in range(2):
         place.hospital(ROOT, "centre", site.address, "agent", "--once", seed=1).succeed()
-    assert consents(place) == ["Withdrawn", "Granted"]
+    await_consents(place, site, "Withdrawn", "Granted")
 
 
 def test_a_released_agent_names_the_format_of_a_base_model_that_it_cannot_train(
@@ -99,6 +99,11 @@ def consents(place: Place) -> list[str]:
     """What the site knows of each vector of centre."""
     vectors = [known["spec"] for known in stored(place) if known["kind"] == "DataVector"]
     return [vector["consent"] for vector in vectors if vector["hospital"] == "centre"]
+
+
+def await_consents(place: Place, site: Aggregator, *expected: str) -> None:
+    """Wait for the registry, which the reconciler updates after the receiver has answered the agent."""
+    until(lambda: consents(place) == list(expected), f"the consents {expected}", process=site.process)
 
 
 def ask_and_say_no(config: Path) -> str:
