@@ -76,7 +76,7 @@ format: $(READY)
 stubs: $(READY)         ## datavector/wire/v1 from proto/
 	$(BIN)/python tests/check_stubs.py --write
 
-crds: $(READY)          ## charts/crds/templates from aggregator/objects/
+crds: $(READY)          ## charts/crds/templates from aggregator/resources/
 	$(BIN)/python tests/check_crds.py --write
 
 values: $(READY)        ## charts' values and tables of settings, from agent/settings.py and aggregator/settings.py

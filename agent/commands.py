@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from datavector.commands.apps import (
+from datavector.commands.groups import (
     HOSPITAL,
     TLS_FLAGS,
     AuthorityOption,
@@ -92,9 +92,9 @@ def check_images(
     from datavector.data import refuse_large
 
     refuse_large(images.path)  # before torch is imported, which takes seconds
-    from agent.images.check import run_check
+    from agent.evaluation.dataset_check import run_check
     from datavector.artifacts.base_model import Seeing
-    from datavector.names import tell_names
+    from datavector.utils.names import tell_names
 
     if names:
         tell_names()
@@ -134,8 +134,8 @@ def evaluate_release(
 ) -> None:
     """Try a release on this hospital's images, beside its own model. Nothing leaves."""
     settings = _settings(config, NOBODY | ({"data.path": data} if data else {}))
-    from agent.images.evaluate import evaluate
-    from datavector.names import tell_names
+    from agent.evaluation.evaluate import evaluate
+    from datavector.utils.names import tell_names
 
     if names:
         tell_names()
@@ -181,8 +181,8 @@ def agent_ledger(
     show: Annotated[int, typer.Option(metavar="N", help="Only line N, with what was sent in words and numbers.")] = 0,
 ) -> None:
     """Print each announcement, vector, visit and withdrawal that left this building."""
-    from agent.inspection import print_entry, print_ledger
-    from agent.state import State
+    from agent.ledger_report import print_entry, print_ledger
+    from agent.state_folder import State
 
     folder = State(state or _settings(config, NOBODY).state)
     if show:
@@ -194,7 +194,7 @@ def agent_ledger(
 @app.command(rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
 def uses(config: Config = None, given: Set = None) -> None:
     """Say what this hospital's images were used for: which models contain what they taught."""
-    from agent.consent import tell_uses
+    from agent.withdrawal import tell_uses
 
     tell_uses(_settings(config, assigned(given)))
 
@@ -209,7 +209,7 @@ def withdraw_vectors(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask. Without a terminal nobody is asked.")] = False,
 ) -> None:
     """Take this hospital's vectors back, for ever. Models that contain them are revoked at once."""
-    from agent.consent import withdraw
+    from agent.withdrawal import withdraw
 
     def confirm(consequences: str) -> bool:
         typer.echo(consequences)
@@ -227,7 +227,7 @@ def carry(
     given: Set = None,
 ) -> None:
     """Take letters of hospitals without a connection to the aggregation site, and bring its answers."""
-    from agent.carrying import carry_letters
+    from agent.offline_relay import carry_letters
 
     carry_letters(_settings(config, assigned(given)), folder)
 
@@ -235,8 +235,8 @@ def carry(
 @app.command("rejoin", rich_help_panel=HOSPITAL)
 def rejoin_site(config: Config = None, state: StateOption = None, base: Base = "") -> None:
     """Take part again after a withdrawal. Nothing is sent; what was withdrawn stays withdrawn."""
-    from agent.consent import rejoin
-    from agent.state import State
+    from agent.state_folder import State
+    from agent.withdrawal import rejoin
 
     rejoin(State(state or _settings(config, NOBODY).state), base_digest=base)
 
@@ -271,7 +271,7 @@ def release_fetch(
     """Download the model that is served, and verify it. The certificate may be a hospital's or a reader's."""
     if triton is not None and not watch:
         raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also hear when a model is revoked")
-    from agent.models.releases import fetch_release, watch_releases
+    from agent.downloads.releases import fetch_release, watch_releases
     from datavector.commands.models import verify
 
     settings = _settings(config, assigned(given))

@@ -14,13 +14,10 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.exchange.budget import Budget
-from agent.exchange.client import Client
-from agent.exchange.reminder import DAY, HOUR
-from agent.images.splits import only_tries
-from agent.images.taught import Taught
-from agent.models.releases import held_releases, tell_revoked
-from agent.running import (
+from agent.downloads.releases import held_releases, tell_revoked
+from agent.evaluation.splits import only_tries
+from agent.evaluation.training_history import Taught
+from agent.runtime import (
     Agent,
     connect,
     demand_connection,
@@ -31,13 +28,15 @@ from agent.running import (
     stop_by_signal,
 )
 from agent.settings import AgentSettings
-from agent.state import State, read_stored
+from agent.state_folder import State, read_stored
 from agent.training import preflight
-from agent.training.generations import PASSING, forget_networks, train_on
-from agent.training.hours import unknown_zone
-from agent.training.vector import Ready, advance, contribute, load_images
-from datavector.about import read_about
-from datavector.console import say
+from agent.training.finetune import Ready, advance, contribute, load_images
+from agent.training.retraining import PASSING, forget_networks, train_on
+from agent.training.time_window import unknown_zone
+from agent.transport.client import Client
+from agent.transport.privacy_budget import Budget
+from agent.transport.withdrawal_replay import DAY, HOUR
+from datavector.card_fields import read_about
 from datavector.errors import (
     AlreadyWithdrawn,
     ArtifactError,
@@ -46,16 +45,17 @@ from datavector.errors import (
     TryAgain,
     Unreachable,
 )
-from datavector.files import write_json
-from datavector.log import LINES
-from datavector.monitoring import serve_metrics
-from datavector.names import log_no_names
-from datavector.release.frequencies import Frequencies
+from datavector.release.prevalence import Frequencies
+from datavector.utils.console import say
+from datavector.utils.fs import write_json
+from datavector.utils.log import LINES
+from datavector.utils.names import log_no_names
+from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
-    from agent.training.guest import Guest
-    from agent.training.visit import Visitor
+    from agent.training.evaluation_visit import Visitor
+    from agent.training.private_visit import Guest
 
 RETRY_SECONDS = 60.0  # after a look that failed
 ALONE = (
@@ -272,9 +272,9 @@ def come_by(agent: Agent, ready: Ready, vector: VectorInfo, *, once: bool, train
 
 
 def _visitor(agent: Agent, ready: Ready, vector: VectorInfo) -> Visitor | Guest:
-    from agent.training.guest import Guest
-    from agent.training.visit import Visitor
-    from datavector.learning.device import choose_device
+    from agent.training.evaluation_visit import Visitor
+    from agent.training.private_visit import Guest
+    from datavector.training.device import choose_device
 
     settings, device = agent.settings, choose_device(agent.settings.training.device)
     if settings.visits.as_guest:
@@ -337,7 +337,7 @@ def _has_other_base(agent: Agent, policy: PolicyInfo) -> bool:
 
 
 def _wait(agent: Agent, seconds: float) -> None:
-    from datavector.learning.device import give_back_memory
+    from datavector.training.device import give_back_memory
 
     give_back_memory()
     if agent.stop.wait(seconds):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from datavector.monitoring import certificate_expiry
+from datavector.utils.prometheus import certificate_expiry
 
 
 class Metrics:

@@ -15,10 +15,10 @@ from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, mo
 from datavector.config import LogFormat, MetricsPort, Section
 from datavector.data import Answer, Table
 from datavector.errors import UsageError
+from datavector.evaluation.patient_counts import SMALLEST_CLASS
+from datavector.head.ridge import IMAGES_PER_DIRECTION
 from datavector.labels import Classes
-from datavector.learning.settings import TrainSettings
-from datavector.merge.head import IMAGES_PER_DIRECTION
-from datavector.trial import SMALLEST_CLASS
+from datavector.training.settings import TrainSettings
 
 PREFIX = "DATAVECTOR_AGENT_"
 

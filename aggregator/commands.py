@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 from typer.core import TyperCommand
 
-from datavector.commands.apps import (
+from datavector.commands.groups import (
     ANYWHERE,
     SITE,
     TLS_FLAGS,
@@ -25,8 +25,8 @@ from datavector.commands.apps import (
     base_app,
     with_flags,
 )
-from datavector.console import say
-from datavector.interpreter import python_module
+from datavector.utils.child_python import python_module
+from datavector.utils.console import say
 
 FLAGS = {
     "--store": "store",
@@ -86,7 +86,7 @@ def admit(
     store: Annotated[Path, typer.Option(help="The store of a site in a cluster.")],
 ) -> None:
     """Let somebody in again who was taken off a cluster's deny list. Until then nobody comes in who was on it."""
-    from aggregator.store.denials import lift
+    from aggregator.store.deny_list import lift
 
     typer.echo(lift(store, name))
 
@@ -130,7 +130,7 @@ def restore(
 @app.command(rich_help_panel=SITE, cls=with_flags(TyperCommand, RECEIVER_FLAGS))
 def receiver(config: Config = None, given: Set = None) -> None:
     """Talk to hospitals in a Kubernetes cluster, and keep what they send for the operator."""
-    from aggregator.exchange.serve import run
+    from aggregator.receiver.main import run
     from aggregator.settings import RECEIVER_PREFIX, ClusterReceiverSettings
     from datavector.config import load_settings
 
@@ -145,7 +145,7 @@ def base_import(
     store: Annotated[Path, typer.Option(envvar="DATAVECTOR_RECEIVER_STORE", help="The aggregator's store.")],
 ) -> None:
     """Copy a base model into an aggregator's store; prints the BaseModel object to apply in a cluster."""
-    from aggregator.store.base_models import import_archive, import_base
+    from aggregator.store.base_model_import import import_archive, import_base
 
     manifest = import_archive(sys.stdin.buffer, store) if str(source) == "-" else import_base(source, store)
     typer.echo(manifest, nl=False)
@@ -193,7 +193,7 @@ def serve(
     """Answer with the releases in a folder, over HTTP and gRPC; new versions take over, revoked ones end."""
     from datavector.config import authority_in, load_settings
     from datavector.serving.server import Also, Options, run
-    from datavector.serving.web import make_pages
+    from datavector.serving.web_ui import make_pages
 
     ca = ca or (authority_in(config) if config else None)
     options = Options(
@@ -201,8 +201,8 @@ def serve(
     )
     also: list[Also] = []
     if archive:
-        from datavector.archive.node import answer_studies
-        from datavector.archive.settings import PREFIX, ArchiveSettings
+        from datavector.pacs.listener import answer_studies
+        from datavector.pacs.settings import PREFIX, ArchiveSettings
 
         settings = load_settings(ArchiveSettings, archive, {}, prefix=PREFIX)
         also.append(lambda models: answer_studies(settings, models))

@@ -17,7 +17,7 @@ from pydantic import BeforeValidator, Field, Json
 from datavector import config
 from datavector.config import LogFormat, MetricsPort, Section
 from datavector.errors import ConfigError
-from datavector.identity.certificate import TRUST_DOMAIN
+from datavector.pki.certificate import TRUST_DOMAIN
 
 PREFIX = "DATAVECTOR_AGGREGATOR_"
 RECEIVER_PREFIX = "DATAVECTOR_RECEIVER_"

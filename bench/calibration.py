@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import COLLECTIONS, clinics_of, divide, folders
-from datavector.histograms import FEWEST, Scores, calibrate, gaps
-from datavector.trial import SMALLEST_CLASS, count_answers
+from datavector.evaluation.patient_counts import SMALLEST_CLASS, count_answers
+from datavector.evaluation.roc import FEWEST, Scores, calibrate, gaps
 
 ANSWERS = "hospitals came by: mean.npy"  # of the merged model, as bench.accuracy calls it
 

@@ -20,17 +20,17 @@ from numpy.typing import NDArray
 
 from bench.accuracy import Collection, Study, area
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.networks import DEFAULT, build, create_base, load_file
-from datavector.cases import SHARPNESS, join_logits
+from datavector.backbones.factory import DEFAULT, build, create_base, load_file
+from datavector.case_pooling import SHARPNESS, join_logits
 from datavector.data import Decoded, Images, Record
-from datavector.data.reading import read_records
+from datavector.data.index.loader import read_records
 from datavector.data.records import classes_of
+from datavector.evaluation.classification import balanced_accuracy
 from datavector.labels import Classes, pairs
-from datavector.learning.answers import Answers, ask
-from datavector.learning.settings import TrainSettings
-from datavector.learning.teach import EPOCHS, Lesson, teach, teaching_settings
 from datavector.release.export import write_graph
-from datavector.scores import balanced_accuracy
+from datavector.training.inference import Answers, ask
+from datavector.training.settings import TrainSettings
+from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
 
 SLICES, SHOWING = 10, (2, 5)  # of a case, and of those the ones that show it: from 2 up to, not including, 5
 TUMOURS = ("glioma", "meningioma", "pituitary")
@@ -153,8 +153,8 @@ def main() -> None:
     name = f"{chosen.task}-{chosen.cases}-{'mean' if chosen.mean else 'maximum'}-{chosen.seed}"
     sharpness = MEAN if chosen.mean else SHARPNESS
     with (
-        patch("datavector.cases.SHARPNESS", sharpness),
-        patch("datavector.artifacts.networks.SHARPNESS", sharpness),
+        patch("datavector.case_pooling.SHARPNESS", sharpness),
+        patch("datavector.backbones.factory.SHARPNESS", sharpness),
     ):
         study = Slices(chosen.data, chosen.output / name, chosen.task, chosen.cases, chosen.seed)
         study.run()

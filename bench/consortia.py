@@ -11,7 +11,7 @@ import numpy as np
 from bench.accuracy import divide_anew
 from datavector.artifacts.base_model import Mirror
 from datavector.data import Record, Table
-from datavector.data.manifest import read_rows
+from datavector.data.index.manifest import read_rows
 from demo.sources import by_column
 
 AGGREGATOR_IMAGES = 160  # of which `base create` holds out a fifth

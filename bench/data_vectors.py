@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from bench.accuracy import DRAWS, folders, scores, softmax, union
 from bench.consortia import CONSORTIA
 from bench.federation import Federation, Generation, Hospital
-from datavector.files import write_json
+from datavector.utils.fs import write_json
 
 ROWS = ("generation-0", "zero", "alone", "generation-1", "pooled")
 ALONE, BEST, ZERO, POOLED = "alone: ", "best hospital alone", "zero vectors", "pooled training"

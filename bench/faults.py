@@ -17,19 +17,19 @@ from typing import Any
 
 import torch
 
-from aggregator.control.world import World
+from aggregator.control.policy_state import World
 from aggregator.job import make
-from aggregator.objects.common import Metadata, utc_now
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import Artifact, DataVector, VectorSpec, VectorStatus
+from aggregator.resources.common import Metadata, utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import Artifact, DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
 from bench.accuracy import BRAIN, VALIDATION, Study, divide, guard_arguments, scores, softmax
-from datavector.artifacts.recipe import MAX_LEARNING_RATE
+from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.artifacts.vector import write_vector
 from datavector.data import Decoded, Images
 from datavector.data.records import assign_splits
-from datavector.files import sha256_file
-from datavector.learning.train import train
+from datavector.training.train import train
+from datavector.utils.fs import sha256_file
 
 FAULTY = "west"
 COMPANIES = (("east",), ("east", "north", "south"))  # who joins with it

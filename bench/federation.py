@@ -15,33 +15,33 @@ import numpy as np
 import torch
 
 from agent.settings import Data
-from agent.training.visit import sum_answers
-from aggregator.control.world import World
+from agent.training.evaluation_visit import sum_answers
+from aggregator.control.policy_state import World
 from aggregator.job import make
-from aggregator.objects.common import Metadata, utc_now
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import Artifact, DataVector, VectorSpec, VectorStatus
-from aggregator.objects.version import HeadReport, ModelVersion, Phase
+from aggregator.resources.common import Metadata, utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import Artifact, DataVector, VectorSpec, VectorStatus
+from aggregator.resources.version import HeadReport, ModelVersion, Phase
 from aggregator.store.files import Store
 from bench.consortia import Consortium
 from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
-from datavector.artifacts.layout import FloatArray
-from datavector.artifacts.networks import build, load_file
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import write_vector
-from datavector.console import progress
+from datavector.backbones.factory import build, load_file
 from datavector.data import Decoded, Images
-from datavector.data.manifest import write_manifest
-from datavector.files import atomic_write, sha256_file
+from datavector.data.index.manifest import write_manifest
+from datavector.evaluation.patient_counts import SMALLEST_CLASS, People
+from datavector.head.linear import Layer
+from datavector.head.ridge import IMAGES_PER_DIRECTION, FeatureSums
 from datavector.labels import count_labels, teaching
-from datavector.learning.answers import Answers, ask
-from datavector.learning.create import create
-from datavector.learning.settings import TrainSettings
-from datavector.learning.starting_head import choose_images, solve_starting_head
-from datavector.learning.train import train
-from datavector.merge.cases import Layer
-from datavector.merge.head import IMAGES_PER_DIRECTION, FeatureSums
-from datavector.merge.weights import write_tuned
-from datavector.trial import SMALLEST_CLASS, People
+from datavector.merge.apply_vector import write_tuned
+from datavector.training.create_base import create
+from datavector.training.head_init import choose_images, solve_starting_head
+from datavector.training.inference import Answers, ask
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from datavector.utils.console import progress
+from datavector.utils.fs import atomic_write, sha256_file
 
 
 @dataclass(frozen=True)

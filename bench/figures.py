@@ -22,15 +22,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import area
-from datavector.artifacts.networks import DEFAULT, build, create_base
+from datavector.backbones.factory import DEFAULT, build, create_base
 from datavector.data import Images
-from datavector.data.reading import read_records
+from datavector.data.index.loader import read_records
 from datavector.data.records import classes_of
-from datavector.histograms import Estimate, Scores, at_threshold, auroc, count_scores, elsewhere, operating_points
-from datavector.learning.answers import ask
-from datavector.merge.head import solve_head, sum_features
-from datavector.scores import Confusion, balanced_accuracy, margins
-from datavector.trial import People, count_answers, softmax
+from datavector.evaluation.classification import Confusion, balanced_accuracy, margins
+from datavector.evaluation.patient_counts import People, count_answers, softmax
+from datavector.evaluation.roc import Estimate, Scores, at_threshold, auroc, count_scores, elsewhere, operating_points
+from datavector.head.ridge import solve_head, sum_features
+from datavector.training.inference import ask
 
 SETS = ("brain-mri", "skin-sites")
 SEEDS = 200

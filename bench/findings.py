@@ -21,13 +21,13 @@ from PIL import Image, ImageDraw, ImageFilter
 
 from bench.accuracy import Collection, Study, area
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.networks import DEFAULT, build, create_base
+from datavector.backbones.factory import DEFAULT, build, create_base
 from datavector.data import Decoded, Record
+from datavector.evaluation.patient_counts import softmax
 from datavector.labels import UNKNOWN, pairs
-from datavector.learning.settings import TrainSettings
-from datavector.learning.teach import EPOCHS, Lesson, teach, teaching_settings
 from datavector.release.export import write_graph
-from datavector.trial import softmax
+from datavector.training.settings import TrainSettings
+from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
 
 FINDINGS = ("effusion", "cardiomegaly", "nodule", "opacity")
 KNOWN = {  # which findings each hospital's readers look for

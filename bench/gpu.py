@@ -17,18 +17,18 @@ from torch.nn import functional
 
 from bench.network import BATCH, CLASSES, draw, fastest
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.layout import FloatArray
-from datavector.artifacts.networks import build, create_base, preprocess
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import write_vector
+from datavector.backbones.factory import build, create_base, preprocess
 from datavector.data import Decoded
-from datavector.learning.device import choose_device, find_cards, precision_of
-from datavector.learning.frozen import embed_images
-from datavector.learning.settings import TrainSettings
-from datavector.learning.train import train
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.export import write_graph
-from datavector.release.graph import fill_graph
-from datavector.release.runtime import Runtime, open_model
+from datavector.release.onnx_graph import fill_graph
+from datavector.release.onnx_session import Runtime, open_model
+from datavector.training.activation_cache import embed_images
+from datavector.training.device import choose_device, find_cards, precision_of
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
 
 SIZES = {"dinov2_small": 126, "efficientnet_lite0": 128}  # the side of each network's images
 LARGER = {"dinov2_base": 224}  # is for GPUs

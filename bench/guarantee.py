@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import area
-from datavector.guarantee import distance_of
-from datavector.merge.guests import COUNTED, TOLD, Frame, sum_as_guest
+from datavector.differential_privacy import distance_of
+from datavector.head.private_statistics import COUNTED, TOLD, Frame, sum_as_guest
 
 PROMISED = (0.6, 0.7, 0.8, 0.9)
 PATIENTS, CLASSES, DIRECTIONS = 6, 2, 2

@@ -15,19 +15,19 @@ from unittest.mock import patch
 import numpy as np
 from numpy.typing import NDArray
 
-from agent.training.guest import sum_images
-from aggregator.making.site import Site
-from aggregator.making.solve import solve
+from agent.training.private_visit import sum_images
+from aggregator.pipeline.head_refit import solve
+from aggregator.pipeline.reference_set import Site
 from bench.accuracy import COLLECTIONS, Study, arguments, scores, softmax
-from datavector.artifacts.networks import build, load_file
+from datavector.backbones.factory import build, load_file
 from datavector.data import Decoded
-from datavector.guarantee import distance_of
-from datavector.learning.answers import ask
+from datavector.differential_privacy import distance_of
+from datavector.head.private_statistics import Guests
+from datavector.head.ridge import FeatureSums
 from datavector.merge import MergeInput, merge_vectors
+from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import pooled_statistics
-from datavector.merge.guests import Guests
-from datavector.merge.head import FeatureSums
-from datavector.merge.weights import replace_tensors
+from datavector.training.inference import ask
 
 DRAWS = 5
 LOOKS = 4  # for which a guarantee suffices by default

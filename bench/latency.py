@@ -13,17 +13,17 @@ from pathlib import Path
 
 import numpy as np
 
-from agent.exchange.client import Client
-from agent.exchange.connection import CertificateFiles
-from agent.exchange.ledger import Ledger
-from agent.exchange.upload import upload
+from agent.transport.client import Client
+from agent.transport.connection import CertificateFiles
+from agent.transport.disclosure_ledger import Ledger
+from agent.transport.upload import upload
 from aggregator.embedded.registry import REGISTRY, SqliteRegistry
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel, is_statistic
-from datavector.artifacts.layout import FLOAT, FloatArray, TensorFile
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.artifacts.vector import write_vector
-from datavector.identity.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.learning.create import create
+from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
+from datavector.training.create_base import create
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from demo.images.synthetic import synthesise
 from demo.sites import Sites, wait_for_model

@@ -17,13 +17,13 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from aggregator.making.solve import solve
+from aggregator.pipeline.head_refit import solve
 from bench.accuracy import COLLECTIONS, Study, guard_arguments
 from datavector.data import Decoded
+from datavector.evaluation.classification import accuracy, balanced_accuracy, confusion_matrix
 from datavector.merge import MergeInput, merge_vectors
+from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import pooled_statistics
-from datavector.merge.weights import replace_tensors
-from datavector.scores import accuracy, balanced_accuracy, confusion_matrix
 
 SWAPPED = ("mel", "nv")
 EPOCHS, IMAGES = 8, 200  # of each hospital; the table compares, and needs no best model
@@ -36,7 +36,7 @@ def main() -> None:
     honest.settings = honest.settings.model_copy(update={"epochs": EPOCHS})
     print(f"{'':<44}{'accuracy':>10}{'balanced':>10}{'melanoma':>10}", flush=True)
     for name, study, vectors in casts(honest):
-        with patch("aggregator.making.solve.contradicting_site", return_value={}):
+        with patch("aggregator.pipeline.head_refit.contradicting_site", return_value={}):
             print_row(f"{name}, no check", study, vectors)
         print_row(f"{name}, checked", study, vectors)
 

@@ -21,7 +21,7 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 
 from datavector.artifacts.base_model import BaseModel, Input, save_base
-from datavector.artifacts.layout import FLOAT, FloatArray, write_tensors
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.merge import MergeInput, merge_vectors, method_names
 
 WIDTH, DEPTH, TOKENS, PATCH = 768, 12, 197, 16

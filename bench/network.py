@@ -17,14 +17,14 @@ import torch
 from torch.nn import functional
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.networks import build, create_base, preprocess
+from datavector.backbones.factory import build, create_base, preprocess
 from datavector.data import Decoded, Record
-from datavector.learning.answers import ask
-from datavector.learning.settings import TrainSettings
-from datavector.learning.train import train
 from datavector.release.export import write_graph
-from datavector.release.graph import fill_graph
-from datavector.release.runtime import open_model
+from datavector.release.onnx_graph import fill_graph
+from datavector.release.onnx_session import open_model
+from datavector.training.inference import ask
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
 
 NETWORKS = {  # architecture and blocks, by column
     "dinov2_small": ("dinov2_small", None),

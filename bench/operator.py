@@ -25,9 +25,9 @@ from pathlib import Path
 
 from kubernetes import client, config
 
-from aggregator.objects.common import API_VERSION, GROUP, Artifact, Metadata
-from aggregator.objects.policy import MergePolicy, PolicyMetadata, PolicySpec, Trigger
-from aggregator.objects.vector import DataVector, VectorSpec
+from aggregator.resources.common import API_VERSION, GROUP, Artifact, Metadata
+from aggregator.resources.policy import MergePolicy, PolicyMetadata, PolicySpec, Trigger
+from aggregator.resources.vector import DataVector, VectorSpec
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from tests.cluster.aggregation import Namespace, RunningOperator, manifest

@@ -17,10 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import COLLECTIONS, DRAWS, Collection, clinics_of, divide, folders
-from datavector.histograms import count_scores, operating_points
+from datavector.evaluation.patient_counts import softmax
+from datavector.evaluation.roc import count_scores, operating_points
 from datavector.labels import Classes
-from datavector.release.frequencies import Frequencies
-from datavector.trial import softmax
+from datavector.release.prevalence import Frequencies
 
 OWN, RELEASED = "its own model", "merged, trained on once"
 MODELS = {  # by the names that bench.accuracy gives

@@ -29,16 +29,16 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
-from aggregator.making.solve import solve
+from aggregator.pipeline.head_refit import solve
 from bench.accuracy import COLLECTIONS, ROUNDS, Study, area
-from datavector.artifacts.layout import write_tensors
-from datavector.artifacts.networks import build, load_file
+from datavector.artifacts.safetensors_io import write_tensors
 from datavector.artifacts.vector import open_vector
+from datavector.backbones.factory import build, load_file
 from datavector.data import Decoded, Images, Table
-from datavector.data.manifest import read_rows
-from datavector.learning.answers import ask
-from datavector.merge.weights import write_tuned
-from datavector.trial import SMALLEST_CLASS, count_answers
+from datavector.data.index.manifest import read_rows
+from datavector.evaluation.patient_counts import SMALLEST_CLASS, count_answers
+from datavector.merge.apply_vector import write_tuned
+from datavector.training.inference import ask
 from demo.sources import by_column
 
 OTHERS = 200  # images of a hospital that it did not train on

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.release import MODEL
-from datavector.release.runtime import open_model
+from datavector.release.onnx_session import open_model
 
 SIZES = ((1700, 1200), (3000, 2000), (4000, 3000))
 NOISE = 20  # standard deviation

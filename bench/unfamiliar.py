@@ -21,14 +21,14 @@ from PIL import Image, ImageDraw
 
 from bench import findings
 from datavector.artifacts.base_model import WEIGHTS, BaseModel
-from datavector.artifacts.reference import load_reference
+from datavector.artifacts.reference_images import load_reference
 from datavector.data import Table
-from datavector.data.manifest import read_rows
-from datavector.data.square import see
+from datavector.data.index.manifest import read_rows
+from datavector.data.io.resize import see
 from datavector.release import UNFAMILIAR, UNFAMILIAR_OUTPUT
-from datavector.release.familiar import FAR, Familiar
-from datavector.release.graph import add_distance, ask_graph, embed, fill_graph, name_features
-from datavector.release.runtime import open_model
+from datavector.release.onnx_graph import add_distance, ask_graph, embed, fill_graph, name_features
+from datavector.release.onnx_session import open_model
+from datavector.release.ood import FAR, Familiar
 from demo.images.lesions import LABELS, draw_lesion, photograph
 from demo.images.synthetic import hospital_look
 from demo.sources import by_column

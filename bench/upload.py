@@ -15,13 +15,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.exchange.client import Client
-from agent.exchange.connection import CertificateFiles
-from agent.exchange.ledger import Ledger
-from agent.exchange.upload import upload
+from agent.transport.client import Client
+from agent.transport.connection import CertificateFiles
+from agent.transport.disclosure_ledger import Ledger
+from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
-from datavector.identity.authority import init_authority, issue_aggregator, issue_hospital
-from datavector.wire.chunks import CHUNK
+from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
+from datavector.wire.upload_chunks import CHUNK
 from tests.link import Link, Mode
 from tests.serving import ROOT, announce, make_base, make_store, start_process, write_tau
 

@@ -2,7 +2,7 @@
 
 import os
 
-from datavector.threads import available_cores
+from datavector.utils.cpu_memory import available_cores
 
 # Since 1.29 ONNX Runtime tells its makers of every process that loads it, unless this is set before it is imported:
 # https://github.com/microsoft/onnxruntime/blob/main/docs/Privacy.md. Only what its ledger lists may leave a hospital.

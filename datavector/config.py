@@ -19,8 +19,8 @@ from typing import Annotated, Any, TypeVar, get_args
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from datavector.errors import ConfigError
-from datavector.files import read_text
-from datavector.log import LogForm
+from datavector.utils.fs import read_text
+from datavector.utils.log import LogForm
 
 _PATHS = (Path, Path | None)
 

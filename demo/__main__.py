@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.apps import Output, Values
+from datavector.commands.groups import Output, Values
 from datavector.commands.main import run
 
 app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from datavector.console import live
+from datavector.utils.console import live
 
 TRAINING = "training and upload"
 _EPOCH = re.compile(r" epoch (\d+) of (\d+):")  # in an agent's log

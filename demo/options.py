@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
-from aggregator.objects.policy import MethodChoice
+from aggregator.resources.policy import MethodChoice
 from datavector.artifacts.base_model import Values
 from datavector.errors import UsageError
 from demo.sources import Source, from_manifest

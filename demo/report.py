@@ -9,8 +9,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from datavector.files import write_json
-from datavector.scores import Confusion, accuracy, balanced_accuracy, in_percent, margins
+from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy, in_percent, margins
+from datavector.utils.fs import write_json
 
 SITE, HOSPITAL, MERGED = "site", "hospital", "merged"
 _COLOURS = {SITE: "#c9b458", HOSPITAL: "#8fa3b5", MERGED: "#1f6f54"}

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.objects.policy import PolicyStatus
-from aggregator.objects.version import ModelVersion, Phase, newest_ready
+from aggregator.resources.policy import PolicyStatus
+from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from datavector.errors import DataVectorError, NotReady
-from datavector.interpreter import python_module
+from datavector.utils.child_python import python_module
 
 LISTENING = "listening on "  # the aggregator logs this, and its address
 START_SECONDS, READY_SECONDS = 120, 600  # longest waits for the aggregator's start, and for a merged model

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.reference import FEWEST_IMAGES
-from datavector.console import Progress, listed, say
+from datavector.artifacts.reference_images import FEWEST_IMAGES
 from datavector.data import Record, Table
-from datavector.data.manifest import Rows, read_rows
+from datavector.data.index.manifest import Rows, read_rows
 from datavector.errors import UsageError
-from datavector.threads import available_cores
+from datavector.utils.console import Progress, listed, say
+from datavector.utils.cpu_memory import available_cores
 from demo.images.synthetic import hospital_name, synthesise
 
 RESERVED = ("aggregator", "ca")  # names of other certificates

@@ -13,22 +13,22 @@ from contextlib import closing
 from pathlib import Path
 
 from aggregator.embedded.registry import REGISTRY, SqliteRegistry
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.dinov2 import SHAPES
-from datavector.artifacts.networks import BLOCKS, DEFAULT
-from datavector.artifacts.pretrained import LITE0, find_weights
-from datavector.console import say
+from datavector.backbones.dinov2 import SHAPES
+from datavector.backbones.factory import BLOCKS, DEFAULT
+from datavector.backbones.pretrained import LITE0, find_weights
 from datavector.data import Images, Record
-from datavector.data.manifest import write_manifest
+from datavector.data.index.manifest import write_manifest
 from datavector.errors import BaseModelError
-from datavector.identity.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.learning.create import create
-from datavector.merge.weights import write_tuned
-from datavector.release.graph import ask_graph, embed
+from datavector.evaluation.classification import confusion_matrix
+from datavector.merge.apply_vector import write_tuned
+from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
+from datavector.release.onnx_graph import ask_graph, embed
 from datavector.release.predict import predict
-from datavector.scores import confusion_matrix
+from datavector.training.create_base import create
+from datavector.utils.console import say
 from demo import report
 from demo.clock import TRAINING, Clock
 from demo.options import DemoOptions

@@ -17,18 +17,18 @@ from typing import Any
 
 import numpy as np
 
-from aggregator.control.loop import Reconciler
+from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.jobs import ChildJobs
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.exchange.service import Receiver
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.version import ModelVersion, newest_ready
+from aggregator.receiver.service import Receiver
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.version import ModelVersion, newest_ready
 from aggregator.settings import ReceiverSettings, Tls
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import GRAPH, BaseModel, Input, Recipe, save_base
-from datavector.artifacts.layout import FLOAT
-from datavector.artifacts.reference import Reference, save_reference
-from datavector.files import sha256_file
+from datavector.artifacts.reference_images import Reference, save_reference
+from datavector.artifacts.safetensors_io import FLOAT
+from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 ROOT = Path(__file__).parent.parent

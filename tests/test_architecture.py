@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 LIGHT = [
-    "aggregator.exchange.serve", "aggregator.control.plan", "aggregator.embedded.registry", "aggregator.store.files",
+    "aggregator.receiver.main", "aggregator.control.policy_planner", "aggregator.embedded.registry",
+    "aggregator.store.files",
     "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge", "demo.options",
 ]  # fmt: skip
 
@@ -39,11 +40,11 @@ def test_text_is_utf_8_whatever_the_locale():
 
 
 def test_the_decisions_need_neither_network_nor_database():
-    assert not imported_by("aggregator.control.plan") & {"grpc", "sqlite3", "kubernetes", "kopf"}
+    assert not imported_by("aggregator.control.policy_planner") & {"grpc", "sqlite3", "kubernetes", "kopf"}
 
 
 def test_the_receiver_knows_no_kubernetes():
-    assert not imported_by("aggregator.exchange.serve") & {"kubernetes", "kopf", "sqlite3"}
+    assert not imported_by("aggregator.receiver.main") & {"kubernetes", "kopf", "sqlite3"}
 
 
 def test_the_command_line_answers_help_without_the_heavy_parts():

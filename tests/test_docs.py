@@ -15,11 +15,11 @@ from pydantic import BaseModel as Schema
 from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
-from aggregator.exchange.metrics import Metrics
-from aggregator.objects.policy import PolicySpec
+from aggregator.receiver.metrics import Metrics
+from aggregator.resources.policy import PolicySpec
 from aggregator.settings import AggregatorSettings
-from datavector.archive.settings import ArchiveSettings
 from datavector.commands.main import command_line
+from datavector.pacs.settings import ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
 

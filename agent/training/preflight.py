@@ -8,21 +8,21 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
-from agent.exchange.budget import Budget, spent
-from agent.exchange.client import Client
-from agent.exchange.connection import demand_hospital
-from agent.exchange.ledger import Ledger, What
-from agent.images.splits import only_tries, split
-from agent.images.taught import Taught
-from agent.models.base_models import find_base
-from agent.running import policy_name
+from agent.downloads.base_models import find_base
+from agent.evaluation.splits import only_tries, split
+from agent.evaluation.training_history import Taught
+from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
-from agent.state import AGENT, State, read_stored
-from agent.training.hours import are_now
-from datavector.about import OF_HOSPITAL, read_about
+from agent.state_folder import AGENT, State, read_stored
+from agent.training.time_window import are_now
+from agent.transport.client import Client
+from agent.transport.connection import demand_hospital
+from agent.transport.disclosure_ledger import Ledger, What
+from agent.transport.privacy_budget import Budget, spent
 from datavector.artifacts.base_model import BaseModel
-from datavector.console import counted, listed
+from datavector.card_fields import OF_HOSPITAL, read_about
 from datavector.data import Images
+from datavector.differential_privacy import auroc_at
 from datavector.errors import (
     BaseModelError,
     DataError,
@@ -33,10 +33,10 @@ from datavector.errors import (
     UsageError,
     WrongHospital,
 )
-from datavector.files import claim_folder, disk_full_at
-from datavector.guarantee import auroc_at
-from datavector.identity.certificate import days_until, read_credentials
-from datavector.learning.room import FROZEN, RESULT, room, room_for_frozen
+from datavector.pki.certificate import days_until, read_credentials
+from datavector.training.disk_usage import FROZEN, RESULT, room, room_for_frozen
+from datavector.utils.console import counted, listed
+from datavector.utils.fs import claim_folder, disk_full_at
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 RENEW_DAYS = 30  # before the certificate ends
@@ -112,7 +112,7 @@ def device(settings: AgentSettings) -> str:
     """Checks that the device for training is there, and describes it."""
     import torch
 
-    from datavector.learning.device import choose_device, count_processes, find_cards, try_card, unusable
+    from datavector.training.device import choose_device, count_processes, find_cards, try_card, unusable
 
     threads, reason, chosen = f"{torch.get_num_threads()} threads", unusable(), choose_device(settings.training.device)
     if chosen.type == "cpu":
@@ -254,7 +254,7 @@ def data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
     Returns:
         The images with their splits, and a sentence about them.
     """
-    from datavector.learning.device import choose_device, count_processes  # imports torch, which takes seconds
+    from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
     given, state = settings.demand_data(), State(settings.state)
     images = Images.read(given.path, replace(given.table(base.classes), alone=settings.visits.as_guest))

@@ -7,14 +7,14 @@ import threading
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
-from aggregator.cluster.api import EVENTS, JOBS, PODS, Api, Object, ResourceKind
-from aggregator.cluster.manifests import CONTAINER, OWN, VERSION, JobDefaults, job_name, merge_job
+from aggregator.cluster.api_client import EVENTS, JOBS, PODS, Api, Object, ResourceKind
+from aggregator.cluster.job_manifests import CONTAINER, OWN, VERSION, JobDefaults, job_name, merge_job
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import Cache, ClusterRegistry, revision
-from aggregator.control.jobs import ATTEMPTS, Failure
-from aggregator.objects.common import utc_now
-from aggregator.objects.policy import JobSettings, MergePolicy
-from aggregator.objects.version import POD_FAILED, ModelVersion, Phase
+from aggregator.control.job_runner import ATTEMPTS, Failure
+from aggregator.resources.common import utc_now
+from aggregator.resources.policy import JobSettings, MergePolicy
+from aggregator.resources.version import POD_FAILED, ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import WEIGHTS
 from datavector.errors import ApiConflict, ObjectMissing

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.world import Vectors
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion
-from datavector.monitoring import certificate_expiry
+from aggregator.control.policy_state import Vectors
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion
+from datavector.utils.prometheus import certificate_expiry
 
 
 class OperatorMetrics(ReconcileMetrics):

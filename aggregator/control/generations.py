@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion, Phase, newest_ready
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from datavector.artifacts.base_model import BaseModel
 
 

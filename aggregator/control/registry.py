@@ -5,10 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TypeVar
 
-from aggregator.objects.common import Resource
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.common import Resource
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion
 
 AnyResource = TypeVar("AnyResource", bound=Resource)
 

@@ -8,21 +8,21 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 
-from aggregator.control.company import Company
-from aggregator.control.consent import revocations, taken_back
-from aggregator.control.jobs import Failure, Jobs
+from aggregator.control.anonymity_cohorts import Company
+from aggregator.control.job_runner import Failure, Jobs
+from aggregator.control.policy_state import Vectors, World
 from aggregator.control.registry import Registry
+from aggregator.control.revocation import revocations, taken_back
 from aggregator.control.status import is_lonely, is_told
-from aggregator.control.world import Vectors, World
-from aggregator.objects.base_model import BaseModelResource
-from aggregator.objects.common import LONG_AGO, utc_now
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.resources.base_model import BaseModelResource
+from aggregator.resources.common import LONG_AGO, utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store, find_bases, object_name
-from aggregator.store.guests import GuestBook
 from aggregator.store.inbox import Inbox, in_force
-from aggregator.store.restored import HEARING, RestoreState
+from aggregator.store.private_statistics import GuestBook
+from aggregator.store.restore_hold import HEARING, RestoreState
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ConfigError
 from datavector.release.lineage import has_thresholds

@@ -7,10 +7,10 @@ import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from aggregator.control.jobs import EXIT_PASSING, Failure
-from aggregator.objects.common import utc_now
-from aggregator.objects.version import ModelVersion
-from datavector.interpreter import python_module
+from aggregator.control.job_runner import EXIT_PASSING, Failure
+from aggregator.resources.common import utc_now
+from aggregator.resources.version import ModelVersion
+from datavector.utils.child_python import python_module
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from aggregator.settings import URL_SCHEME
-from aggregator.store.bucket import Bucket
-from aggregator.store.copies import (
+from aggregator.store.backup_bucket import Bucket
+from aggregator.store.backup_layout import (
     LASTING,
     NAME_FORMAT,
     NOTE,
@@ -42,13 +42,13 @@ from aggregator.store.copies import (
     time_of,
     withdrawn_paths,
 )
+from aggregator.store.backup_target import Folder, Gone, Place, TargetError
 from aggregator.store.files import CAME_BACK, MARK, PRIVATE, RESTORED, RESTORING, SHARED, Store, alone
 from aggregator.store.inbox import VIEW
-from aggregator.store.mounts import require_mounted
-from aggregator.store.place import Folder, Gone, Place, TargetError
-from datavector.console import counted, listed, progress, say
+from aggregator.store.mount_check import require_mounted
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
-from datavector.files import atomic_write, is_empty_folder, locked, sha256_file, write_json
+from datavector.utils.console import counted, listed, progress, say
+from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
 
 THREADS = 8  # files in transfer at once
 PASSES = 5  # over a store that changes while it is copied

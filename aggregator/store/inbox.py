@@ -21,14 +21,14 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from aggregator.objects.common import Digest, Name, Part
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.common import Digest, Name, Part
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion
+from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.files import MARK
-from aggregator.store.reserve import with_reserve
 from datavector.errors import UsageError
-from datavector.files import atomic_write, fsync, write_json
+from datavector.utils.fs import atomic_write, fsync, write_json
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.layout import FLOAT, FloatArray, Layout, TensorFile, write_tensors
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, Layout, TensorFile, write_tensors
 from datavector.errors import ArtifactError, WrongLayout
-from datavector.files import sha256_file
+from datavector.utils.fs import sha256_file
 
 LARGEST = 1e12  # larger than any training gives, and small enough for sums to stay finite
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.apps import Output, certs_app
+from datavector.commands.groups import Output, certs_app
 from datavector.errors import UsageError
 
 ServerNames = Annotated[
@@ -31,8 +31,8 @@ def certs_init(
 
     The aggregator's certificate is also valid for localhost, and with --server-name for site-receiver.datavector.svc.
     """
-    from datavector.identity.agent_values import LOOPBACK_NAMES, SERVICE_NAME
-    from datavector.identity.authority import demand_server_names, init_authority, issue_aggregator, issue_releases
+    from datavector.pki.authority import demand_server_names, init_authority, issue_aggregator, issue_releases
+    from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
 
     names = _joined([*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES], server_name)
     demand_server_names(names)  # before anything is written: an authority is made only once
@@ -48,8 +48,8 @@ def certs_request(
     output: Output = Path("certs"),
 ) -> None:
     """At a hospital: make its private key, which stays there, and a request for the aggregation site."""
-    from datavector.files import sha256_file
-    from datavector.identity.request import make_request
+    from datavector.pki.signing_request import make_request
+    from datavector.utils.fs import sha256_file
 
     request = make_request(output, hospital)
     typer.echo(
@@ -79,10 +79,10 @@ def certs_sign(
 
     A renewal keeps the values file, unless --address, --image or --policy is given.
     """
-    from datavector.files import atomic_write, sha256_file
-    from datavector.identity.agent_values import AgentValues, default_address
-    from datavector.identity.authority import server_names, sign_request
-    from datavector.identity.request import demand_fingerprint
+    from datavector.pki.authority import server_names, sign_request
+    from datavector.pki.helm_values import AgentValues, default_address
+    from datavector.pki.signing_request import demand_fingerprint
+    from datavector.utils.fs import atomic_write, sha256_file
 
     aggregator = authority / "aggregator.crt"
     names = server_names(aggregator) if aggregator.is_file() else []
@@ -119,7 +119,7 @@ def certs_issue(
     ] = None,
 ) -> None:
     """Make a reader's certificate, or renew the site's own; for tests, make a hospital's with its key."""
-    from datavector.identity import authority as issuing
+    from datavector.pki import authority as issuing
 
     role, name = _bearer(hospital, reader, aggregator, releases)
     if server_name and not aggregator:
@@ -155,7 +155,7 @@ def certs_secret(
     ] = None,
 ) -> None:
     """Print a certificate with its private key as a Kubernetes Secret, for `kubectl apply -f -`."""
-    from datavector.identity.secret import as_json, restricted_namespace, tls_secret
+    from datavector.pki.kubernetes_secret import as_json, restricted_namespace, tls_secret
 
     if site and (hospital or reader or aggregator or releases or name):
         raise UsageError("--site prints aggregator-tls and releases-tls", remedy="leave out --name and other bearers")

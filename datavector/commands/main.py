@@ -19,10 +19,10 @@ import typer
 
 from datavector.commands import certs as certs
 from datavector.commands import models as models
-from datavector.commands.apps import app
-from datavector.commands.extras import explain_import_error
+from datavector.commands.groups import app
+from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted, UsageError
-from datavector.log import LINES
+from datavector.utils.log import LINES
 
 _WRONG_PATH = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
 

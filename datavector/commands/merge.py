@@ -9,11 +9,11 @@ import numpy as np
 from rich.table import Table
 
 from datavector.artifacts.base_model import DESCRIPTION, BaseModel, Recipe
-from datavector.console import progress, say, wide_console
 from datavector.errors import ConfigError, needs_extra
 from datavector.merge import find, method_names
 from datavector.merge.checkpoints import merge_files
-from datavector.merge.cohort import DoubleArray, cosines
+from datavector.merge.vector_set import DoubleArray, cosines
+from datavector.utils.console import progress, say, wide_console
 
 
 def merge_command(

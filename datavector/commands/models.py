@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from datavector.commands.apps import (
+from datavector.commands.groups import (
     ANYWHERE,
     AuthorityOption,
     Blank,
@@ -106,7 +106,7 @@ def base_create(
     from datavector.artifacts.base_model import GRAPH
     from datavector.data import Table
     from datavector.labels import Classes
-    from datavector.learning.create import create
+    from datavector.training.create_base import create
 
     if (output / GRAPH).is_file():
         raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
@@ -153,7 +153,7 @@ def base_create(
 def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base model.")]) -> None:
     """Write the graph.onnx that merges need into the folder of an older base model."""
     from datavector.artifacts.base_model import BaseModel
-    from datavector.artifacts.networks import build
+    from datavector.backbones.factory import build
     from datavector.release.export import write_graph
 
     base = BaseModel.load(folder)
@@ -224,11 +224,11 @@ def predict(
     ] = None,
 ) -> None:
     """Classify images, or studies, with a release: one JSON object a line."""
-    from datavector.names import tell_names
     from datavector.release.predict import predict as classify
+    from datavector.utils.names import tell_names
 
     if dicom:
-        from datavector.archive.files import write_files  # first, as it may not be installed
+        from datavector.pacs.file_export import write_files  # first, as it may not be installed
     tell_names()  # the output names each file anyway
     failed, answers = 0, []
     trusted, log = authority(ca, unsigned), partial(typer.echo, err=True)
@@ -256,15 +256,15 @@ def results(
     ] = False,
 ) -> None:
     """List the answers that were written into an archive: one JSON object a line."""
-    from datavector.archive.settings import PREFIX, ArchiveSettings
-    from datavector.archive.studies import Results
     from datavector.config import load_settings
+    from datavector.pacs.settings import PREFIX, ArchiveSettings
+    from datavector.pacs.study_spool import Results
 
     if revoke and (place.is_dir() or not version):
         raise UsageError("--revoke needs the settings of `serve --archive`, and --version", remedy="name both")
     settings = None if place.is_dir() else load_settings(ArchiveSettings, place, {}, prefix=PREFIX)
     if revoke and settings:
-        from datavector.archive.revoke import revoke as mark
+        from datavector.pacs.revoke import revoke as mark
 
         for said in mark(settings, version):
             typer.echo(said)

@@ -27,16 +27,16 @@ from numpy.typing import NDArray
 from PIL import ExifTags, Image, ImageFile, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
 from datavector.artifacts.base_model import Input
-from datavector.artifacts.layout import FloatArray
-from datavector.data import dicom
-from datavector.data.clips import count_frames, frame_size, open_clip
-from datavector.data.formats import CLIPS, FORMATS, VOLUMES, extension
-from datavector.data.nifti import count_slices, open_volume, slice_size
-from datavector.data.problems import ASK_FOR_MEASURED, Problem, refuse_file, wrong_frame
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.data.input_errors import ASK_FOR_MEASURED, Problem, refuse_file, wrong_frame
+from datavector.data.io import dicom
+from datavector.data.io.formats import CLIPS, FORMATS, VOLUMES, extension
+from datavector.data.io.nifti import count_slices, open_volume, slice_size
+from datavector.data.io.resize import without_gaps
+from datavector.data.io.video import count_frames, frame_size, open_clip
 from datavector.data.records import Picture
-from datavector.data.square import without_gaps
 from datavector.errors import DataVectorError, UnreadableData
-from datavector.names import called
+from datavector.utils.names import called
 
 PILLOW = tuple(each.pillow for each in FORMATS if each.pillow)
 DEEP_GREY = ("I", "F")  # Pillow's modes of more than 8 bits: I, I;16, I;16B, I;16L, I;16N, F

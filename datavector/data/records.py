@@ -12,10 +12,10 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final, Literal
 
-from datavector.console import counted, listed
 from datavector.errors import DataError, UsageError
 from datavector.labels import ANY, JOINED, WITHOUT, Classes, pairs
-from datavector.names import may_tell, resembles
+from datavector.utils.console import counted, listed
+from datavector.utils.names import may_tell, resembles
 
 TABLES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
 SERIES: Final = "SeriesDescription"  # in `Table.only`, where labels are of cases and a table has no such column
@@ -101,7 +101,7 @@ class Table:
             lists for any image.
         by: columns that become traits of the records; by default those of sex, age and device.
         alone: True if each line must stand for itself, as a guarantee for single patients needs
-            (`datavector.data.alone`).
+            (`datavector.data.index.strict_manifest`).
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.layout import FLOAT, FloatArray
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
-from datavector.merge.cohort import DoubleArray
+from datavector.merge.vector_set import DoubleArray
 
 
 def statistic_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:

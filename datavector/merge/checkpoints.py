@@ -22,13 +22,13 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 
 from datavector.artifacts.base_model import DESCRIPTION, BaseModel, is_statistic
-from datavector.artifacts.layout import FLOAT, FloatArray, TensorSpec
-from datavector.console import Progress
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.errors import ArtifactError, UsageError, WrongLayout
-from datavector.files import atomic_write, read_at, write_at
 from datavector.merge import Chosen, MergeInput, choose, gram_matrix, merge_tensors, merge_vectors
-from datavector.merge.cohort import Cohort, DoubleArray
-from datavector.merge.weights import write_whole
+from datavector.merge.apply_vector import write_whole
+from datavector.merge.vector_set import Cohort, DoubleArray
+from datavector.utils.console import Progress
+from datavector.utils.fs import atomic_write, read_at, write_at
 
 PYTORCH = (".pt", ".pth", ".bin")
 TYPES = {"F64": np.dtype("<f8"), "F32": FLOAT, "F16": np.dtype("<f2"), "BF16": np.dtype(ml_dtypes.bfloat16)}

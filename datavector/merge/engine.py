@@ -17,14 +17,14 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from datavector.artifacts.base_model import BaseModel, is_statistic
-from datavector.artifacts.layout import FLOAT, FloatArray, TensorSpec
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.vector import open_vector
-from datavector.console import Progress
 from datavector.errors import ArtifactError, DataVectorError
-from datavector.files import atomic_write, sha256_file, write_at
-from datavector.merge.cohort import Cohort, DoubleArray, Tensors, WholeTensor
 from datavector.merge.registry import Chosen, choose
-from datavector.threads import in_threads
+from datavector.merge.vector_set import Cohort, DoubleArray, Tensors, WholeTensor
+from datavector.utils.console import Progress
+from datavector.utils.cpu_memory import in_threads
+from datavector.utils.fs import atomic_write, sha256_file, write_at
 
 RUN = 8  # neighbouring blocks that a thread merges in the same buffers
 

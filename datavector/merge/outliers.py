@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.merge.cohort import DoubleArray, cosines
+from datavector.merge.vector_set import DoubleArray, cosines
 
 FEWEST_VECTORS = 3  # among fewer vectors, none can be out of line with the others
 TIMES = 3.0  # a norm may be so many times the median

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, TypeVar, get_type_hints
 
-from datavector.artifacts.layout import FloatArray
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ConfigError
-from datavector.merge.cohort import Cohort, DoubleArray
+from datavector.merge.vector_set import Cohort, DoubleArray
 
 Merge = Callable[[Any], FloatArray | DoubleArray]
 """A method with its parameters set: from a Block, or a WholeTensor, to what is added to the network's weights."""

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.errors import ReleaseError
-from datavector.files import sha256_file
 from datavector.release import SIGNATURE, SUMS
+from datavector.utils.fs import sha256_file
 
 _LINE = re.compile(rb"([0-9a-f]{64})  ([^\n]+)\n")
 

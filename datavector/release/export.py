@@ -15,16 +15,16 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from datavector.artifacts.base_model import FLAT, GRAPH, WEIGHTS, BaseModel, Input
-from datavector.artifacts.layout import FLOAT
-from datavector.artifacts.networks import preprocess, soft_maximum
-from datavector.cases import SHARPNESS
+from datavector.artifacts.safetensors_io import FLOAT
+from datavector.backbones.factory import preprocess, soft_maximum
+from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
-from datavector.files import atomic_write
 from datavector.labels import ANY, Classes
 from datavector.release import PICTURE_PROBABILITIES, SHARES
-from datavector.release.graph import PIXELS, WEIGHT_PREFIX
-from datavector.release.probes import ImageArray, Logits, compare, draw_probes
-from datavector.release.runtime import onnx_logits, open_model
+from datavector.release.onnx_graph import PIXELS, WEIGHT_PREFIX
+from datavector.release.onnx_session import onnx_logits, open_model
+from datavector.release.parity_probes import ImageArray, Logits, compare, draw_probes
+from datavector.utils.fs import atomic_write
 
 OPSET = 20
 PROTOBUF_LIMIT = 2**31 - 2**20  # bytes of one protobuf message, less room for the graph
@@ -47,7 +47,7 @@ class ServedNetwork(nn.Module):
         self.classes = classes
 
     def forward(self, images: Tensor) -> tuple[Tensor, ...]:
-        """Classifies images that are prepared as in training (`datavector.data.square`).
+        """Classifies images that are prepared as in training (`datavector.data.io.resize`).
 
         Args:
             images: uint8, shape (batch, height, width, 3), RGB; for measured values float32, (batch, height, width).
@@ -133,7 +133,7 @@ def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> P
     traces) is in the file. A graph that does not answer as torch does is removed.
 
     Args:
-        network: the base model's, as `datavector.artifacts.networks.build` gives it; it is not changed.
+        network: the base model's, as `datavector.backbones.factory.build` gives it; it is not changed.
         opset: ONNX operator set, 18 to 21; older ones have no antialiased Resize.
     Returns:
         The file.

@@ -22,10 +22,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import CertificateError, ReleaseError
-from datavector.files import atomic_write
-from datavector.identity.certificate import RELEASES, identity_of, load_certificates, load_pair, uris_of
-from datavector.identity.chain import is_issued
+from datavector.pki.certificate import RELEASES, identity_of, load_certificates, load_pair, uris_of
+from datavector.pki.chain import is_issued
 from datavector.release import SIGNATURE
+from datavector.utils.fs import atomic_write
 
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 PAYLOAD = "application/vnd.in-toto+json"

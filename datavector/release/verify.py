@@ -18,8 +18,8 @@ from datavector.errors import ReleaseError
 from datavector.release import DESCRIPTION, LABELS, MODEL, PICTURE_PROBABILITIES, PROBES, REPORT, SHARES
 from datavector.release.checksums import Differences, hash_files, read_sums
 from datavector.release.lineage import RELEASE_2, model_metadata, read_description
-from datavector.release.probes import Parity, compare, load_probes
-from datavector.release.runtime import onnx_logits, open_model
+from datavector.release.onnx_session import onnx_logits, open_model
+from datavector.release.parity_probes import Parity, compare, load_probes
 from datavector.release.signature import read_signature
 
 

@@ -21,16 +21,15 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp
 
-from datavector.archive.asked import Asked
 from datavector.artifacts.base_model import Input
-from datavector.console import counted
 from datavector.errors import DataVectorError, NotFound, NotReady
-from datavector.serving.access import Tokens
-from datavector.serving.files import MOST_FILES, Sent, as_files, unpack
-from datavector.serving.gate import LineResponse, RequestGate
-from datavector.serving.memory import MEBIBYTE, in_thread
-from datavector.serving.models import Models, explained
-from datavector.serving.protocol import (
+from datavector.pacs.predictions import Asked
+from datavector.serving.auth import Tokens
+from datavector.serving.memory_budget import MEBIBYTE, in_thread
+from datavector.serving.middleware import LineResponse, RequestGate
+from datavector.serving.model_pool import Models, explained
+from datavector.serving.request_files import MOST_FILES, Sent, as_files, unpack
+from datavector.serving.v2_protocol import (
     EXTENSIONS,
     HEADER_LENGTH,
     configure,
@@ -41,6 +40,7 @@ from datavector.serving.protocol import (
     statistics,
     write_answer,
 )
+from datavector.utils.console import counted
 
 GZIP_OR_ZLIB = 32  # has zlib find out which of them it is
 SEND = "send an image file, as `curl --data-binary @image.jpg` does"
@@ -52,7 +52,7 @@ def make_app(models: Models, *, largest: int, tokens: Tokens | None, pages: Sequ
 
     Args:
         largest: MiB that a request may have.
-        tokens: one of which each request must bring, but for `datavector.serving.gate.HEALTH`.
+        tokens: one of which each request must bring, but for `datavector.serving.middleware.HEALTH`.
         pages: further addresses, for people.
     """
     api = Handlers(models, largest)
@@ -163,7 +163,7 @@ def write_dicom(files: Sequence[Sent], said: Mapping[str, Any], input: Input, fr
         DataError: the files are no DICOM.
     """
     try:
-        from datavector.archive.result import write_result
+        from datavector.pacs.result_objects import write_result
     except ImportError as error:
         why = f"the package {error.name} is missing; run: pip install 'datavector[archive]'"
         raise HTTPException(406, f"this server answers in JSON alone: {why}") from error

@@ -21,19 +21,19 @@ import uvicorn
 from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
-from datavector.console import say
 from datavector.errors import CertificateError, ReleaseError, UsageError
-from datavector.monitoring import serve_metrics
 from datavector.release import MODEL
-from datavector.release.frequencies import Frequencies
-from datavector.serving.access import Certificate, Tokens
-from datavector.serving.follow import FOLLOW_SECONDS, Folder
-from datavector.serving.gate import ClientConnection
+from datavector.release.prevalence import Frequencies
+from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
-from datavector.serving.memory import give_back_at_once
+from datavector.serving.memory_budget import give_back_at_once
 from datavector.serving.metrics import METRICS
-from datavector.serving.models import Models
-from datavector.serving.overview import LONGEST_SILENCE
+from datavector.serving.middleware import ClientConnection
+from datavector.serving.model_pool import Models
+from datavector.serving.release_watcher import FOLLOW_SECONDS, Folder
+from datavector.serving.status_overview import LONGEST_SILENCE
+from datavector.utils.console import say
+from datavector.utils.prometheus import serve_metrics
 
 GRACE_SECONDS = 20  # for requests that are being answered
 ALL_NETWORKS = ("0.0.0.0", "::")  # noqa: S104
@@ -120,7 +120,7 @@ async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[
         _demand_word(source, models.confirmed, options.at_most)
     rpc = None
     if options.grpc:
-        from datavector.serving.rpc import start_grpc  # its messages take a second to import
+        from datavector.serving.grpc_service import start_grpc  # its messages take a second to import
 
         rpc = await start_grpc(models, options.grpc, largest=options.largest, tokens=tokens, certificate=certificate)
 

@@ -21,9 +21,9 @@ from typing import Final
 
 import numpy as np
 
-from datavector.console import Progress
 from datavector.errors import UsageError
-from datavector.files import atomic_write, disk_full_at
+from datavector.utils.console import Progress
+from datavector.utils.fs import atomic_write, disk_full_at
 from demo.images.lesions import LABELS, Look, draw_lesion, photograph
 
 HOSPITALS: Final = ("north", "south", "east", "west")

@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.exchange.client import Client
-from agent.exchange.upload import upload
 from agent.settings import AgentSettings, Data, Tls
-from aggregator.objects.version import ModelVersion
+from agent.transport.client import Client
+from agent.transport.upload import upload
+from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import GRAPH, BaseModel, is_statistic
-from datavector.artifacts.layout import FLOAT, write_tensors
-from datavector.artifacts.networks import build, export_tensors
+from datavector.artifacts.safetensors_io import FLOAT, write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
+from datavector.backbones.factory import build, export_tensors
 from datavector.data import Decoded, Record
-from datavector.learning.answers import renew_statistics
+from datavector.training.inference import renew_statistics
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
-from tests.datavector.learning.samples import CLASSES, colour_base, noisy_colours
+from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
 from tests.serving import Serving, announce
 
 VERSION, BODY = "colours-1", "b" * 64

@@ -10,19 +10,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.exchange.client import Client
-from agent.exchange.connection import CertificateFiles
-from agent.exchange.reminder import Reminder
 from agent.main import await_certificate, come_by, newest_release, stand_by
 from agent.metrics import Metrics
-from agent.running import Agent
-from agent.state import State
-from agent.training.vector import Ready
+from agent.runtime import Agent
+from agent.state_folder import State
+from agent.training.finetune import Ready
+from agent.transport.client import Client
+from agent.transport.connection import CertificateFiles
+from agent.transport.withdrawal_replay import Reminder
 from datavector.data import Images
 from datavector.errors import AlreadyWithdrawn, CertificateError, DiskFull, Interrupted
-from datavector.files import write_json
-from datavector.identity.authority import issue_hospital
+from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION
+from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 from tests.agent.conftest import settings_of
 
@@ -129,7 +129,7 @@ def test_a_withdrawal_for_which_the_site_has_no_room_is_told_again_until_it_is_t
         return take(*arguments)
 
     monkeypatch.setattr(site.receiver.records, "withdraw", withdraw)
-    monkeypatch.setattr("agent.exchange.reminder.MINUTE", 0)
+    monkeypatch.setattr("agent.transport.withdrawal_replay.MINUTE", 0)
     pauses = iter((False, True))
     monkeypatch.setattr(north.stop, "wait", lambda _: next(pauses))
     with pytest.raises(Interrupted):

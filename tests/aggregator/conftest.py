@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from aggregator.objects.common import Artifact, Metadata, utc_now
-from aggregator.objects.vector import DataVector, VectorSpec, VectorStatus
+from aggregator.resources.common import Artifact, Metadata, utc_now
+from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel, is_statistic
 from datavector.artifacts.vector import write_vector

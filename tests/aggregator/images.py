@@ -7,14 +7,14 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.layout import FloatArray, TensorFile
-from datavector.artifacts.reference import Reference
-from datavector.merge.head import FeatureSums, sum_features
-from datavector.release.graph import ask_graph
-from datavector.trial import Counts, Trial, count_answers
+from datavector.artifacts.reference_images import Reference
+from datavector.artifacts.safetensors_io import FloatArray, TensorFile
+from datavector.evaluation.patient_counts import Counts, Trial, count_answers
+from datavector.head.ridge import FeatureSums, sum_features
+from datavector.release.onnx_graph import ask_graph
 
 COLOURS = np.array([[110, 120, 160], [150, 120, 110]])  # of the classes a and b
 

@@ -7,11 +7,11 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 
-from aggregator.control.loop import Reconciler
+from aggregator.control.reconciler import Reconciler
 from aggregator.control.snapshot import Snapshot
 from aggregator.embedded.jobs import ChildJobs
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 
 

@@ -8,14 +8,21 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.consent import revocations, taken_back
-from aggregator.control.world import World
-from aggregator.objects.common import Artifact, Metadata
-from aggregator.objects.policy import GenerationSettings, MergePolicy, MethodChoice, PolicyMetadata, PolicySpec, Trigger
-from aggregator.objects.vector import DataVector, VectorSpec, VectorStatus
-from aggregator.objects.version import Evaluation, HeadReport, ModelVersion, Phase, Visit
+from aggregator.control.policy_state import World
+from aggregator.control.revocation import revocations, taken_back
+from aggregator.resources.common import Artifact, Metadata
+from aggregator.resources.policy import (
+    GenerationSettings,
+    MergePolicy,
+    MethodChoice,
+    PolicyMetadata,
+    PolicySpec,
+    Trigger,
+)
+from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
+from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, Visit
 from datavector.artifacts.base_model import BaseModel, Input, Origin, Recipe
-from datavector.artifacts.layout import Layout, TensorSpec
+from datavector.artifacts.safetensors_io import Layout, TensorSpec
 from datavector.labels import ANY
 
 START = datetime(2030, 1, 1, tzinfo=UTC)

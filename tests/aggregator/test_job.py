@@ -13,29 +13,29 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from aggregator.control.jobs import EXIT_PASSING
-from aggregator.control.world import World
+from aggregator.control.job_runner import EXIT_PASSING
+from aggregator.control.policy_state import World
 from aggregator.job import main, make
-from aggregator.making.solve import solve
-from aggregator.objects.common import utc_now
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.pipeline.head_refit import solve
+from aggregator.resources.common import utc_now
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import GRAPH, SEEN, BaseModel, Input, is_statistic, save_base
-from datavector.artifacts.layout import TensorFile
-from datavector.artifacts.networks import build
-from datavector.artifacts.reference import save_reference
+from datavector.artifacts.reference_images import save_reference
+from datavector.artifacts.safetensors_io import TensorFile
 from datavector.artifacts.vector import open_vector
-from datavector.files import sha256_file
+from datavector.backbones.factory import build
+from datavector.evaluation.classification import accuracy
 from datavector.release.export import write_graph
-from datavector.release.graph import ask_graph
 from datavector.release.lineage import read_description
+from datavector.release.onnx_graph import ask_graph
 from datavector.release.predict import Model
 from datavector.release.verify import verify_release
-from datavector.scores import accuracy
+from datavector.utils.fs import sha256_file
 from tests.aggregator.images import come_by, draw, look, reference
 from tests.aggregator.samples import policy
-from tests.datavector.learning.dinov2 import small_base, small_dinov2
 from tests.datavector.release.samples import release_films
+from tests.datavector.training.dinov2 import small_base, small_dinov2
 from tests.serving import make_base
 
 HOSPITALS = ("north", "south", "east")
@@ -157,7 +157,7 @@ def test_what_is_never_trained_is_asked_about_the_sites_images_once(store, prepa
     kept = store.base(base.digest).path / SEEN
     found = [ask_graph(base, store.weights(first.name), each) for each in (larger.images, np.load(kept))]
     np.testing.assert_allclose(*found, atol=0.01)
-    monkeypatch.setattr("aggregator.making.site.embed", pytest.fail)
+    monkeypatch.setattr("aggregator.pipeline.reference_set.embed", pytest.fail)
     make(store, prepare(store, base, "north", "east", method="mean").name)
 
 

@@ -25,8 +25,8 @@ from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 
 from agent.settings import AgentSettings, Data, Training, VisitSettings
-from aggregator.objects.base_model import BaseModelResource
-from aggregator.objects.policy import MergePolicy
+from aggregator.resources.base_model import BaseModelResource
+from aggregator.resources.policy import MergePolicy
 from aggregator.settings import AggregatorSettings, Limits, OperatorSettings
 from datavector.errors import ClusterError, DataError, DataVectorError, Interrupted, ReleaseError, UsageError
 from tests.check_crds import schema as definition

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
-from datavector.identity.authority import init_authority
+from datavector.pki.authority import init_authority
 from tests.charts.rendering import AGGREGATOR, CHARTS, environment, find, render
 from tests.cluster.control_plane import free_ports
 from tests.serving import Serving

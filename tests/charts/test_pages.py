@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from datavector.identity.agent_values import SERVICE_NAME, AgentValues
+from datavector.pki.helm_values import SERVICE_NAME, AgentValues
 from tests.charts.rendering import AGGREGATOR, CHARTS, FLOOR, environment, find, render, run_helm
 from tests.e2e.pages import ROOT, blocks, page, section, steps
 

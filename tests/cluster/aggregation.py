@@ -13,8 +13,8 @@ from typing import Any
 
 import yaml
 
-from aggregator.objects.common import Resource
-from aggregator.objects.vector import DataVector
+from aggregator.resources.common import Resource
+from aggregator.resources.vector import DataVector
 from tests.cluster.client import POLL_SECONDS, Cluster, ServerAway
 from tests.cluster.processes import Process
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from datavector.files import locked
+from datavector.utils.fs import locked
 from tests.cluster.aggregation import Namespace
 from tests.cluster.client import Cluster
 from tests.cluster.kubelet import Kubelet

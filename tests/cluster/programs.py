@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from datavector.files import locked
+from datavector.utils.fs import locked
 
 PACKAGES = (
     "kubernetes-server=1.34.3",

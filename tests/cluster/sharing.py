@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from datavector.files import locked
+from datavector.utils.fs import locked
 from tests.cluster.client import Cluster
 from tests.cluster.control_plane import ControlPlane
 

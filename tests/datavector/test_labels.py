@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from datavector.evaluation.patient_counts import count_answers, count_groups
 from datavector.labels import UNKNOWN, Classes, count_labels, encode, known, only, pairs
-from datavector.trial import count_answers, count_groups
 
 CLASSES = pairs(["effusion", "nodule"])
 

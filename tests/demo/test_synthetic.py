@@ -11,7 +11,7 @@ import pytest
 from datavector.artifacts.base_model import Input
 from datavector.data import Images
 from datavector.data.decode import decode
-from datavector.data.reading import read_records
+from datavector.data.index.loader import read_records
 from datavector.errors import UsageError
 from datavector.labels import Classes
 from demo.images.lesions import LABELS

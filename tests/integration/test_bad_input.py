@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from datavector.identity.authority import init_authority, issue_hospital
+from datavector.pki.authority import init_authority, issue_hospital
 from datavector.wire.v1.exchange_pb2 import (
     DescribeReleaseReply,
     DescribeReleaseRequest,

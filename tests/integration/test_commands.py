@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from datavector.commands.main import command_line
 from datavector.errors import UsageError
-from datavector.identity.certificate import read_credentials
+from datavector.pki.certificate import read_credentials
 
 
 def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -113,7 +113,9 @@ def test_the_demo_has_its_older_name_too():
 def test_a_withdrawal_asks_only_at_a_terminal(monkeypatch: pytest.MonkeyPatch, flags: list[str], withdraws: bool):
     answers = []
     monkeypatch.setattr("agent.commands._settings", lambda *_: None)
-    monkeypatch.setattr("agent.consent.withdraw", lambda *_, confirm, **__: answers.append(confirm("this revokes: a")))
+    monkeypatch.setattr(
+        "agent.withdrawal.withdraw", lambda *_, confirm, **__: answers.append(confirm("this revokes: a"))
+    )
     shown = CliRunner().invoke(command_line(), ["withdraw", *flags])
     assert (shown.output, answers) == ("this revokes: a\n", [withdraws])
 

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from google.protobuf.json_format import Parse
 
-from agent.exchange.client import Client
-from agent.exchange.connection import CertificateFiles
-from agent.exchange.ledger import Ledger
+from agent.transport.client import Client
+from agent.transport.connection import CertificateFiles
+from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import GRAPH, BaseModel, save_base
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.wire.v1.exchange_pb2 import VectorInfo, VisitReport
-from tests.aggregator.exchange.test_visits import Hospital
 from tests.aggregator.images import reference
+from tests.aggregator.receiver.test_evaluation_visits import Hospital
 from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
 from tests.integration.processes import Site
 from tests.serving import make_base

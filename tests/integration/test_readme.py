@@ -18,10 +18,10 @@ from agent.settings import AgentSettings, Data
 from aggregator.embedded.policy_file import load_policies
 from aggregator.settings import AggregatorSettings
 from aggregator.store.files import Store
-from datavector.about import read_about
-from datavector.archive.settings import ArchiveSettings
-from datavector.artifacts.networks import DEFAULT
+from datavector.backbones.factory import DEFAULT
+from datavector.card_fields import read_about
 from datavector.config import load_settings
+from datavector.pacs.settings import ArchiveSettings
 from tests.e2e.pages import blocks, typed
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, free_port

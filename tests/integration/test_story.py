@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from PIL import ExifTags, Image
 
-from datavector.files import sha256_file
+from datavector.utils.fs import sha256_file
 from tests.integration.conftest import HOSPITALS, POLICY
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Site
 

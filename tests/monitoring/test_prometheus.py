@@ -17,7 +17,7 @@ import yaml
 from prometheus_client import generate_latest, start_http_server
 
 from aggregator.cluster.metrics import OperatorMetrics
-from aggregator.exchange.metrics import Metrics
+from aggregator.receiver.metrics import Metrics
 from tests.aggregator.samples import policy
 from tests.charts.rendering import AGGREGATOR, find, render
 from tests.cluster.aggregation import manifest, waiting_for

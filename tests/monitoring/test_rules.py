@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from agent.metrics import Metrics as AgentMetrics
 from aggregator.cluster.metrics import OperatorMetrics
-from aggregator.exchange.metrics import Metrics
+from aggregator.receiver.metrics import Metrics
 from datavector.serving.metrics import METRICS as SERVING
 from tests.monitoring.conftest import RULES
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.version import ModelVersion
 from tests.integration.processes import ROOT, Aggregator, until
 from tests.released.sites import EPOCHS, POLICY, Place, stored
 

@@ -12,12 +12,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import agent.consent
-import agent.running
+import agent.runtime
+import agent.withdrawal
 from aggregator.embedded.policy_file import load_policies
 from aggregator.store.files import Store
 from datavector.commands.main import command_line
-from datavector.identity.certificate import CertificateReport, read_credentials
+from datavector.pki.certificate import CertificateReport, read_credentials
 from tests.datavector.release import samples
 
 
@@ -35,6 +35,14 @@ class Fields(dict[str, Any]):
     __getattr__ = dict.__getitem__
 
 
+RENAMED = {
+    "datavector.about": "datavector.card_fields",
+    "datavector.archive": "datavector.pacs",
+    "datavector.archive.settings": "datavector.pacs.settings",
+    "datavector.artifacts.networks": "datavector.backbones.factory",
+    "datavector.identity": "datavector.pki",
+    "datavector.identity.certificate": "datavector.pki.certificate",
+}
 MOVED = {
     "aggregator.policy_file": {"load_policies": load_policies},
     "aggregator.store": {"Store": Store},
@@ -44,10 +52,12 @@ MOVED = {
 }
 whole = samples.lineage
 samples.lineage = lambda *names, **changes: Fields(whole(*names, **changes))  # type: ignore[assignment]
-agent.running.withdraw, agent.running.rejoin = agent.consent.withdraw, agent.consent.rejoin  # type: ignore[attr-defined]
-for name in ("site", "consent"):
-    setattr(agent, name, agent.running)
-    sys.modules[f"agent.{name}"] = agent.running
+agent.runtime.withdraw, agent.runtime.rejoin = agent.withdrawal.withdraw, agent.withdrawal.rejoin  # type: ignore[attr-defined]
+for name in ("site", "consent", "running"):
+    setattr(agent, name, agent.runtime)
+    sys.modules[f"agent.{name}"] = agent.runtime
+for old, new in RENAMED.items():
+    sys.modules[old] = import_module(new)
 for name, content in MOVED.items():
     module = import_module(name) if find_spec(name) else sys.modules.setdefault(name, ModuleType(name))
     vars(module).update(content)

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from datavector.artifacts.networks import build
+from datavector.backbones.factory import build
 from datavector.release.export import write_graph
-from tests.datavector.learning.dinov2 import small_base, small_dinov2
+from tests.datavector.training.dinov2 import small_base, small_dinov2
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
 from tests.released.conftest import COLOURS, Release, includes
 from tests.released.sites import Place, stored

@@ -1,4 +1,4 @@
-# Generated from aggregator/objects/ by `make crds`. Do not edit.
+# Generated from aggregator/resources/ by `make crds`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

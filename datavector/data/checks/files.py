@@ -6,17 +6,17 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from datavector.console import counted, listed
-from datavector.data.checks.patients import in_several_splits
+from datavector.data.checks.patient_leakage import in_several_splits
 from datavector.data.checks.remarks import Remark, Weight
-from datavector.data.dicom import Identity
-from datavector.data.folder import passed_over
-from datavector.data.formats import PICTURES, extension
-from datavector.data.headers import read_headers, tell_kinds
-from datavector.data.patients import Owner, owners_of, patients_of
+from datavector.data.index.dicom_headers import read_headers, tell_kinds
+from datavector.data.index.image_folder import passed_over
+from datavector.data.index.patient_ids import Owner, owners_of, patients_of
+from datavector.data.io.dicom import Identity
+from datavector.data.io.formats import PICTURES, extension
 from datavector.data.records import MANIFEST, Record, count_pictures
 from datavector.labels import ANY, Classes
-from datavector.names import MASK
+from datavector.utils.console import counted, listed
+from datavector.utils.names import MASK
 
 FEW_PATIENTS, MANY_FOLDERS = 10, 3  # of a class, and in each of them
 PASSED = 0.1  # more unread files than this for each image are worth a warning

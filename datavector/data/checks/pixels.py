@@ -15,11 +15,11 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.console import Progress, counted
 from datavector.data.checks.remarks import Remark, weigh
 from datavector.data.records import Record
 from datavector.labels import ANY, WITHOUT, Classes
-from datavector.names import called
+from datavector.utils.console import Progress, counted
+from datavector.utils.names import called
 
 GREYS = 32  # bins of the histograms of grey values
 SIDE = 32  # pixels along a side of the small grey versions that are compared

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from datavector.console import listed
 from datavector.data.records import Record
 from datavector.errors import DataError
-from datavector.names import called
+from datavector.utils.console import listed
+from datavector.utils.names import called
 
 EXAMPLES = 3  # examples that are printed with a remark
 

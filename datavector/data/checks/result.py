@@ -7,16 +7,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
-from datavector.console import Progress, progress
+from datavector.data.checks.class_counts import DataSummary
 from datavector.data.checks.files import about_headers
 from datavector.data.checks.pixels import Looks, about_pixels, about_unreadable, look_at, together
-from datavector.data.checks.records import DataSummary
 from datavector.data.checks.remarks import Remark, Verdict, verdict
-from datavector.data.images import Decoded, Images
-from datavector.data.problems import Caution
+from datavector.data.dataset import Decoded, Images
+from datavector.data.input_errors import Caution
 from datavector.data.records import Record, Table
 from datavector.errors import DataError
 from datavector.labels import JOINED, Classes
+from datavector.utils.console import Progress, progress
 
 DECODED_BYTES = 64 << 20  # bytes of decoded images in memory at once
 

@@ -8,8 +8,8 @@ from typing import Annotated
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.merge.cohort import Block, Cohort, DoubleArray
 from datavector.merge.registry import Fraction, Range, Scale, method
+from datavector.merge.vector_set import Block, Cohort, DoubleArray
 
 PER_DRAW = 8  # 32-bit numbers of one step of Philox's counter
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.merge.cohort import Block, Cohort, DoubleArray, sum_rows
 from datavector.merge.registry import Scale, method
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
 
 MOST_STEPS = 1000
 CLOSE = 1e-12  # change of the weights at which they have settled

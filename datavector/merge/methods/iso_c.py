@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.merge.cohort import DoubleArray, WholeTensor
 from datavector.merge.registry import Scale, method
+from datavector.merge.vector_set import DoubleArray, WholeTensor
 
 SMALLEST = 1e-12  # eigenvalue over the largest, below which a direction is rounding
 

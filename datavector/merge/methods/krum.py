@@ -6,9 +6,9 @@ from typing import Annotated
 
 import numpy as np
 
-from datavector.artifacts.layout import FloatArray
-from datavector.merge.cohort import Block, Cohort
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.merge.registry import Range, method
+from datavector.merge.vector_set import Block, Cohort
 
 
 def central(cohort: Cohort, *, byzantine: Annotated[float, Range(0, 1000, whole=True)] = 1) -> int:

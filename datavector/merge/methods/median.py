@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.merge.cohort import Block, DoubleArray, sum_rows
 from datavector.merge.registry import Scale, method
+from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 
 
 @method("median", singles="has pieces of single hospitals' vectors")

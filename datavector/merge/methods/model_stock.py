@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from datavector.merge.cohort import Block, Cohort, DoubleArray, cosines, sum_rows
 from datavector.merge.registry import Scale, method
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, cosines, sum_rows
 
 
 def ratios_of(cohort: Cohort) -> Mapping[str, float]:

@@ -11,8 +11,8 @@ from typing import Annotated
 
 import numpy as np
 
-from datavector.merge.cohort import Block, Cohort, DoubleArray, sum_rows
 from datavector.merge.registry import Range, method
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
 
 FACTOR_DECIMALS = 3  # inner products come from BLAS, whose last bits differ between machines
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 
-from datavector.merge.cohort import Block, DoubleArray, sum_rows
 from datavector.merge.registry import method
+from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 
 
 @method("scaled-sum")

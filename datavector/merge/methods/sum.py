@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from datavector.merge.cohort import Block, DoubleArray, sum_rows
 from datavector.merge.registry import Scale, method
+from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 
 
 @method("sum")

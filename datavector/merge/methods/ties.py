@@ -11,10 +11,10 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.layout import FLOAT, FloatArray, TensorSpec
-from datavector.merge.cohort import Block, Cohort, DoubleArray, Tensors, sum_rows
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.merge.registry import Fraction, Scale, method
-from datavector.threads import in_threads
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, Tensors, sum_rows
+from datavector.utils.cpu_memory import in_threads
 
 SELECTED = 1 << 22  # a tensor of at most so many elements is searched in memory: 16 MiB
 HALF = 1 << 16  # a larger one is searched by its values' bits, in two steps of 16 bits each

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import numpy as np
 
-from datavector.merge.cohort import Block, DoubleArray, sum_rows
 from datavector.merge.registry import Range, Scale, method
+from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 
 
 @method("trimmed-mean", singles="leaves out other hospitals in each place")

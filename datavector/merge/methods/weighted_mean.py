@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from datavector.errors import DataVectorError
-from datavector.merge.cohort import Block, Cohort, DoubleArray, sum_rows
 from datavector.merge.registry import method
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
 
 
 def shares_of(cohort: Cohort) -> DoubleArray:

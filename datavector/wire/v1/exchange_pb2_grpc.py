@@ -171,7 +171,7 @@ class ExchangeServicer(object):
 
     def Post(self, request_iterator, context):
         """A letter of a hospital without a connection, carried by anybody; or the certificate of one that has not written yet.
-        Comes back with the site's letter. Neither can be read or changed on the way: see datavector/identity/letter.py.
+        Comes back with the site's letter. Neither can be read or changed on the way: see datavector/pki/sealed_bundle.py.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -11,16 +11,16 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from PIL import Image
 
-from agent.exchange.ledger import Entry
 from agent.settings import AgentSettings, Tls
-from agent.state import State
+from agent.state_folder import State
 from agent.training import preflight
+from agent.transport.disclosure_ledger import Entry
 from datavector.errors import CertificateError, DataError, DiskFull, UsageError
-from datavector.files import write_json
+from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.agent.conftest import settings_of
 from tests.damage import damages
-from tests.datavector.learning.samples import CLASSES
+from tests.datavector.training.samples import CLASSES
 
 
 def mode(path: Path) -> int:

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.exchange.client import Client
-from agent.exchange.reminder import Reminder
-from agent.exchange.upload import upload
 from agent.main import newest_release
 from agent.metrics import Metrics
-from agent.running import Agent
-from aggregator.store.denials import DENIED
+from agent.runtime import Agent
+from agent.transport.client import Client
+from agent.transport.upload import upload
+from agent.transport.withdrawal_replay import Reminder
+from aggregator.store.deny_list import DENIED
 from aggregator.store.files import Store
 from datavector.errors import AlreadyWithdrawn
 from tests.agent.conftest import settings_of

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from aggregator.cluster.api import JOBS, PODS
+from aggregator.cluster.api_client import JOBS, PODS
+from aggregator.cluster.job_manifests import JobDefaults, merge_job
+from aggregator.cluster.job_resources import MIB, STORED_DEFAULT, job_resources
 from aggregator.cluster.jobs import ClusterJobs
-from aggregator.cluster.manifests import JobDefaults, merge_job
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import ClusterRegistry
-from aggregator.cluster.resources import MIB, STORED_DEFAULT, job_resources
-from aggregator.objects.policy import JobSettings, Resources
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.resources.policy import JobSettings, Resources
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from tests.aggregator.samples import policy, vector, version
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.world import World
+from aggregator.control.policy_state import World
 from aggregator.job import make
-from aggregator.objects.vector import DataVector
+from aggregator.resources.vector import DataVector
 from aggregator.store.files import Store
-from datavector.files import sha256_file
+from datavector.utils.fs import sha256_file
 from tests.aggregator.samples import policy
 from tests.cluster.aggregation import (
     CLAIM,

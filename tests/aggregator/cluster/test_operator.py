@@ -6,7 +6,7 @@ import json
 import shutil
 
 from aggregator.cluster.registry import decode
-from aggregator.objects.version import ModelVersion
+from aggregator.resources.version import ModelVersion
 from datavector.release.verify import verify_release
 from tests.aggregator.images import come_by
 from tests.aggregator.samples import policy

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.exchange.client import Client
-from agent.exchange.upload import Delivery, upload
-from aggregator.objects.base_model import BaseModelResource, BaseModelSpec
-from aggregator.objects.common import Metadata
-from aggregator.objects.version import ModelVersion
+from agent.transport.client import Client
+from agent.transport.upload import Delivery, upload
+from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
+from aggregator.resources.common import Metadata
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW
 from datavector.artifacts.base_model import BaseModel

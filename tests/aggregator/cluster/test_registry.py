@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from aggregator.cluster.api import Api, ResourceKind
+from aggregator.cluster.api_client import Api, ResourceKind
 from aggregator.cluster.registry import Cache, ClusterRegistry
-from aggregator.objects.vector import DataVector
+from aggregator.resources.vector import DataVector
 from datavector.errors import ApiUnavailable, ObjectMissing
 from tests.aggregator.samples import vector
 from tests.cluster.aggregation import Namespace

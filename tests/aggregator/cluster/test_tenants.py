@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from aggregator.cluster.manifests import JobDefaults, merge_job
-from aggregator.objects.common import GROUP
-from aggregator.objects.policy import JobSettings
+from aggregator.cluster.job_manifests import JobDefaults, merge_job
+from aggregator.resources.common import GROUP
+from aggregator.resources.policy import JobSettings
 from tests.aggregator.samples import policy, vector, version
 from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, Namespace

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from aggregator.cluster.manifests import JobDefaults, merge_job
-from aggregator.objects.policy import JobSettings
+from aggregator.cluster.job_manifests import JobDefaults, merge_job
+from aggregator.resources.policy import JobSettings
 from tests.aggregator.samples import policy, vector, version
 from tests.charts.rendering import AGGREGATOR, environment, find, pod_of, render
 from tests.cluster.aggregation import Namespace

@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import datetime
 
 from aggregator.control.actions import CreateVersion, Save
-from aggregator.control.erasing import sweep
-from aggregator.control.plan import plan
-from aggregator.control.world import Vectors, World
-from aggregator.objects.vector import DataVector, VectorStatus
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.control.policy_planner import plan
+from aggregator.control.policy_state import Vectors, World
+from aggregator.control.retention import sweep
+from aggregator.resources.vector import DataVector, VectorStatus
+from aggregator.resources.version import ModelVersion, Phase
 from datavector.release.evaluation import evaluate_site
 from tests.aggregator.samples import BASE, SITE_HEAD, at, policy, vector, version, visit
 

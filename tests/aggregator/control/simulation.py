@@ -19,15 +19,15 @@ from aggregator.control.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.erasing import sweep
-from aggregator.control.jobs import Failure
-from aggregator.control.plan import job_failed, plan
+from aggregator.control.job_runner import Failure
+from aggregator.control.policy_planner import job_failed, plan
+from aggregator.control.policy_state import Vectors, World
+from aggregator.control.retention import sweep
 from aggregator.control.status import policy_state
-from aggregator.control.world import Vectors, World
-from aggregator.exchange.trainings import Trainings
-from aggregator.objects.policy import MergePolicy
-from aggregator.objects.vector import DataVector
-from aggregator.objects.version import ModelVersion, Phase, Visit, newest_ready, newest_served
+from aggregator.receiver.training_requests import Trainings
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase, Visit, newest_ready, newest_served
 from datavector.release.evaluation import evaluate_site
 from tests.aggregator.samples import BASE, SITE_HEAD, START, evaluation, policy, vector, visit, withdraw
 

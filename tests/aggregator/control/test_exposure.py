@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.loop import Reconciler
+from aggregator.control.reconciler import Reconciler
 from datavector.artifacts.base_model import BaseModel
 from tests.serving import JobsHere, Serving, policy_of
 

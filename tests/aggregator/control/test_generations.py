@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from aggregator.control.due import due
-from aggregator.control.plan import plan
-from aggregator.control.world import World
-from aggregator.objects.version import Phase
+from aggregator.control.debounce import due
+from aggregator.control.policy_planner import plan
+from aggregator.control.policy_state import World
+from aggregator.resources.version import Phase
 from tests.aggregator.control.planning import MADE, NORTH, SOUTH, phases
 from tests.aggregator.samples import BASE, at, evaluation, policy, vector, version
 

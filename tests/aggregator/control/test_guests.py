@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from aggregator.control.actions import CreateVersion
-from aggregator.control.consent import revocations
-from aggregator.control.plan import plan
-from aggregator.control.world import World
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.control.policy_planner import plan
+from aggregator.control.policy_state import World
+from aggregator.control.revocation import revocations
+from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.planning import finished, visited
 from tests.aggregator.control.simulation import IN_PART
 from tests.aggregator.samples import at, vector, visit

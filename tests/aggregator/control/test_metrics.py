@@ -7,11 +7,11 @@ from dataclasses import replace
 from prometheus_client import CollectorRegistry
 
 from aggregator.control.metrics import ReconcileMetrics
+from aggregator.control.policy_state import World
 from aggregator.control.status import policy_state
-from aggregator.control.world import World
-from aggregator.objects.version import ModelVersion, Phase
+from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH
-from tests.aggregator.control.test_served import gated
+from tests.aggregator.control.test_release_gate import gated
 from tests.aggregator.samples import BASE, at, policy, version
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.control.jobs import ATTEMPTS
-from aggregator.objects.version import Phase
+from aggregator.control.job_runner import ATTEMPTS
+from aggregator.resources.version import Phase
 from tests.aggregator.control.simulation import HOSPITALS, POLICIES, Aggregator
 from tests.aggregator.samples import at
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.objects.policy import PolicyStatus
-from aggregator.objects.vector import Consent
-from aggregator.objects.version import Phase
+from aggregator.resources.policy import PolicyStatus
+from aggregator.resources.vector import Consent
+from aggregator.resources.version import Phase
 from datavector.errors import DiskFull, TryAgain, UsageError
 from tests.aggregator.samples import SITE_HEAD, at, policy, vector, version
 

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.control.loop import Reconciler
+from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.exchange.records import Records
-from aggregator.objects.version import Phase
+from aggregator.receiver.resource_view import Records
+from aggregator.resources.version import Phase
 from aggregator.settings import AggregatorSettings, load_aggregator_settings
 from aggregator.store.backup import restore, save
+from aggregator.store.backup_target import TargetError
 from aggregator.store.files import Store
-from aggregator.store.place import TargetError
-from aggregator.store.restored import RestoreHold
+from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import NotReady
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.serving import ROOT, JobsHere, make_settings, make_store, policy_of, serve
@@ -71,7 +71,7 @@ def end_hold(store: Store, monkeypatch) -> None:
         watching.cancel()
 
     assert store.is_on_hold()
-    monkeypatch.setattr("aggregator.store.restored.HEARING", timedelta())
+    monkeypatch.setattr("aggregator.store.restore_hold.HEARING", timedelta())
     asyncio.run(listen())
 
 

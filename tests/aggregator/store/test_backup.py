@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from aggregator.embedded.main import open_registry
-from aggregator.objects.common import LONG_AGO
-from aggregator.objects.version import Phase
+from aggregator.resources.common import LONG_AGO
+from aggregator.resources.version import Phase
 from aggregator.store.backup import Backup, copied_at, restore, save
-from aggregator.store.copies import shown
+from aggregator.store.backup_layout import shown
+from aggregator.store.backup_target import TargetError
 from aggregator.store.files import MARK, Store, alone
 from aggregator.store.inbox import Inbox, View, Withdrawal
-from aggregator.store.place import TargetError
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
 from tests.aggregator.samples import at, policy, vector, version
 
@@ -438,7 +438,7 @@ def test_a_new_disk_is_used_and_copies_beneath_its_mount_point_are_not(store, pl
 def test_a_disk_that_fstab_lists_must_be_mounted_from_the_start(store, place, tmp_path, monkeypatch):
     Path(place).mkdir()
     (tmp_path / "fstab").write_text(f"# disks\nUUID=1 / ext4 defaults 0 1\nUUID=2 {place} ext4 nofail 0 2\n")
-    monkeypatch.setattr("aggregator.store.mounts.FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr("aggregator.store.mount_check.FSTAB", tmp_path / "fstab")
     with pytest.raises(TargetError, match="is not mounted"):
         save(f"{place}/site", store.root, keep_days=30)
     with pytest.raises(TargetError, match="is not mounted"):

@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.store.base_models import import_base
+from aggregator.store.base_model_import import import_base
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import DESCRIPTION, GRAPH, REFERENCE, WEIGHTS
-from datavector.artifacts.reference import Reference, load_reference
+from datavector.artifacts.reference_images import Reference, load_reference
 from datavector.errors import BaseModelError, NotFound
-from datavector.files import write_json
-from datavector.merge.head import FeatureSums, sum_features
-from datavector.trial import Counts, Flow, Trial, count_answers, count_groups
+from datavector.evaluation.patient_counts import Counts, Flow, Trial, count_answers, count_groups
+from datavector.head.ridge import FeatureSums, sum_features
+from datavector.utils.fs import write_json
 from tests.damage import damages
 from tests.serving import make_base
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.control.loop import Reconciler
+from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.jobs import ChildJobs
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.exchange.records import Records
-from aggregator.objects.version import Phase
+from aggregator.receiver.resource_view import Records
+from aggregator.resources.version import Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal
 from datavector.errors import ApiRejected, ApiUnavailable, UsageError

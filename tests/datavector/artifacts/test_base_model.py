@@ -21,7 +21,7 @@ from datavector.artifacts.base_model import (
     save_base,
 )
 from datavector.errors import BaseModelError, UsageError
-from datavector.files import canonical_json, sha256_file
+from datavector.utils.fs import canonical_json, sha256_file
 
 INPUT = Input(32, (0.5, 0.4, 0.3), (0.2, 0.2, 0.2))
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from datavector.artifacts.layout import Layout, TensorSpec
+from datavector.artifacts.safetensors_io import Layout, TensorSpec
 from datavector.artifacts.vector import VectorScanner, open_vector, write_vector
 from datavector.errors import ArtifactError, WrongLayout
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from datavector import names
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import decode, read_picture
 from datavector.errors import UnreadableData
+from datavector.utils import names
 
 Paint = Callable[..., Path]
 ORIENTATION = 0x0112

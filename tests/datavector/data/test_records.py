@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from datavector import names
 from datavector.data import Record, Table
-from datavector.data.reading import read_records
+from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits, demand_known
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
+from datavector.utils import names
 
 LABELS = st.sampled_from("abc")
 

@@ -8,9 +8,9 @@ import numpy as np
 from hypothesis import strategies as st
 
 from datavector.artifacts.base_model import BaseModel, Input, save_base
-from datavector.artifacts.layout import TensorFile, write_tensors
-from datavector.files import sha256_file
+from datavector.artifacts.safetensors_io import TensorFile, write_tensors
 from datavector.merge import MergeInput, merge_vectors
+from datavector.utils.fs import sha256_file
 
 SHAPES = {
     "bias": (5,),

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from datavector.artifacts.layout import write_tensors
+from datavector.artifacts.safetensors_io import write_tensors
 from datavector.errors import ArtifactError, ConfigError, DataVectorError, WrongLayout
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from tests.datavector.merge.small import flat, read, read_changes

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
-from datavector.artifacts.layout import TensorSpec
+from datavector.artifacts.safetensors_io import TensorSpec
 from datavector.errors import ConfigError, DataVectorError
 from datavector.merge import MergeInput, choose, method_names
 from datavector.merge.methods.model_stock import ratios_of

@@ -3,7 +3,7 @@ import pytest
 
 from datavector.errors import ConfigError
 from datavector.merge import choose, method
-from datavector.merge.cohort import Block, Cohort
+from datavector.merge.vector_set import Block, Cohort
 
 BLOCK = np.array([[1, 2], [3, 5]], dtype=np.float32)
 

@@ -6,9 +6,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
-from datavector import threads as pool
-from datavector.artifacts.layout import write_tensors
-from datavector.merge import MergeInput, cohort, engine, method_names
+from datavector.artifacts.safetensors_io import write_tensors
+from datavector.merge import MergeInput, engine, method_names
+from datavector.merge import vector_set as cohort
+from datavector.utils import cpu_memory as pool
 from tests.datavector.merge.small import merged_bytes, singles
 
 # Their weights follow from inner products, which are added block by block.

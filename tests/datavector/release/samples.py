@@ -15,8 +15,8 @@ from torch import nn
 from torchvision.models import SwinTransformer, VisionTransformer
 
 from datavector.artifacts.base_model import BaseModel, Input, Seeing, Values, save_base
-from datavector.artifacts.layout import write_tensors
-from datavector.artifacts.networks import export_tensors
+from datavector.artifacts.safetensors_io import write_tensors
+from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, pairs
 from datavector.release.evaluation import evaluate_site
 from datavector.release.export import write_graph

@@ -11,17 +11,17 @@ from PIL import Image
 from pydicom.uid import SecondaryCaptureImageStorage, UltrasoundImageStorage
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.networks import preprocess
-from datavector.cases import join_logits, shares
+from datavector.backbones.factory import preprocess
+from datavector.case_pooling import join_logits, shares
 from datavector.data import Images, Record
+from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
 from datavector.release import DESCRIPTION, MODEL
-from datavector.release.frequencies import Frequencies
+from datavector.release.onnx_session import open_model
+from datavector.release.parity_probes import draw_probes
 from datavector.release.predict import Model, predict
-from datavector.release.probes import draw_probes
-from datavector.release.runtime import open_model
+from datavector.release.prevalence import Frequencies
 from datavector.release.verify import verify_release
-from datavector.trial import softmax
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.datavector.release.test_predict import notice_bright
 from tests.dicom import write_dicom

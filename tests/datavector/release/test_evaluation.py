@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from datavector.evaluation.patient_counts import Flow, Trial, count_answers
 from datavector.release.evaluation import add_hospitals, evaluate_site
-from datavector.trial import Flow, Trial, count_answers
 
 CLASSES = 4
 

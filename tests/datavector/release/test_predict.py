@@ -17,8 +17,8 @@ from PIL import Image
 from datavector.errors import ReleaseError
 from datavector.release import DESCRIPTION, MODEL
 from datavector.release.checksums import hash_files
+from datavector.release.parity_probes import draw_probes
 from datavector.release.predict import predict
-from datavector.release.probes import draw_probes
 from datavector.release.signature import write_signature
 from tests.datavector.release.samples import CLASSES, INPUT
 

@@ -15,14 +15,14 @@ import torch
 from PIL import Image
 
 from datavector.artifacts.base_model import GRAPH, WEIGHTS, Input, Seeing
-from datavector.data.square import see
-from datavector.learning.answers import ask
+from datavector.data.io.resize import see
 from datavector.release import MODEL
 from datavector.release.export import write_graph
-from datavector.release.graph import PIXELS, ask_graph
+from datavector.release.onnx_graph import PIXELS, ask_graph
+from datavector.release.onnx_session import open_model
 from datavector.release.predict import predict
-from datavector.release.runtime import open_model
 from datavector.release.verify import verify_release
+from datavector.training.inference import ask
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.dicom import write_dicom
 

@@ -21,8 +21,8 @@ from typer.testing import CliRunner
 
 from datavector.commands.main import app
 from datavector.errors import CertificateError, ReleaseError
-from datavector.identity.authority import init_authority, issue_releases
-from datavector.identity.certificate import Bearer, load_key
+from datavector.pki.authority import init_authority, issue_releases
+from datavector.pki.certificate import Bearer, load_key
 from datavector.release import LABELS, MODEL, SIGNATURE, SUMS, signature
 from datavector.release.checksums import hash_files, write_sums
 from datavector.release.lineage import model_metadata

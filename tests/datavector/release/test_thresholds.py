@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from datavector.files import write_json
 from datavector.release import DESCRIPTION
 from datavector.release.lineage import has_thresholds
+from datavector.utils.fs import write_json
 
 KNOWN = {"points": {"screening": {"threshold": 0.1}}}
 EVALUATIONS = {

@@ -19,19 +19,19 @@ from PIL import ExifTags, Image
 from torch import nn
 
 from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
-from datavector.artifacts.networks import create_base
+from datavector.backbones.factory import create_base
 from datavector.errors import ReleaseError
-from datavector.learning.answers import ask
+from datavector.evaluation.patient_counts import Counts, Trial
 from datavector.release import MODEL
-from datavector.release.card import model_card
 from datavector.release.export import ServedNetwork, torch_logits, write_graph
-from datavector.release.graph import ask_graph, fill_graph
+from datavector.release.model_card import model_card
+from datavector.release.onnx_graph import ask_graph, fill_graph
+from datavector.release.onnx_session import onnx_logits, open_model
+from datavector.release.parity_probes import draw_probes, load_probes
 from datavector.release.predict import predict
-from datavector.release.probes import draw_probes, load_probes
-from datavector.release.runtime import onnx_logits, open_model
 from datavector.release.verify import verify_release
 from datavector.release.write import renew_evaluation, write_release
-from datavector.trial import Counts, Trial
+from datavector.training.inference import ask
 from tests.datavector.release.samples import (
     CLASSES,
     FAMILIES,

@@ -18,13 +18,13 @@ from PIL import Image
 
 from datavector.errors import DataVectorError, UsageError
 from datavector.release.predict import Model, predict
-from datavector.serving import files
-from datavector.serving.files import Sent, as_files, unpack
-from datavector.serving.models import Models, Served
+from datavector.serving import request_files as files
+from datavector.serving.model_pool import Models, Served
+from datavector.serving.request_files import Sent, as_files, unpack
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.release.test_report import text_of
 from tests.datavector.serving.conftest import Server, serving
-from tests.datavector.serving.test_web import form, get
+from tests.datavector.serving.test_web_ui import form, get
 from tests.dicom import write_dicom
 
 OF_CASES = ("picture_probabilities", "shares")

@@ -31,17 +31,18 @@ from uvicorn.server import ServerState
 
 from datavector.config import authority_in
 from datavector.errors import NotReady, UnreadableData, UsageError
-from datavector.files import turn_link
 from datavector.release import CONFIRMATION, MODEL, SIGNATURE
-from datavector.release.frequencies import Frequencies
 from datavector.release.predict import Model, predict
-from datavector.serving import gate, http, memory
-from datavector.serving.files import as_file
-from datavector.serving.follow import Folder
+from datavector.release.prevalence import Frequencies
+from datavector.serving import http, middleware
+from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
-from datavector.serving.models import OUTPUTS, Models, Served
-from datavector.serving.overview import Overview, note_usual
+from datavector.serving.model_pool import OUTPUTS, Models, Served
+from datavector.serving.release_watcher import Folder
+from datavector.serving.request_files import as_file
 from datavector.serving.server import Options, warn_of_others
+from datavector.serving.status_overview import Overview, note_usual
+from datavector.utils.fs import turn_link
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.release.test_predict import learn, notice_bright
 from tests.datavector.serving.conftest import Answer, Server
@@ -608,7 +609,7 @@ async def test_requests_that_wait_are_answered_together(make_release: Callable[[
 
 
 async def test_a_request_that_does_not_end_is_answered_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "MOST_DROPPED", 10_000)
+    monkeypatch.setattr(middleware, "MOST_DROPPED", 10_000)
     sent, parts = list[Message](), list[int]()
 
     async def receive() -> Message:
@@ -619,12 +620,12 @@ async def test_a_request_that_does_not_end_is_answered_all_the_same(monkeypatch:
         sent.append(message)
 
     scope = {"type": "http", "path": "/predict", "headers": []}
-    await gate.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
+    await middleware.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
     assert (sent[0]["status"], sum(parts)) == (413, 10_000)
 
 
 async def test_a_request_that_stops_to_arrive_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
     sent = list[Message]()
 
     async def send(message: Message) -> None:
@@ -638,7 +639,7 @@ async def test_a_request_that_stops_to_arrive_is_told_so(monkeypatch: pytest.Mon
 async def test_what_came_while_the_server_itself_stood_still_is_awaited_before_an_answer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gate, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
     sent, parts, late = list[Message](), [b"1", b"2", b""], iter([True, False] * 3)
 
     async def receive() -> Message:
@@ -650,16 +651,16 @@ async def test_what_came_while_the_server_itself_stood_still_is_awaited_before_a
         sent.append(message)
 
     scope = {"type": "http", "path": "/predict", "headers": []}
-    await gate.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
+    await middleware.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
     assert (sent[0]["status"], parts) == (413, [])
 
 
 async def test_a_connection_without_a_whole_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
     config = uvicorn.Config(http.make_app(Models(), largest=1, tokens=None), log_config=None)
     loop = asyncio.get_running_loop()
     async with await loop.create_server(
-        lambda: gate.ClientConnection(config, ServerState(), {}), "127.0.0.1", 0
+        lambda: middleware.ClientConnection(config, ServerState(), {}), "127.0.0.1", 0
     ) as server:
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         writer.write(b"POST /predict HTTP/1.1\r\nHost: half")

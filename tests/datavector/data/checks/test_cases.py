@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from datavector.artifacts.base_model import Input
-from datavector.artifacts.networks import IMAGENET_MEAN, IMAGENET_STD
+from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
 from datavector.data import Checked, Table, check
 from datavector.labels import Classes
 

@@ -11,7 +11,7 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.data import Record
 from datavector.data.checks.pixels import about_pixels, about_unreadable, look_at
-from datavector.names import called
+from datavector.utils.names import called
 
 SIZE = 64
 COLOUR = Input(SIZE, (0.5,) * 3, (0.5,) * 3)

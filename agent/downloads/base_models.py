@@ -1,0 +1,45 @@
+"""Fetches the base model from which a hospital trains."""
+
+from __future__ import annotations
+
+import shutil
+
+from agent.state_folder import State
+from agent.transport.client import Client
+from datavector.artifacts.base_model import DIGEST, FILES, BaseModel
+from datavector.errors import BaseModelError, ProtocolError
+from datavector.utils.fs import fsync, locked
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
+
+
+def find_base(state: State, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+    """A policy's base model from the state folder, or else from the aggregator. Its digest is checked in both cases.
+
+    Returns:
+        The base model, and how it was found, in words.
+    """
+    digest = policy.base_digest
+    if not DIGEST.fullmatch(digest):  # it becomes a path here
+        raise ProtocolError(
+            f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregation site"
+        )
+    if sorted(file.name for file in policy.base_files) != sorted(FILES):
+        raise ProtocolError(
+            f"policy {policy.name} announces a base model of other files than {' and '.join(FILES)}",
+            remedy="do not trust it: ask the aggregation site",
+        )
+    folder = state.base(digest)
+    folder.parent.mkdir(exist_ok=True)
+    with locked(folder.with_suffix(".lock")):  # `--preflight` fetches beside a running agent
+        try:
+            return BaseModel.load(folder, digest=digest), "cached"
+        except BaseModelError as error:
+            found = f"fetched again, as {error.message}" if folder.is_dir() else "fetched"
+        partial = folder.with_suffix(".partial")
+        for file in policy.base_files:
+            client.fetch(file, partial / file.name, base_digest=digest)
+        BaseModel.load(partial, digest=digest)
+        shutil.rmtree(folder, ignore_errors=True)
+        partial.rename(folder)
+        fsync(folder.parent)
+        return BaseModel.load(folder, digest=digest), found

@@ -1,0 +1,46 @@
+"""Requests and limits of a merge Job's container: the policy's, with defaults that fit the base model."""
+
+from __future__ import annotations
+
+import math
+
+from aggregator.cluster.api_client import parse_quantity
+from aggregator.resources.policy import Resources
+
+MIB = 2**20
+# A Job's peak memory was 590 MiB with 84 MiB of weights (DINOv2-small), and 2,090 MiB with 327 MiB (ViT-B).
+MEMORY_PER_WEIGHT_BYTE = 7
+MEMORY_STEP_MIB = 256
+MIN_MEMORY_REQUEST_MIB = 1024
+MIN_MEMORY_LIMIT_MIB = 4096
+
+# Up to 0.13.0 the API server wrote this into every policy that named no resources, so it expresses no choice.
+STORED_DEFAULT = Resources(
+    requests={"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"}, limits={"memory": "4Gi"}
+)
+
+
+def job_resources(chosen: Resources | None, weight_bytes: int) -> Resources:
+    """Complete a policy's requests and limits, each on its own. A default never contradicts a chosen value.
+
+    Args:
+        chosen: the policy's `job.resources`.
+        weight_bytes: size of the base model's weights; 0 if unknown.
+    """
+    if chosen is None or chosen == STORED_DEFAULT:
+        chosen = Resources()
+
+    steps = math.ceil(MEMORY_PER_WEIGHT_BYTE * weight_bytes / MIB / MEMORY_STEP_MIB)
+    memory_mib = max(MIN_MEMORY_REQUEST_MIB, steps * MEMORY_STEP_MIB)
+    requests = {"cpu": "500m", "memory": _as_quantity(memory_mib), "ephemeral-storage": "256Mi"}
+    for name in requests.keys() & chosen.limits.keys():
+        requests[name] = min(requests[name], chosen.limits[name], key=parse_quantity)
+    requests |= chosen.requests
+
+    requested_mib = math.ceil(parse_quantity(requests["memory"]) / MIB)
+    limit_mib = max(MIN_MEMORY_LIMIT_MIB, 2 * memory_mib, 2 * requested_mib)
+    return Resources(requests=requests, limits={"memory": _as_quantity(limit_mib)} | chosen.limits)
+
+
+def _as_quantity(mib: int) -> str:
+    return f"{mib}Mi" if mib % 1024 else f"{mib // 1024}Gi"

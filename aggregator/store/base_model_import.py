@@ -1,0 +1,140 @@
+"""Imports a base model into the store of an aggregator, which may be running, and makes its object for a cluster."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import shutil
+import tarfile
+import tempfile
+import zlib
+from pathlib import Path, PurePosixPath
+from typing import IO, Self
+
+import yaml
+
+from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
+from aggregator.resources.common import Metadata
+from aggregator.store.files import Store, object_name
+from datavector.artifacts.base_model import DESCRIPTION, FILES, GRAPH, REFERENCE
+from datavector.errors import BaseModelError, DiskFull, StoreMissing, UsageError
+from datavector.utils.fs import BLOCK, disk_full_at, locked
+
+MAX_MEMBERS = 10_000  # of an archive
+MAX_HEADER = 1 << 20  # bytes of an extended header, which tarfile holds in memory
+MAX_DESCRIPTION = 16 << 20  # bytes of base.json, likewise
+_TAR_REMEDY = "pipe in the folder that `datavector base create` wrote: tar -cf - base | datavector base import -"
+
+
+def import_base(source: Path, store: Path) -> str:
+    """Copies a base model artifact into a store.
+
+    Returns:
+        The BaseModel object for it, as YAML.
+    """
+    _require_store(store)
+    base = Store(store).import_base(source)
+    if not (base.path / GRAPH).is_file():
+        raise BaseModelError(
+            f"{source} has no {GRAPH}, without which nothing can be released",
+            remedy=f"run `datavector base graph {source}` where the package torch is, and import it again",
+        )
+    spec = BaseModelSpec(
+        architecture=base.architecture,
+        classes=base.classes,
+        input_size=base.input.size,
+        artifact_digest=base.digest,
+    )
+    content = BaseModelResource(metadata=Metadata(name=object_name(base.name)), spec=spec).dump()
+    del content["status"]
+    text: str = yaml.safe_dump(content, sort_keys=False)
+    return text
+
+
+def import_archive(stream: IO[bytes], store: Path) -> str:
+    """Import a base model from a tar archive, plain or gzipped, of its folder or of the folder's contents.
+
+    The archive is not trusted. Only regular files with the names of a base model's files are written, and no path, mode
+    or owner of the archive is used. Nothing is imported unless the archive is complete.
+
+    Returns:
+        The BaseModel object for it, as YAML.
+    """
+    _require_store(store)
+    if stream.isatty():
+        raise UsageError("standard input is a terminal", remedy=_TAR_REMEDY)
+    # On the store's volume, as a Pod's /tmp is small. Backups skip hidden folders.
+    staging = store / "bases" / ".import"
+    staging.mkdir(0o700, exist_ok=True)
+    with locked(staging / "lock"), disk_full_at(store):
+        for leftover in staging.glob("stdin-*"):  # of a killed import
+            shutil.rmtree(leftover)
+        with tempfile.TemporaryDirectory(dir=staging, prefix="stdin-") as folder:
+            try:
+                _unpack(stream, Path(folder))
+            except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, RecursionError) as error:
+                raise BaseModelError(
+                    f"standard input is no complete tar archive of one base model ({error})",
+                    remedy=f"{_TAR_REMEDY}; `kubectl exec` needs -i, and no -t",
+                ) from error
+            try:
+                return import_base(Path(folder), store)
+            except BaseModelError as error:
+                message, remedy = error.message.replace(folder, "the archive"), error.remedy.replace(folder, "FOLDER")
+                raise BaseModelError(message, remedy=remedy) from error
+
+
+class _StrictMember(tarfile.TarInfo):
+    """A tar header that refuses what tarfile tolerates: a missing end marker, and extended headers of any size."""
+
+    @classmethod
+    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
+        try:
+            member = super().frombuf(buf, encoding, errors)
+        except tarfile.HeaderError as error:
+            if buf == bytes(tarfile.BLOCKSIZE):  # the end marker
+                raise
+            raise tarfile.ReadError(str(error)) from error
+        if member.size < 0 or (member.size > MAX_HEADER and not member.isreg()):
+            raise tarfile.ReadError(f"a header announces {member.size:,} bytes")
+        return member
+
+
+def _unpack(stream: IO[bytes], folder: Path) -> None:
+    """Write the base model's files of a tar stream into `folder`. Raises ValueError or tarfile's and gzip's errors."""
+    buffered = io.BufferedReader(stream)  # type: ignore[type-var]
+    content = gzip.GzipFile(fileobj=buffered) if buffered.peek(2).startswith(b"\x1f\x8b") else buffered
+    parents = set[PurePosixPath]()
+    with tarfile.open(fileobj=content, mode="r|", tarinfo=_StrictMember) as archive:
+        for number, member in enumerate(archive):
+            path = PurePosixPath(member.name)
+            if number >= MAX_MEMBERS:
+                raise ValueError(f"it has more than {MAX_MEMBERS:,} entries")
+            if path.name not in (*FILES, GRAPH, REFERENCE):
+                continue
+            if not member.isreg():
+                raise ValueError(f"{member.name!r} is no regular file; tar -h follows links")
+            parents.add(path.parent)
+            if len(parents) > 1 or (folder / path.name).exists():
+                raise ValueError(f"{member.name!r} belongs to a second one")
+            if path.name == DESCRIPTION and member.size > MAX_DESCRIPTION:
+                raise ValueError(f"{member.name!r} has {member.size:,} bytes")
+            if shutil.disk_usage(folder).free < 2 * member.size:  # here, and in its final place
+                raise DiskFull(folder.parents[2], needed=2 * member.size)
+            with (folder / path.name).open("xb") as file:
+                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file, BLOCK)
+    while content.read(BLOCK):  # gzip's checksum comes last, and the writer must not get SIGPIPE
+        pass
+    buffered.detach()
+    if not (folder / DESCRIPTION).exists():
+        raise ValueError(f"it has no {DESCRIPTION}")
+
+
+def _require_store(store: Path) -> None:
+    try:
+        Store(store, read_only=True).check()
+    except StoreMissing as error:
+        raise UsageError(
+            f"{store} is no aggregator's store",
+            remedy="give the folder that `datavector aggregator` or `datavector receiver` made for it when it started",
+        ) from error

@@ -1,0 +1,1 @@
+"""List and label the files of a data set, from a folder or a manifest."""

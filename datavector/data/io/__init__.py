@@ -1,0 +1,1 @@
+"""Read pixels from DICOM, NIfTI, video and common image files."""

@@ -1,0 +1,1 @@
+"""The classification head, fitted in closed form from feature statistics."""

@@ -1,0 +1,167 @@
+"""Tells whether the files at hand are a whole study, as far as the listener can know.
+
+Images are deleted once a study is answered. `received/<study>.json` remembers their digests, so that images that come
+later are not mistaken for the study.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+
+from pydicom import dcmread
+
+from datavector.data import CAPTURES, SCOUTS, SCREENS, VIEWS, Identity, identify, no_pictures
+from datavector.errors import DataError, ReleaseError, UnreadableData
+from datavector.labels import JOINED
+from datavector.pacs.study_spool import Results, digest
+from datavector.utils.fs import refuse_newer, write_json
+from datavector.utils.names import plain
+
+FORMAT = "datavector-received/1"
+LOCALIZER = re.compile(r"(?<![a-z])(locali[sz]er|scout|survey|surview|topogram|scanogram)(?![a-z])", re.IGNORECASE)
+CROSS_SECTIONAL = ("CT", "MR", "PT")
+MOST_LOCALIZER_SLICES = 15  # in each plane of a three-plane localizer
+
+Headers = Mapping[Path, Identity]
+
+
+def read_images(files: Iterable[Path]) -> Headers:
+    """The headers of the files that a model may look at, without reports, masks and the like.
+
+    Raises:
+        UnreadableData: a file cannot be read now.
+    """
+    headers = dict[Path, Identity]()
+    for file in files:
+        try:
+            headers[file] = identify(file)
+        except UnreadableData as error:
+            if error.may_pass:
+                raise
+    others = no_pictures(headers)
+    return {file: header for file, header in headers.items() if header.frames and file not in others}
+
+
+def primary_images(images: Headers, series: str) -> Headers:
+    """The images that make up a study: those of the configured series, else all but localizers and screen captures."""
+    if wanted := _series_names(series):
+        return {file: header for file, header in images.items() if _series_name(header.description) in wanted}
+    localizers = _three_plane_series(images)
+    return {
+        file: header
+        for file, header in images.items()
+        if header.series not in localizers and not _accompanies(file, header)
+    }
+
+
+def _accompanies(file: Path, header: Identity) -> bool:
+    if header.kind in (SCOUTS, SCREENS):
+        return True
+    if header.kind != CAPTURES:
+        return header.modality in CROSS_SECTIONAL and bool(LOCALIZER.search(header.description))
+    if header.modality in CROSS_SECTIONAL and not header.normal:
+        return True
+    return "SCREEN" in str(dcmread(file, specific_tags=["ImageType"]).get("ImageType", "")).upper()
+
+
+def _three_plane_series(images: Headers) -> set[str]:
+    """The series that have a few slices in each of three planes."""
+    axes = defaultdict[str, list[int]](list)
+    for header in images.values():
+        if header.normal and header.modality in CROSS_SECTIONAL:
+            axes[header.series].append(max(range(3), key=lambda axis: abs(header.normal[axis])))
+    counts = {series: [along.count(axis) for axis in range(3)] for series, along in axes.items()}
+    return {series for series, count in counts.items() if min(count) and max(count) <= MOST_LOCALIZER_SLICES}
+
+
+def has_gaps(images: Headers, used: Collection[Path]) -> bool:
+    """True if instance numbers are missing within a series of slices from which images were used."""
+    series = {images[file].series for file in used if file in images and images[file].modality not in VIEWS}
+    for name in series:
+        texts = [header.number for header in images.values() if header.series == name]
+        numbers = sorted({int(text) for text in texts if text.isdecimal()})
+        if len({after - before for before, after in pairwise(numbers)}) > 1:
+            return True
+    return False
+
+
+def request_digest(study: Path, images: Iterable[Path]) -> str:
+    """The digest of a set of images, as `results.jsonl` has it."""
+    return digest([study.name, *sorted(file.name for file in images)])
+
+
+def _series_name(description: str) -> str:
+    return digest([plain(description.strip())])
+
+
+def _series_names(series: str) -> set[str]:
+    return {_series_name(name) for name in series.split(JOINED) if name.strip()}
+
+
+@dataclass
+class Inventory:
+    """The images of a study that the listener has finished with.
+
+    Attributes:
+        images: the digests of their SOPInstanceUIDs, by the digest of their SeriesDescription.
+        requests: of a study that version 0.13 answered, nothing is known but these values of `request_digest`.
+    """
+
+    path: Path
+    images: dict[str, list[str]] = field(default_factory=dict)
+    requests: list[str] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, folder: Path, study: str) -> Inventory:
+        path = folder / "received" / f"{study}.json"
+        if not path.is_file():
+            return cls(path)
+        try:
+            content = json.loads(path.read_bytes())
+            refuse_newer(path, content, FORMAT, ReleaseError)
+            return cls(path, content["images"], content["requests"])
+        except (ValueError, KeyError, AttributeError) as error:
+            raise DataError(f"{path} is damaged", remedy="remove it, then send the whole study again") from error
+
+    def write(self) -> None:
+        write_json(self.path, {"format": FORMAT, "images": self.images, "requests": self.requests})
+
+    def instances(self, series: str) -> set[str]:
+        """The known images: those of the configured series, or all."""
+        wanted = _series_names(series) or self.images.keys()
+        return {instance for name in wanted for instance in self.images.get(name, ())}
+
+    def add(self, images: Headers) -> None:
+        known = self.instances("")
+        for file, header in images.items():
+            if file.stem not in known:
+                self.images.setdefault(_series_name(header.description), []).append(file.stem)
+
+    def covers_requests(self, study: Path, images: Headers) -> bool:
+        """True unless 0.13 answered about images that cannot be shown to be here, as the first ones of these."""
+        if not self.requests:
+            return True
+        ordered: Sequence[Path] = sorted(images, key=lambda file: (file.stat().st_mtime_ns, file.stat().st_ino))
+        return any(request_digest(study, ordered[:count]) in self.requests for count in range(len(ordered), 0, -1))
+
+
+def start_inventories(folder: Path, results: Results) -> None:
+    """Create `received/` if it is absent, with the studies that were answered without it."""
+    if (folder / "received").is_dir():
+        return
+    draft = folder / "received.new"
+    shutil.rmtree(draft, ignore_errors=True)
+    draft.mkdir()
+    requests = defaultdict[str, list[str]](list)
+    for line in results.answers():
+        requests[digest([line.study])].append(line.asked)
+    for study, digests in requests.items():
+        Inventory(draft / f"{study}.json", requests=digests).write()
+    draft.rename(folder / "received")

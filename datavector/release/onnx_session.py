@@ -1,0 +1,146 @@
+"""ONNX Runtime sessions: on the GPU where one works, and else on the CPU."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import io
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from threading import Lock
+from typing import Any
+
+import onnxruntime
+
+from datavector.errors import ReleaseError
+from datavector.release.parity_probes import ImageArray, Logits
+from datavector.utils.cpu_memory import available_cores
+
+CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
+FATAL = 4  # ONNX Runtime's log severity; its warnings about a missing CUDA library are no news to a client
+NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE of the driver
+
+
+class Runtime:
+    """Runs a model on the GPU, and on the CPU from the moment that the GPU fails. Threads may share it.
+
+    Attributes:
+        on_fallback: called with `description` if the GPU fails during inference.
+    Raises:
+        ReleaseError: as `open_model`.
+    """
+
+    def __init__(self, model: Path | bytes) -> None:
+        self.on_fallback: Callable[[str], None] = lambda _: None
+        self._gpu_failure = ""
+        self._lock = Lock()
+        self._cpu_session: onnxruntime.InferenceSession | None = None
+        self._model = b""  # kept while the GPU is in use: the file may be replaced before a fallback
+        try:
+            if _has_gpu():
+                self.session = self._open_on_gpu(model)
+                return
+        except Exception as error:  # ONNX Runtime's exceptions have no common base but this
+            self._gpu_failure = _first_line(error)
+        self.session = self._cpu_session = open_model(model)
+
+    @property
+    def description(self) -> str:
+        """The execution provider in use, and why a visible GPU is not; for the log."""
+        provider = CPU if self.session is self._cpu_session else CUDA
+        return f"runs on {provider}" + (f", as the GPU is unusable: {self._gpu_failure}" if self._gpu_failure else "")
+
+    def run(self, inputs: Mapping[str, Any]) -> list[Any]:
+        """All outputs of the model. What fails on the GPU is repeated on the CPU."""
+        session = self.session
+        try:
+            return list(session.run(None, inputs))
+        except Exception as error:
+            if session is self._cpu_session:
+                raise
+            return self._fall_back(inputs, error)
+
+    def _open_on_gpu(self, model: Path | bytes) -> onnxruntime.InferenceSession:
+        _load_cuda_libraries()
+        content = model.read_bytes() if isinstance(model, Path) else model
+        session = _session(content, [CUDA, CPU], optimised=True)
+        if CUDA not in session.get_providers():
+            raise RuntimeError(f"ONNX Runtime cannot load {CUDA}; check the driver, CUDA and cuDNN")
+        session.disable_fallback()  # its own fallback prints on standard output, among the predictions
+        self._model = content
+        return session
+
+    def _fall_back(self, inputs: Mapping[str, Any], failure: Exception) -> list[Any]:
+        with self._lock:
+            self._cpu_session = self._cpu_session or open_model(self._model)
+            outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
+            if self.session is not self._cpu_session:
+                self.session, self._gpu_failure, self._model = self._cpu_session, _first_line(failure), b""
+                self.on_fallback(self.description)
+            return outputs
+
+
+def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.InferenceSession:
+    """A session on the CPU for an ONNX file, or for its content.
+
+    Args:
+        optimised: False runs the graph node by node, as it is written.
+    Raises:
+        ReleaseError: there is no such file, or ONNX Runtime cannot load it.
+    """
+    if isinstance(model, Path) and not model.is_file():
+        raise ReleaseError(f"{model} does not exist", remedy="give the folder of a release")
+    try:
+        return _session(model, [CPU], optimised=optimised)
+    except Exception as error:  # its own exceptions have no common base but this
+        raise ReleaseError(
+            f"ONNX Runtime cannot load {model if isinstance(model, Path) else 'the model'} ({_first_line(error)})",
+            remedy="check it with `datavector verify`, or fetch the release again",
+        ) from error
+
+
+def onnx_logits(session: onnxruntime.InferenceSession, batches: Sequence[ImageArray]) -> list[Logits]:
+    """The logits of ONNX Runtime: one array of shape (images, classes) for each batch of images of one shape."""
+    return [session.run(["logits"], {"images": images})[0] for images in batches]
+
+
+def _session(model: Path | bytes, providers: list[str], *, optimised: bool) -> onnxruntime.InferenceSession:
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = FATAL
+    options.intra_op_num_threads = available_cores()
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
+    options.enable_cpu_mem_arena = False  # it would keep the memory of the largest image for good
+    if not optimised:
+        options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
+    with contextlib.redirect_stdout(io.StringIO()):  # it prints when it falls back
+        return onnxruntime.InferenceSession(model, options, providers=providers)
+
+
+def _has_gpu() -> bool:
+    """True if NVIDIA's driver has a GPU, and ONNX Runtime was built for CUDA.
+
+    Raises:
+        RuntimeError: the driver is there, but does not start.
+    """
+    if CUDA not in onnxruntime.get_available_providers():
+        return False
+    count = ctypes.c_int()
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+        status = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))
+    except (OSError, AttributeError):
+        return False
+    if status not in (0, NO_DEVICE):
+        raise RuntimeError(f"NVIDIA's driver fails with CUDA error {status}")
+    return count.value > 0
+
+
+def _load_cuda_libraries() -> None:
+    """Load the CUDA libraries that came as Python packages."""
+    onnxruntime.set_default_logger_severity(FATAL)
+    with contextlib.redirect_stdout(io.StringIO()):  # it prints the libraries that it misses
+        onnxruntime.preload_dlls()
+
+
+def _first_line(error: Exception) -> str:
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]

@@ -1,0 +1,1 @@
+"""General helpers: files, console, logging, names, and CPU and memory limits."""

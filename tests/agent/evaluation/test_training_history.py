@@ -1,0 +1,111 @@
+"""Who has taught a vector never tries a release, however the images grow, move or are read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from agent.evaluation.splits import split
+from agent.evaluation.training_history import Taught
+from agent.settings import AgentSettings
+from agent.state_folder import State
+from datavector.data import Images, Record
+from datavector.labels import Classes
+from tests.agent.conftest import DAMAGED, settings_of
+
+CLASSES = Classes("abc")
+
+
+def images(root: Path, patients: int) -> list[Record]:
+    """One of each patient; every class has as many."""
+    return [
+        Record(root / label / f"{number}" / "1.jpg", (label,), "", f"{label}{number}")
+        for label in CLASSES
+        for number in range(patients)
+    ]
+
+
+def divide(records: list[Record], settings: AgentSettings) -> dict[str, list[Record]]:
+    images = split(Images(records, CLASSES), settings)
+    return {name: [*images.part(name).records] for name in ("train", "val", "test")}
+
+
+def train(settings: AgentSettings, records: list[Record]) -> dict[str, list[Record]]:
+    """The parts of a training that the state folder then remembers."""
+    parts, state = divide(records, settings), State(settings.state)
+    Taught.read(state).learned(parts["train"] + parts["val"], settings.demand_data().folder, "0" * 64).write(state)
+    return parts
+
+
+def test_whoever_has_taught_is_never_tested_however_the_folder_grows(tmp_path: Path) -> None:
+    settings, taught, tested = settings_of(tmp_path, tmp_path / "data"), set[str](), []
+    for patients in (20, 30, 40, 60, 90):
+        parts = train(settings, images(tmp_path / "data", patients))
+        tested.append({record.group for record in parts["test"]})
+        taught |= {record.group for record in parts["train"] + parts["val"]}
+        assert not tested[-1] & taught
+        assert train(settings, images(tmp_path / "data", patients)) == parts, "the next start changes nothing"
+    assert [len(each) for each in tested] == [0, 18, 24, 36, 54]
+
+
+def test_taught_images_are_known_in_another_place_and_under_another_patient(tmp_path: Path) -> None:
+    settings, moved = settings_of(tmp_path, tmp_path / "data"), settings_of(tmp_path, tmp_path / "elsewhere")
+    (tmp_path / "data").mkdir()
+    (tmp_path / "elsewhere").mkdir()
+    before = train(settings, images(tmp_path / "data", 40))
+    renamed = [replace(record, group=f"P{record.group}") for record in images(tmp_path / "elsewhere", 60)]
+    after = divide(renamed, moved)
+    taught = {record.group for record in before["train"] + before["val"]}
+    assert after["test"]
+    assert not {record.group.removeprefix("P") for record in after["test"]} & taught
+
+
+def paint(folder: Path, names: Sequence[str]) -> list[Record]:
+    """An image of each patient: the same ones, whatever the patients are called."""
+    found = []
+    for number, name in enumerate(names):
+        path, pixels = folder / f"{name}.png", np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)
+        path.parent.mkdir(exist_ok=True)
+        Image.fromarray(pixels).save(path)
+        found.append(Record(path, (CLASSES[number % 3],), "", name))
+    return found
+
+
+def test_who_has_taught_is_known_by_the_picture_under_any_name(tmp_path: Path) -> None:
+    taught = Taught.read(State(tmp_path)).learned(paint(tmp_path / "old", ["P1", "P2"]), tmp_path / "old", "0" * 64)
+    again = paint(tmp_path / "new", ["X7", "X8", "X9"])
+    assert [taught.has(record, tmp_path / "new") for record in again] == [True, True, False]
+    assert not taught.lacks(again, tmp_path / "new")
+    assert taught.lacks(again[1:], tmp_path / "new")
+
+
+def test_a_picture_that_ends_in_a_margin_is_missed_by_its_name(tmp_path: Path) -> None:
+    records = paint(tmp_path / "data", ["P1", "P2"])
+    with records[0].path.open("ab") as file:
+        file.write(bytes(1 << 15))
+    taught = Taught.read(State(tmp_path)).learned(records, tmp_path / "data", "0" * 64)
+    assert taught.lacks(records[1:], tmp_path / "data")
+    assert not taught.lacks(records, tmp_path / "data")
+
+
+def test_images_that_are_gone_are_missed_until_all_is_withdrawn(tmp_path: Path) -> None:
+    records, state = paint(tmp_path / "data", ["P1", "P2", "P3"]), State(tmp_path)
+    Taught.read(state).learned(records, tmp_path / "data", "0" * 64).write(state)
+    assert Taught.read(state).lacks(records[1:], tmp_path / "data")
+    assert not Taught.read(state).lacks(records, tmp_path / "data")
+    after = Taught.read(state).withdrawn().learned(records[1:], tmp_path / "data", "1" * 64)
+    assert not after.lacks(records[1:], tmp_path / "data")
+    assert after.has(records[0], tmp_path / "data"), "others' models may have learnt from it"
+
+
+@pytest.mark.parametrize("content", DAMAGED)
+def test_a_damaged_memory_claims_nothing(tmp_path: Path, content: bytes) -> None:
+    State(tmp_path).taught.write_bytes(content)
+    found = Taught.read(State(tmp_path))
+    assert not found.images
+    assert not found.whole

@@ -1,0 +1,85 @@
+"""The ledger, as somebody reads it who inspects what left."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from agent.ledger_report import print_entry, print_ledger
+from agent.state_folder import State
+from agent.transport.disclosure_ledger import What
+from agent.transport.upload import upload
+from datavector.errors import UsageError
+from datavector.evaluation.roc import BINS
+from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, VisitReport
+from tests.serving import announce, write_tau
+
+
+@pytest.fixture
+def state(receiver, small_base, connect, tmp_path):
+    """A state folder after an upload, a visit and a withdrawal."""
+    folder = tmp_path / "state"
+    kept = folder / "bases" / small_base.digest.removeprefix("sha256:")
+    kept.parent.mkdir(parents=True)
+    kept.symlink_to(small_base.path)
+    client = connect(receiver.address)
+    client.ledger = State(folder).ledger
+    tau = write_tau(State(folder).vector, small_base, seed=1)
+    upload(client, tau, announce(tau, small_base))
+    scores = np.zeros((2, 2, BINS), dtype=int)
+    scores[:, 0, 5], scores[:, 1, 80] = (2, 7), (7, 2)
+    counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist())
+    sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
+    report = VisitReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
+    report.groups.add(trait="sex", value="female", scores=counts.scores)
+    with client.ledger.sending(What.VISIT, to="site", base=small_base.digest, said=MessageToDict(report)):
+        pass
+    client.withdraw(reason="a trial")
+    return State(folder)
+
+
+def test_each_line_has_a_number_that_shows_what_was_sent(state, small_base, capsys):
+    print_ledger(state, as_json=False)
+    printed = [line.split() for line in capsys.readouterr().out.splitlines()]
+    lines = {f"{step} {what}": int(number) for number, _, step, what, *_ in printed}
+
+    def show(what: str) -> str:
+        print_entry(state, lines[what])
+        return capsys.readouterr().out
+
+    assert "6  a" in show("sending announcement")
+    vector = show("sending vector")
+    assert all(spec.name in vector for spec in small_base.layout.tensors)
+    visit = show("sending visit")
+    assert "7  a -> a" in visit
+    assert "2  b -> a" in visit
+    assert "few  b" in visit
+    assert visit.count("0       7  a, 0.966 to 0.973") == 2
+    assert "Those of them whose sex is female, by their score for each class" in visit
+    assert "What people say of the images (labels): two readers" in visit
+    assert "4.25" in visit
+    assert '"reason": "a trial"' in show("sending withdrawal")
+
+
+@pytest.mark.parametrize(
+    ("what", "said", "shown"),
+    [
+        (What.ANNOUNCEMENT, {"sha256": "ab", "sampleCount": "9"}, "It announces vector ab, trained on 9 images:\n"),
+        (What.ANNOUNCEMENT, None, "did not keep what was said"),
+        (What.VISIT, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
+        (What.VISIT, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
+        (What.VISIT, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
+    ],
+)
+def test_lines_of_older_and_newer_versions_are_shown(state, small_base, capsys, what, said, shown):
+    state.ledger.decide("rejoin")
+    with state.ledger.sending(what, to="site", base=small_base.digest, said=said):
+        pass
+    print_entry(state, len(state.ledger.entries()) - 1)
+    assert shown in capsys.readouterr().out
+
+
+def test_a_line_that_is_not_there_is_a_wrong_use(state):
+    with pytest.raises(UsageError, match="has no line 99"):
+        print_entry(state, 99)

@@ -1,0 +1,129 @@
+"""Taking back, taking part again, and fetching a release, as a person asks for them."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+
+import pytest
+
+from agent import runtime
+from agent import withdrawal as consent
+from agent.settings import AgentSettings, Tls
+from agent.state_folder import State
+from agent.training import preflight
+from datavector.errors import AlreadyWithdrawn, CertificateError, Interrupted, TryAgain, Unreachable, UsageError
+from tests.agent.conftest import DAMAGED, settings_of
+
+DIGEST = f"sha256:{'a' * 64}"
+
+
+@pytest.fixture
+def settings_for(authority, tmp_path):
+    """Settings of north for an aggregator's address; its state folder is there. Signals are handled as before."""
+    (tmp_path / "state").mkdir()
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+
+    def make(address, state=tmp_path / "state"):
+        tls = Tls(certificate=authority / "north.crt", key=authority / "north.key", ca=authority / "ca.crt")
+        return AgentSettings(hospital="north", aggregator=address, state=state, tls=tls)
+
+    yield make
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+def decisions(settings):
+    entries = State(settings.state).ledger.entries()
+    return [(entry.what, entry.base) for entry in entries if entry.state == "decided"]
+
+
+@pytest.mark.parametrize("base", ["dermatology", DIGEST.upper(), DIGEST[:-1], DIGEST + "\n", DIGEST[7:]])
+def test_what_is_no_digest_of_a_base_is_refused_before_anything_is_decided(settings_for, base):
+    settings = settings_for("localhost:1")
+    with pytest.raises(UsageError, match=f"--base {re.escape(base)} is no digest"):
+        consent.withdraw(settings, base_digest=base, reason="")
+    with pytest.raises(UsageError, match="leave --base out"):
+        consent.rejoin(State(settings.state), base_digest=base)
+    assert decisions(settings) == []
+
+
+def test_a_withdrawal_names_the_base_that_it_is_about(receiver, settings_for, capsys):
+    settings = settings_for(receiver.address)
+    consent.withdraw(settings, base_digest=DIGEST, reason="")
+    assert f"nothing for {DIGEST} leaves from here any more" in capsys.readouterr().out
+    consent.rejoin(State(settings.state), base_digest=DIGEST)
+    assert f"takes part again for {DIGEST};" in capsys.readouterr().out
+    consent.withdraw(settings, base_digest="", reason="")
+    assert "nothing leaves from here any more" in capsys.readouterr().out
+    assert decisions(settings) == [("withdrawal", DIGEST), ("rejoin", DIGEST), ("withdrawal", "")]
+
+
+def test_a_withdrawal_is_asked_about_with_what_it_does_and_no_leaves_everything(receiver, settings_for, capsys):
+    settings, asked = settings_for(receiver.address), []
+    consent.withdraw(settings, base_digest="", reason="", confirm=lambda what: bool(asked.append(what)))
+    assert asked == ["this takes back for ever: nothing is there\nand revokes: no model"]
+    assert "nothing was withdrawn" in capsys.readouterr().out
+    State(settings.state).ledger.demand_consent(DIGEST)
+
+
+def test_a_withdrawal_from_a_folder_with_other_files_is_refused(settings_for):
+    settings = settings_for("localhost:1")
+    (settings.state / "notes.txt").touch()
+    with pytest.raises(UsageError, match=r"holds other files \(notes.txt\)"):
+        consent.withdraw(settings, base_digest="", reason="")
+    assert [path.name for path in settings.state.iterdir()] == ["notes.txt"]
+
+
+def test_after_a_withdrawal_from_an_empty_folder_it_is_the_agents(receiver, settings_for):
+    settings = settings_for(receiver.address)
+    consent.withdraw(settings, base_digest="", reason="")
+    preflight.state(settings)
+
+
+def test_a_withdrawal_from_a_folder_that_is_not_there_is_refused_and_makes_none(receiver, settings_for, tmp_path):
+    settings = settings_for(receiver.address, state=tmp_path / "typo")
+    with pytest.raises(UsageError, match=f"{tmp_path}/typo is no folder; give the agent's own with --state"):
+        consent.withdraw(settings, base_digest="", reason="")
+    assert not settings.state.exists()
+
+
+def test_a_withdrawal_that_nobody_answers_gives_up_and_says_what_holds_and_what_does_not(settings_for, monkeypatch):
+    monkeypatch.setattr(consent, "WITHDRAW_SECONDS", 0)
+    settings = settings_for("localhost:1")
+    with pytest.raises(Unreachable, match=r"nothing leaves from here any more, but .* NOT been told") as caught:
+        consent.withdraw(settings, base_digest="", reason="")
+    assert caught.value.exit_code == 1
+    assert caught.value.remedy.startswith("check the address")
+    assert "run `datavector withdraw` again" in caught.value.remedy
+    with pytest.raises(AlreadyWithdrawn):
+        State(settings.state).ledger.demand_consent(DIGEST)
+
+
+def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, cut_link, authority, monkeypatch):
+    monkeypatch.setattr(runtime, "say", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    with pytest.raises(Interrupted, match=r"NOT been told yet.*; run `datavector withdraw` again"):
+        consent.withdraw(settings_for("localhost:1"), base_digest="", reason="")
+    link = cut_link("localhost:1")
+    link.hang_up(100, authority)
+    with pytest.raises(CertificateError, match="NOT been told yet"):
+        consent.withdraw(settings_for(link.address), base_digest="", reason="")
+
+
+def test_a_second_agent_on_a_state_folder_is_to_try_again_for_the_first_may_be_ending(tmp_path):
+    with runtime.only_agent(State(tmp_path)):
+        with (
+            pytest.raises(TryAgain, match="another agent uses the state folder") as refusal,
+            runtime.only_agent(State(tmp_path)),
+        ):
+            pytest.fail("two agents work in one folder")
+        assert refusal.value.exit_code == 1  # 2 would fail a Job for good
+    with runtime.only_agent(State(tmp_path)):
+        pass
+
+
+@pytest.mark.parametrize("content", DAMAGED)
+def test_a_damaged_policy_is_as_good_as_none(tmp_path, content):
+    State(tmp_path).policy.write_bytes(content)
+    assert runtime.last_policy(settings_of(tmp_path)) is None

@@ -1,0 +1,228 @@
+"""A hospital looks at a release: what leaves, and what its own settings forbid."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from agent.settings import VisitSettings
+from agent.training.evaluation_visit import Visitor
+from agent.transport.disclosure_ledger import Entry, read_ledger
+from datavector.artifacts.safetensors_io import FLOAT
+from datavector.backbones.factory import build, load_file
+from datavector.data import Decoded
+from datavector.evaluation.patient_counts import Flow
+from datavector.head.ridge import sum_features
+from datavector.release.ood import Familiar
+from datavector.training.inference import Answers, ask
+from datavector.wire.v1.exchange_pb2 import BeginVisitReply
+from tests.agent.conftest import BODY, VERSION, AggregationSite
+from tests.datavector.training.samples import noisy_colours
+
+VALIDATION = noisy_colours(9, 2)
+
+
+@pytest.fixture
+def look(site: AggregationSite, train_set: Decoded, tmp_path: Path) -> Callable[..., str]:
+    """North looks at what it is shown: `look(shown, a_day=1)`; the answer is what the site said."""
+
+    def visit(
+        shown: BeginVisitReply,
+        *,
+        validation: Decoded = VALIDATION,
+        announced: Sequence[int] = (9, 9, 8),
+        **settings: Any,
+    ) -> str:
+        images = {"train": train_set, "val": validation}
+        records = [replace(record, split=split) for split, part in images.items() for record in part.records]
+        visitor = Visitor(
+            settings=VisitSettings(**{"smallest_class": 3, **settings}),
+            client=site.client,
+            ledger=site.client.ledger,
+            base=site.base,
+            vector=site.vector,
+            announced=announced,
+            load_images=images.__getitem__,
+            held_out="val",
+            page=tmp_path / "page.html",
+            device=torch.device("cpu"),
+            records=records,
+        )
+        if visitor.waits(shown):
+            return "enough"
+        said = visitor.look(shown, tmp_path / "visit")
+        assert list((tmp_path / "visit").glob("*")) == [], "the weights are removed"
+        return said
+
+    return visit
+
+
+def visits(site: AggregationSite) -> list[Entry]:
+    return [entry for entry in read_ledger(site.client.ledger.path) if entry.what == "visit"]
+
+
+def test_what_leaves_are_counts_of_held_out_images_and_sums_over_training_images_in_the_directions(
+    site, look, train_set
+):
+    said = look(site.release())
+    assert said.startswith("its sums make the next version's last layer")
+    store, network = site.receiver.store, build(site.base)
+    load_file(network, site.base, store.weights(VERSION))
+    expected = ask(network, site.base, VALIDATION.images).confusion(VALIDATION.labels)
+    np.testing.assert_array_equal(store.trials(VERSION)["north"].counts.confusion, expected)
+    features = ask(network, site.base, train_set.images).features.numpy() @ store.directions(BODY).T
+    sums, found = sum_features(features, train_set.labels, 3), store.sums(BODY, "north")
+    for kind in ("counts", "sums", "second"):
+        np.testing.assert_allclose(getattr(found, kind), getattr(sums, kind), rtol=1e-4, atol=1e-5)
+    assert np.abs(sums.sums).max() > 0.01
+
+
+def test_the_ledger_has_every_number_that_leaves(site, look):
+    look(site.release())
+    sending, sent = visits(site)
+    assert (sending.state, sending.version, sending.base) == ("sending", VERSION, site.base.digest)
+    assert (sent.state, sent.sha256, sent.said) == ("sent", sending.sha256, None)
+    assert set(sending.said) == {"version", "validation", "sums", "touched", "patients"}
+    assert sum(map(int, sending.said["validation"]["images"])) == len(VALIDATION)
+    assert [int(count) for count in sending.said["sums"]["counts"]] == [9, 9, 8]
+    assert sending.said["sums"]["second"] == site.receiver.store.sums(BODY, "north").second.ravel().tolist()
+
+
+def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, look):
+    shown, network = site.release(), build(site.base)
+    load_file(network, site.base, site.receiver.store.weights(VERSION))
+    answers = ask(network, site.base, VALIDATION.images)
+    lengths = np.linalg.norm(answers.features.numpy(), axis=1)
+    far, none = lengths > np.sort(lengths)[-3], np.empty((0, site.base.features), FLOAT)
+    shown.familiar = Familiar(none[:0].sum(axis=0), none, float(np.sort(lengths)[-3:-1].mean() ** -2)).pack()
+    look(shown, smallest_class=3)
+    counts = site.receiver.store.trials(VERSION)["north"].counts
+    labels = VALIDATION.labels.numpy()
+    assert counts.refused.tolist() == np.bincount(labels[far], minlength=3).tolist()
+    known = ~far
+    np.testing.assert_array_equal(
+        counts.confusion, Answers(*(each[known] for each in vars(answers).values())).confusion(VALIDATION.labels[known])
+    )
+    assert site.receiver.store.trials(VERSION)["north"].flow == Flow(taught=27, held_out=9, left_out=0)
+
+
+def test_a_damaged_description_of_what_is_familiar_is_refused(site, look):
+    shown = site.release()
+    shown.familiar = b"1234567"
+    assert refused(site, look(shown)).startswith("what a release takes to be familiar is damaged")
+
+
+def test_a_class_with_few_images_is_in_no_sum(site, look):
+    look(site.release(directions=2), smallest_class=9)
+    assert site.receiver.store.sums(BODY, "north").counts.tolist() == [9, 9, 0]
+
+
+def test_nothing_is_told_of_classes_with_few_patients_held_out(site, look):
+    said = look(site.release(directions=0), smallest_class=4)
+    assert said == "nothing new; no figures are told, as no class has 4 patients held out"
+    assert set(visits(site)[0].said) == {"version"}
+
+
+@pytest.mark.parametrize(("kept", "counted"), [([0, 3, 6, 9, 1, 4, 7, 2, 5], 9), ([0, 3, 6, 9, 1, 4], 4)])
+def test_patients_of_rare_classes_count_together_or_are_said_to_be_left_out(site, look, kept, counted):
+    every = noisy_colours(12, 2)
+    records = tuple(every.records[image] for image in kept)
+    look(site.release(), smallest_class=4, validation=Decoded(every.images[kept], every.labels[kept], records, ()))
+    trial = site.receiver.store.trials(VERSION)["north"]
+    assert (trial.counts.patients, trial.counts.confusion.sum()) == (counted, 4)
+    left_out = 0 if counted == len(kept) else 4
+    assert trial.flow == Flow(taught=28, held_out=counted + left_out, left_out=left_out), "of 26 and 2, rounded up"
+
+
+def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
+    look(site.release(directions=2), announced=(9, 0, 8), smallest_class=1)
+    assert site.receiver.store.sums(BODY, "north").counts.tolist() == [9, 0, 8]
+
+
+def test_in_more_directions_than_an_eighth_of_its_images_a_hospital_sums_nothing(site, look):
+    assert look(site.release(directions=4)) == "its counts on 9 patients are in the evaluation"
+    assert set(visits(site)[0].said) == {"version", "validation", "touched", "patients"}
+
+
+def test_without_held_out_images_there_are_sums_alone(site, look, train_set):
+    none = Decoded(train_set.images[:0], train_set.labels[:0], (), ())
+    said = look(site.release(), validation=none)
+    assert said.startswith("its sums make the next version's last layer, with another hospital's; no figures are told")
+    assert set(visits(site)[0].said) == {"version", "sums"}
+
+
+def test_what_was_fetched_of_an_earlier_release_is_removed_and_of_this_one_used(site, look, tmp_path):
+    shown = site.release()
+    content = site.receiver.store.weights(VERSION).read_bytes()
+    (tmp_path / "visit").mkdir()
+    for sha256, half in {"0" * 64: b"old", shown.weights.sha256: content[:-1000]}.items():
+        (tmp_path / "visit" / f".weights.safetensors.{sha256[:16]}.part").write_bytes(half)
+    look(shown)
+    assert site.receiver.metric("fetched_bytes_total") == 1000
+
+
+# --- What is not looked at ------------------------------------------------------------------------------------
+
+
+def refused(site: AggregationSite, said: str) -> str:
+    """The reason, which is all that left."""
+    told = visits(site)[-2].said
+    assert set(told) == {"version", "refusal"}
+    assert said == f"not looked at: {told['refusal']}; told the site so (noted)"
+    return told["refusal"]
+
+
+@pytest.mark.parametrize(
+    ("far", "says"),
+    [
+        (
+            {"weights": 11},
+            r"its weights are 11 times as far from the base model as this hospital's own, and .* allows 10",
+        ),
+        ({"statistics": 12}, "its BatchNorm statistics are 12 times as far"),
+        ({"weights": np.nan}, "its weights are nan times as far"),
+    ],
+)
+def test_a_release_that_is_far_from_the_base_model_is_not_run_on_any_image(site, look, far, says, monkeypatch):
+    monkeypatch.setattr("agent.training.evaluation_visit.ask", pytest.fail)
+    assert re.match(says, refused(site, look(site.release(**far))))
+
+
+def with_directions(shown: BeginVisitReply, directions: np.ndarray) -> BeginVisitReply:
+    shown.directions = directions.astype(FLOAT).tobytes()
+    return shown
+
+
+def test_directions_that_are_not_orthonormal_are_refused(site, look):
+    """One very long one would give single images away."""
+    shown = site.release()
+    directions = site.receiver.store.directions(BODY)
+    for wrong in (1.01 * directions, directions[[0, 0]], np.nan * directions):
+        assert refused(site, look(with_directions(shown, wrong))).startswith("its directions are not orthonormal")
+
+
+def test_directions_of_another_network_are_refused(site, look):
+    reason = refused(site, look(with_directions(site.release(), np.eye(3, 7))))
+    assert reason.startswith("its directions are not of this base model's features")
+
+
+def test_a_release_of_another_base_model_is_refused(site, look):
+    shown = site.release()
+    shown.base_digest = f"sha256:{'0' * 64}"
+    assert refused(site, look(shown)).startswith("it is of another base model")
+
+
+def test_a_hospital_looks_no_more_often_a_day_than_it_allows(site, look):
+    shown = site.release()
+    look(shown, a_day=1)
+    assert look(shown, a_day=1) == "enough"
+    shown.base_digest = f"sha256:{'0' * 64}"
+    refused(site, look(shown, a_day=2))
+    assert look(shown, a_day=2) != "enough", "refusals are no looks"

@@ -1,0 +1,248 @@
+"""A guest looks at a release: what leaves, and that its guarantee holds for all looks together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from google.protobuf.json_format import ParseDict
+
+from agent.ledger_report import promise
+from agent.settings import VisitSettings
+from agent.training import preflight
+from agent.training.private_visit import Guest
+from agent.transport.client import Client
+from agent.transport.disclosure_ledger import Ledger, What
+from agent.transport.privacy_budget import Budget, spent
+from aggregator.receiver.metrics import Metrics
+from aggregator.receiver.private_visits import SETTLED, GuestVisits
+from aggregator.resources.common import utc_now
+from aggregator.resources.version import ModelVersion
+from aggregator.store.private_statistics import GuestBook
+from datavector.data import Decoded
+from datavector.differential_privacy import auroc_at
+from datavector.errors import AlreadyWithdrawn, DataError, Unreachable, UsageError
+from datavector.head.private_statistics import Frame
+from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
+from tests.agent.conftest import BODY, VERSION, AggregationSite, settings_of
+
+BUDGET = Budget(0.7, 4)
+
+
+@pytest.fixture
+def client(site: AggregationSite, connect: Callable[..., Client]) -> Client:
+    """South, which is a guest; north's vector makes the release."""
+    site.release()
+    GuestBook(site.receiver.store.root).save_frame(BODY, Frame(np.zeros(3), 5.0))
+    return connect(site.receiver.address, "south")
+
+
+@pytest.fixture
+def guest(client: Client, site: AggregationSite, train_set: Decoded) -> Guest:
+    patients = tuple(replace(each, group=f"patient {place}") for place, each in enumerate(train_set.records))
+    return Guest(
+        budget=BUDGET,
+        client=client,
+        ledger=client.ledger,
+        base=site.base,
+        load_images=lambda: replace(train_set, records=patients),
+        advance=lambda show, done, total: show(done, total),
+        device=torch.device("cpu"),
+    )
+
+
+def come_by(guest: Guest, folder: Path) -> str:
+    """What the agent would say; "nothing new" if the site asks for nothing."""
+    begun = guest.client.begin_visit(as_guest=True)
+    return (guest.waits(begun) or guest.look(begun, folder)) if begun.version else "nothing new"
+
+
+def another_network(site: AggregationSite, number: int) -> None:
+    """Has a newer release, of another network."""
+    store, (first, *_) = site.receiver.store, site.receiver.records.versions()
+    body = f"{number}" * 64
+    spec = first.spec.model_copy(update={"body": body, "inputs_hash": body})
+    known = {"metadata": {"name": f"newer-{number}"}, "spec": spec.model_dump(mode="json", by_alias=True)}
+    status = {"phase": "Ready", "readyAt": f"2026-12-{10 + number}T00:00:00Z"}
+    site.receiver.registry.add(ModelVersion.parse({**known, "status": status}))
+    site.receiver.publish()
+    store.version(f"newer-{number}").mkdir(exist_ok=True)
+    store.weights(f"newer-{number}").write_bytes(store.weights(VERSION).read_bytes())
+    store.save_directions(body, store.directions(BODY))
+    GuestBook(store.root).save_frame(body, Frame(np.zeros(3), 5.0))
+
+
+@pytest.fixture
+def every_day(monkeypatch):
+    """Each look seems to be of another day."""
+    monkeypatch.setattr("agent.transport.disclosure_ledger.is_of_late", lambda _: False)
+
+
+def test_nothing_leaves_but_noisy_sums(guest, site, tmp_path):
+    assert "the guarantee suffices for 3 of 4 looks more" in come_by(guest, tmp_path)
+    sending, sent = guest.ledger.entries()
+    assert (sending.state, sending.said.keys(), sending.bytes < 200) == ("sending", {"version", "guest"}, True)
+    assert (sent.state, sent.sha256) == ("sent", sending.sha256)
+    book, report = GuestBook(site.receiver.store.root), ParseDict(sending.said, VisitReport())
+    (stored,) = book.read(BODY, {"south": f"sha256:{sending.sha256}"}).sums.values()
+    assert stored.counts.tolist() == list(report.guest.counts)
+    assert stored.sums.ravel().tolist() == list(report.guest.sums)
+    assert come_by(guest, tmp_path) == "nothing new"
+    assert not list(tmp_path.glob("weights*"))
+
+
+def test_a_network_sees_each_patient_as_if_there_were_no_other(guest, tmp_path, monkeypatch):
+    monkeypatch.setattr("datavector.differential_privacy.draw_noise", lambda _: 0)
+    begun, every = guest.client.begin_visit(as_guest=True), guest.load_images()
+
+    def summed(first: int, last: int) -> np.ndarray:
+        part = replace(every, images=every.images[first:last], labels=every.labels[first:last])
+        part = replace(part, records=every.records[first:last])
+        return replace(guest, load_images=lambda: part)._sum(begun, tmp_path / "weights").sums
+
+    np.testing.assert_array_equal(summed(0, 26), sum(summed(each, each + 1) for each in range(26)))
+
+
+def test_all_looks_together_tell_no_more_than_was_promised(guest, site, tmp_path, every_day):
+    for number in range(1, 6):
+        said = come_by(guest, tmp_path)
+        assert ("the guarantee suffices" if number < 5 else "too little is left of the guarantee") in said
+        another_network(site, number)
+    assert auroc_at(spent(guest.ledger.entries())) == pytest.approx(0.7, abs=1e-4)
+    assert "with an AUROC above 0.70, whatever else he knows (epsilon 3.11," in promise(guest.ledger.entries())
+    assert Budget(0.6, 4).left(guest.ledger.entries()) == 0
+
+
+def test_a_guest_looks_once_a_day(guest, site, tmp_path):
+    come_by(guest, tmp_path)
+    another_network(site, 1)
+    assert come_by(guest, tmp_path) == "newer-1 is looked at later: a guest looks once a day"
+
+
+def test_a_report_whose_answer_got_lost_is_sent_again_as_it_was(guest, site, tmp_path, monkeypatch):
+    with monkeypatch.context() as cut:
+        cut.setattr(guest.client, "complete_visit", lost := _losing(guest.client))
+        with pytest.raises(Unreachable):
+            come_by(guest, tmp_path)
+    assert lost.reached
+    GuestBook(site.receiver.store.root).erase("south", _All())  # as if it had not arrived
+    assert "3 of 4 looks" in come_by(guest, tmp_path)
+    assert len({entry.sha256 for entry in guest.ledger.entries()}) == 1
+
+
+def test_what_was_spent_survives_a_lost_state_folder(guest, site, tmp_path, every_day):
+    come_by(guest, tmp_path)
+    another_network(site, 1)
+    anew = replace(guest, ledger=Ledger(tmp_path / "new" / "ledger.jsonl"))
+    anew.client.ledger = anew.ledger
+    (policy,) = anew.client.describe().policies
+    assert preflight.guarantee(VisitSettings(guarantee=0.7), anew.ledger, policy) == "AUROC 0.7, 3 of 4 looks left"
+    assert "the guarantee suffices for 2 of 4 looks more" in come_by(anew, tmp_path)
+
+
+def test_sums_that_were_taken_back_are_gone_and_never_taken_again(guest, site, tmp_path):
+    come_by(guest, tmp_path)
+    report = ParseDict(guest.ledger.entries()[0].said, VisitReport())
+    assert len(guest.client.withdraw().vectors) == 1
+    assert not list(site.receiver.store.root.glob("visits/*/guests/*"))
+    with pytest.raises(AlreadyWithdrawn):
+        guest.client.complete_visit(report, site.base)
+
+
+def test_a_guest_becomes_a_hospital_like_others_only_if_a_person_says_so(guest, site, tmp_path):
+    policy = PolicyInfo(base_digest=site.base.digest)
+    assert not preflight.was_guest(guest.ledger, policy)
+    BUDGET.note(guest.ledger)
+    come_by(guest, tmp_path)
+    assert preflight.was_guest(guest.ledger, policy)
+    (asked,) = guest.client.describe().policies
+    assert preflight.was_guest(Ledger(tmp_path / "new" / "ledger.jsonl"), asked), "the site knows"
+    with pytest.raises(UsageError, match=r"without visits\.guarantee all that it has learnt would leave"):
+        preflight.guarantee(VisitSettings(), guest.ledger, policy)
+    guest.ledger.decide(What.REJOIN)
+    assert not preflight.was_guest(guest.ledger, asked)
+    with guest.ledger.sending("vector", to="site"):
+        pass
+    assert promise(guest.ledger.entries()).startswith("Apart from what lines 5 tell of, without a guarantee: from what")
+
+
+def test_what_an_older_agent_sent_is_not_promised(guest, tmp_path):
+    ledger = guest.ledger
+    with ledger.sending(What.VISIT, to="site"):  # it did not keep what was said
+        pass
+    with ledger.sending(What.VISIT, to="site", said={"version": "a", "refusal": "no images"}):
+        pass
+    with ledger.sending(What.PREVIEW, to="site"):
+        pass
+    come_by(guest, tmp_path)
+    assert promise(ledger.entries()).startswith("Apart from what lines 1 tell of, without a guarantee: from what")
+
+
+def test_what_was_told_already_cannot_be_promised_away(guest, site, tmp_path):
+    come_by(guest, tmp_path)
+    with pytest.raises(UsageError, match=r"already tells with an AUROC of 0\.603"):
+        preflight.guarantee(VisitSettings(guarantee=0.6), guest.ledger, PolicyInfo(base_digest=site.base.digest))
+
+
+def test_guests_are_asked_once_hospitals_have_trained_on_or_after_a_day(client, site):
+    records, (version,) = site.receiver.records, site.receiver.records.versions()
+    visits = GuestVisits(site.receiver.store, records, Metrics(), lambda: None)
+    assert visits.wanted("south", version, 0)
+    assert not visits.wanted("south", version, 1)
+    older = version.status.model_copy(update={"ready_at": utc_now() - SETTLED - timedelta(minutes=1)})
+    records.versions = lambda: [version.model_copy(update={"status": older})]
+    assert visits.wanted("south", version, 1)
+    assert not visits.wanted("north", version, 1), "its vector is there"
+
+
+def test_guests_are_not_asked_for_a_policy_that_is_gone(client, site):
+    registry = site.receiver.registry
+    (policy,) = registry.policies()
+    assert client.begin_visit(policy.name, as_guest=True).version
+    registry.remove(policy)
+    site.receiver.publish()
+    assert not client.begin_visit(policy.name, as_guest=True).version
+
+
+def test_an_older_site_gets_nothing(guest, site):
+    begun = guest.client.begin_visit()  # it does not know guests, and shows what hospitals look at
+    assert begun.version
+    assert "nothing leaves" in guest.waits(begun)
+
+
+def test_a_guarantee_that_could_not_hold_is_refused_before_anything_leaves(site, records, tmp_path):
+    settings: Any = VisitSettings(guarantee=0.7)
+    policy = PolicyInfo(base_digest=site.base.digest)
+    with pytest.raises(UsageError, match="would not cover it; take it back first"):
+        preflight.guarantee(settings, site.client.ledger, policy)
+    ledger = Ledger(tmp_path / "ledger.jsonl")
+    assert preflight.guarantee(settings, ledger, policy) == "AUROC 0.7, 4 of 4 looks left"
+    assert "it does not cover vectors" in preflight.guarantee(settings, ledger, PolicyInfo(last_sequence=1))
+    own = settings_of(tmp_path / "state", tmp_path / "data").model_copy(update={"visits": settings})
+    preflight.state(own)
+    with pytest.raises(DataError, match=r"visits\.guarantee needs a table as CSV, and .*data is none"):
+        preflight.data(own, site.base)
+
+
+class _All:
+    def __contains__(self, _: object) -> bool:
+        return True
+
+
+def _losing(client: Client) -> Any:
+    """Sends a report, and loses the answer."""
+    send = client.complete_visit
+
+    def lose(*given: object) -> None:
+        send(*given)
+        lose.reached = True
+        raise Unreachable("cut", remedy="try again")
+
+    lose.reached = False
+    return lose

@@ -1,0 +1,55 @@
+from __future__ import annotations
+
+from datetime import time
+from threading import Event
+
+import pytest
+
+from agent.training.time_window import Until, are_now, unknown_zone
+
+
+@pytest.mark.parametrize(
+    ("hours", "at", "within"),
+    [
+        ("", "12:00", True),
+        ("20:00-06:00", "19:59", False),
+        ("20:00-06:00", "20:00", True),
+        ("20:00-06:00", "05:59", True),
+        ("20:00-06:00", "06:00", False),
+        ("08:00-17:30", "17:29", True),
+        ("08:00-17:30", "03:00", False),
+        ("00:00-00:00", "03:00", True),
+    ],
+)
+def test_hours_may_go_over_midnight(hours, at, within):
+    assert are_now(hours, time.fromisoformat(at)) is within
+
+
+@pytest.mark.parametrize(
+    ("zone", "unknown"),
+    [
+        ("", ""),
+        ("UTC", ""),
+        ("Europe/Berlin", ""),
+        (":Europe/Berlin", ""),
+        ("CET-1CEST,M3.5.0,M10.5.0/3", ""),
+        ("<+03>-3", ""),
+        ("Europe/Berln", "Europe/Berln"),
+        ("Berlin", "Berlin"),
+    ],
+)
+def test_a_time_zone_that_nobody_knows_is_found(monkeypatch, tmp_path, zone, unknown):
+    (tmp_path / "Europe").mkdir()
+    (tmp_path / "Europe" / "Berlin").touch()
+    monkeypatch.setattr("agent.training.time_window.TZPATH", (str(tmp_path),))
+    monkeypatch.setenv("TZ", zone)
+    assert unknown_zone() == unknown
+
+
+def test_a_training_pauses_when_its_hours_are_over(monkeypatch):
+    stop = Until(Event(), "20:00-06:00")
+    monkeypatch.setattr("agent.training.time_window.are_now", lambda _: True)
+    assert not stop.is_set()
+    monkeypatch.setattr("agent.training.time_window.are_now", lambda _: False)
+    assert stop.is_set()
+    assert stop.wait(0)

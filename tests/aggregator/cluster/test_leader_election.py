@@ -1,0 +1,54 @@
+"""One operator a namespace."""
+
+from __future__ import annotations
+
+import time
+
+from aggregator.cluster.job_manifests import JobDefaults, merge_job
+from aggregator.cluster.leader_election import EXPIRY_SECONDS
+from aggregator.resources.policy import JobSettings
+from tests.aggregator.samples import policy, vector, version
+from tests.cluster.aggregation import RunningOperator, manifest, waiting_for
+
+POD = merge_job(version(policy(), vector("north")), JobSettings(), JobDefaults("image", "store"))["spec"]["template"][
+    "spec"
+]
+
+
+def test_a_second_operator_waits_says_so_and_takes_over_and_one_that_loses_the_lease_ends(
+    space, store, start_operator, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("HOSTNAME", "first")
+    first = start_operator()
+    space.apply(manifest(policy(base="small")))
+    space.until(lambda: waiting_for(space), why=first.tail)
+    monkeypatch.setenv("HOSTNAME", "second")
+    kubeconfig = space.cluster.kubeconfig_of(space.name, "datavector-operator")
+    second = RunningOperator(kubeconfig, space, store.root, tmp_path / "second.log")
+    try:
+        space.until(lambda: "another operator, first, looks after the namespace" in second.tail(), why=second.tail)
+        first.close()
+        space.patch("mergepolicies/brain", {"spec": {"suspend": True}})
+        space.until(lambda: waiting_for(space).startswith("suspended"), why=second.tail)
+        space.patch("leases/datavector-operator", {"spec": {"holderIdentity": "third"}})
+        space.until(lambda: not second.running, why=second.tail)
+        assert "another operator, third" in second.tail()
+    finally:
+        second.close()
+
+
+def test_an_operator_that_could_not_give_its_lease_back_is_followed_once_its_pod_is_gone(
+    space, start_operator, monkeypatch
+):
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "first"}, "spec": POD}
+    uid = space.create(pod)["metadata"]["uid"]
+    lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "datavector-operator"}}
+    space.create({**lease, "spec": {"holderIdentity": f"first_{uid}"}})
+    monkeypatch.setenv("HOSTNAME", "second")
+    monkeypatch.setenv("POD_UID", "s2")
+    second = start_operator()
+    space.until(lambda: "another operator, first, looks after the namespace" in second.tail(), why=second.tail)
+    space.delete("pods/first", grace_seconds=0)
+    began = time.monotonic()
+    space.until(lambda: space.get("leases/datavector-operator")["spec"]["holderIdentity"] == "second_s2")
+    assert time.monotonic() - began < EXPIRY_SECONDS

@@ -1,0 +1,72 @@
+"""What is done first, and which vectors a policy sees."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+from aggregator.control.actions import CreateVersion, Fail, Save
+from aggregator.control.planner import OBJECTS, STORE, decide
+from aggregator.control.policy_state import World
+from aggregator.control.revocation import taken_back
+from aggregator.control.snapshot import Snapshot, look
+from aggregator.embedded.jobs import ChildJobs
+from aggregator.embedded.registry import SqliteRegistry
+from aggregator.resources.version import Phase
+from aggregator.store.files import Store
+from aggregator.store.inbox import Inbox
+from tests.aggregator.control.planning import EAST, NORTH, SOUTH
+from tests.aggregator.samples import BASE, at, policy, version
+
+
+def test_nothing_else_is_done_before_it_was_tried_to_revoke_each_version_with_a_withdrawn_vector():
+    rules = policy()
+    revoked = [version(rules, NORTH, each, phase=Phase.REVOKED) for each in (SOUTH, EAST)]
+    world = World(rules, BASE, (SOUTH, EAST), tuple(revoked))
+    seen = Snapshot(policies=[rules], versions=revoked, revoked=revoked, worlds={rules.name: world})
+    first, second = decide(seen, at(1000)).items()
+    assert [first[1], second[1]] == [[Save(each)] for each in revoked]
+    assert decide(seen, at(1000), failed={first[0]}) == dict([second])
+    tried = {first[0], second[0]}
+    (create,) = decide(seen, at(1000), failed=tried)[rules.name]
+    assert isinstance(create, CreateVersion)
+    assert decide(seen, at(1000), failed={*tried, STORE}) == {}
+
+
+def test_a_report_that_cannot_be_understood_stops_no_other_policy():
+    one, other = policy("one"), policy("other")
+    pending = version(one, NORTH, SOUTH)
+    worlds = {
+        "one": World(one, BASE, (NORTH, SOUTH), (pending,), reports={pending.name: {"head": {"colour": "red"}}}),
+        "other": World(other, BASE, (NORTH, SOUTH)),
+    }
+    found = decide(Snapshot(policies=[one, other], versions=[pending], worlds=worlds), at(1000))
+    assert isinstance(found["one"][0], Fail)
+    assert isinstance(found["other"][0], CreateVersion)
+
+
+def test_what_objects_say_is_written_before_anything_is_planned_from_it():
+    world = World(policy(), BASE, (NORTH, SOUTH))
+    seen = Snapshot(policies=[world.policy], vectors=[NORTH, SOUTH], worlds={"brain": world}, bases={BASE.digest: BASE})
+    assert decide(seen, at(1000)).keys() == {OBJECTS}
+
+
+def test_an_object_does_not_say_withdrawn_before_that_is_on_the_volume():
+    taken = taken_back(NORTH, at(1000))
+    seen = Snapshot(vectors=[taken], unrecorded=[taken], bases={BASE.digest: BASE})
+    assert OBJECTS not in decide(seen, at(1000))
+    (save,) = decide(replace(seen, unrecorded=[]), at(1000))[OBJECTS]
+    assert save.resource.status.withdrawn_at == at(1000)
+
+
+def test_a_policy_sees_the_vectors_of_its_own_base_model(tmp_path, small_base, large_base, deliver):
+    store = Store(tmp_path)
+    for base in (small_base, large_base):
+        store.import_base(base.path)
+    with contextlib.closing(SqliteRegistry(tmp_path / "registry.sqlite")) as registry:
+        registry.set_policies([policy("one", base="small"), policy("other", base="large")])
+        registry.add(deliver(store, small_base, "north"))
+        registry.add(deliver(store, large_base, "south"))
+        worlds = look(store, registry, ChildJobs(store.root), Inbox(store.root)).worlds
+    hospitals = {name: [vector.spec.hospital for vector in world.vectors] for name, world in worlds.items()}
+    assert hospitals == {"one": ["north"], "other": ["south"]}

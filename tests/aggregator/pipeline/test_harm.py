@@ -1,0 +1,66 @@
+"""Who spoils a model is found out by adding one vector at a time."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from aggregator.pipeline.screening import find_harmful
+from datavector.evaluation.patient_counts import Counts, count_answers
+
+CLASSES = ("healthy", "pneumonia", "effusion")
+LABELS = np.arange(150) % 3
+SPOILS = {"west": (0, 1), "east": (2, 0)}  # whose vector makes the model take which class for which
+
+
+def answers(*hospitals: str) -> Counts:
+    """Of a model with these hospitals' vectors."""
+    taken = LABELS.copy()
+    for truth, other in (SPOILS[name] for name in hospitals if name in SPOILS):
+        taken[truth == LABELS] = other
+    return count_answers(LABELS, np.eye(3)[taken])
+
+
+@pytest.mark.parametrize(
+    ("there", "new", "blamed"),
+    [
+        ("north south west", "north south west", {"west"}),
+        ("north south west east", "south west east", {"west", "east"}),
+        ("west", "west", {"west"}),
+        ("north south", "north south", set()),
+        ("north west", "north", set()),  # what clients have already is nobody's fault who comes now
+        ("north west", "", set()),
+    ],
+)
+def test_a_model_is_better_without_those_who_are_blamed(there, new, blamed):
+    merged = []
+
+    def without(names: frozenset[str]) -> Counts:
+        merged.append(names)
+        return answers(*(name for name in there.split() if name not in names))
+
+    found = find_harmful(answers(*there.split()), set(new.split()), without, CLASSES)
+    assert found.keys() == blamed
+    assert len(merged) <= 1 + len(new.split())
+
+
+def test_the_reason_names_the_mistake_and_says_how_much_it_costs():
+    found = find_harmful(answers("west"), {"west"}, lambda left_out: answers(*{"west"} - left_out), CLASSES)
+    assert found == {
+        "west": "with it the site's images of healthy are taken for pneumonia, and the model's balanced accuracy there "
+        "is 67% instead of 100%"
+    }
+
+
+def test_what_chance_explains_blames_nobody():
+    worse = LABELS.copy()
+    worse[:6] = 0
+    assert find_harmful(count_answers(LABELS, np.eye(3)[worse]), {"north"}, lambda _: answers(), CLASSES) == {}
+
+
+def test_without_images_of_the_site_nobody_is_blamed():
+    assert find_harmful(None, {"north"}, pytest.fail, CLASSES) == {}
+
+
+def test_a_model_that_is_nearly_always_right_needs_no_merge_to_compare():
+    assert find_harmful(answers(), {"north"}, pytest.fail, CLASSES) == {}

@@ -1,0 +1,128 @@
+"""Who did what: the log's lines, and when a hospital last called."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import time
+from typing import Any
+
+import pytest
+
+from agent.transport.upload import upload
+from datavector.errors import AlreadyWithdrawn, Denied, NotReady, Unreachable
+from datavector.release import MODEL
+from datavector.utils.log import Facts, LogLines
+from datavector.wire.upload_chunks import CHUNK
+from tests.integration.processes import Process, serving, until
+from tests.serving import announce, write_tau
+
+DAY = 86400
+
+
+@pytest.fixture
+def lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
+    """What the log has told of calls, as it goes on."""
+    caplog.set_level(logging.INFO, logger="aggregator.receiver.access_log")
+    lines: list[dict[str, Any]] = []
+    contacts = logging.getLogger("aggregator.receiver.access_log")
+    contacts.addFilter(take := lambda record: lines.append(record.msg) or True)
+    yield lines
+    contacts.removeFilter(take)
+
+
+def test_the_log_has_a_line_for_each_upload_model_and_withdrawal(start_receiver, small_base, connect, lines, tmp_path):
+    receiver = start_receiver(small_base)
+    north, south = connect(receiver.address), connect(receiver.address, "south")
+    with pytest.raises(NotReady):
+        south.describe_release()
+    path, other = (write_tau(tmp_path / f"tau-{seed}", small_base, seed=seed) for seed in (1, 2))
+    vector = upload(north, path, announce(path, small_base)).vector
+    upload(north, path, announce(path, small_base))
+    upload(south, other, announce(other, small_base))
+    release = receiver.release()
+    reply = south.describe_release()
+    for info in reply.files:
+        south.fetch(info, tmp_path / "release" / info.name, release=reply.version)
+    north.withdraw(reason="a patient\nasked")
+    with pytest.raises(AlreadyWithdrawn):
+        upload(south, path, announce(path, small_base, sequence=2))
+
+    sent, again, _, fetched, withdrawn, refused = lines
+    size = small_base.vector_layout.size
+    known = {"hospital": "north", "vector": vector, "base": small_base.digest, "outcome": "done"}
+    assert (
+        sent.items() >= {**known, "method": "Upload", "digest": f"sha256:{announce(path, small_base).sha256}"}.items()
+    )
+    assert size <= sent["bytes"] < size + 1000
+    assert sent["seconds"] > 0
+    assert again.items() >= {**known, "method": "BeginUpload"}.items(), "nothing was sent"
+    model = (tmp_path / "release" / MODEL).stat().st_size
+    assert fetched.items() >= {"hospital": "south", "version": release.name, "file": MODEL, "outcome": "done"}.items()
+    assert model <= fetched["bytes"] < model + 1000
+    assert withdrawn.items() >= {"vectors": vector, "revoked": release.name, "reason": "a patient asked"}.items()
+    assert (refused["hospital"], refused["outcome"]) == ("south", "AlreadyWithdrawn")
+
+
+def test_an_upload_that_was_cut_has_a_line_too(start_receiver, large_base, connect, cut_link, lines, tmp_path):
+    receiver = start_receiver(large_base)
+    link = cut_link(receiver.address)
+    path = write_tau(tmp_path / "tau", large_base)
+    link.cut_at(4 * CHUNK, then="refuse")
+    with pytest.raises(Unreachable):
+        upload(connect(link.address), path, announce(path, large_base))
+    until(lambda: lines, "the line")
+    assert lines[0].items() >= {"hospital": "north", "method": "Upload"}.items()
+    if lines[0]["outcome"] != "interrupted":  # the end of the stream was noticed before the end of the call
+        assert lines[0]["outcome"] == "TryAgain"
+        assert lines[0]["error"].startswith("the stream ended without its final record")
+
+
+def test_a_line_is_text_for_people_or_an_object_for_programs():
+    form, facts = LogLines(), Facts(hospital="north", outcome="TryAgain", error="wait a minute", bytes=7)
+    record = logging.makeLogRecord({"msg": facts, "levelname": "INFO", "created": 0.5})
+    assert form.format(record) == ('1970-01-01T00:00:00Z hospital=north outcome=TryAgain error="wait a minute" bytes=7')
+    form.form = "json"
+    named = {"timestamp": "1970-01-01T00:00:00.500+00:00", "severity": "info"}
+    assert json.loads(form.format(record)) == {**named, **facts}
+    assert json.loads(form.line("50 % done"))["message"] == "50 % done"
+
+
+def test_a_process_that_is_told_to_writes_nothing_but_objects(authority, tmp_path):
+    settings = serving(authority, store=tmp_path / "store", log_format="json")
+    receiver = Process(["receiver", *settings], tmp_path / "log")
+    receiver.wait_for("waiting for ")
+    assert receiver.terminate() == 0
+    said = [json.loads(line)["message"] for line in receiver.output.splitlines()]
+    assert said[-1] == "stopped; starting again goes on from here"
+
+
+def test_a_restart_forgets_no_hospital_and_one_that_has_left_is_not_missed(
+    start_receiver, small_base, connect, tmp_path
+):
+    (tmp_path / "denied").touch()
+    receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
+    for hospital in ("north", "south", "west"):
+        path = write_tau(tmp_path / "tau", small_base, seed=len(hospital) + ord(hospital[0]))
+        upload(connect(receiver.address, hospital), path, announce(path, small_base))
+    long_ago = time.time() - 40 * DAY
+    os.utime(receiver.store.root / "seen" / "south", (long_ago, long_ago))
+    connect(receiver.address).withdraw()
+
+    receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
+
+    def seen() -> dict[str, float]:
+        receiver.receiver.count()
+        names = ("north", "south", "west")
+        found = {name: receiver.metric("hospital_last_seen_timestamp_seconds", hospital=name) for name in names}
+        return {name: value for name, value in found.items() if value}
+
+    assert seen() == {"south": pytest.approx(long_ago), "west": pytest.approx(time.time(), abs=100)}
+    (tmp_path / "denied").write_text("west")
+    with pytest.raises(Denied):
+        connect(receiver.address, "west").describe()
+    assert seen().keys() == {"south"}
+    assert "west" in receiver.store.hospitals(), "so nobody takes the name for misspelt"
+    connect(receiver.address, "south").describe()
+    assert seen() == {"south": pytest.approx(time.time(), abs=100)}

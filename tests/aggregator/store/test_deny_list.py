@@ -1,0 +1,148 @@
+"""Whom a deny list means, however it was typed, saved or copied; and what a cluster's store remembers of it."""
+
+from __future__ import annotations
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+from aggregator.store.deny_list import DENIED, follow_list, lift, parse_list, read_list
+from aggregator.store.files import Store
+from datavector.errors import UsageError
+
+SERIAL, FINGERPRINT = "4f2a9c1b7703ee5021aa90c4d2b8f6017a55c3e9", "83e6" * 16
+
+
+def pairs(number: str, between: str) -> str:
+    return between.join(re.findall("..", number))
+
+
+NAMES = [
+    "north", "NORTH", "North", '"north"', "'north'", "“north”", "- north", "* north", "[north]", "north;", "north,",
+    "hospital/north", "hospital: north", "spiffe://datavector.local/hospital/north", "north # left the trial",
+    "URI:spiffe://datavector.local/hospital/north", "north\u200b", "\u00a0north", "\uff4e\uff4f\uff52\uff54\uff48",
+]  # fmt: skip
+SERIALS = [
+    f"serial={SERIAL}", f"serial={SERIAL.upper()}", f"serial=00{SERIAL}", f"serial = {SERIAL}", SERIAL, f"0x{SERIAL}",
+    f"serial={pairs(SERIAL, ':').upper()}", pairs(SERIAL, ":"), pairs(SERIAL, " "), f"Serial No.: {pairs(SERIAL, '-')}",
+    f"Serial Number:\n            {pairs(SERIAL, ':')}", f"\u200e{pairs(SERIAL, ' ')}", f"serial={int(SERIAL, 16)}",
+    str(int(SERIAL, 16)), f"Serial Number: {pairs(SERIAL, ' ')}", f"Serial #: {SERIAL}",
+    f"serial={' '.join(re.findall('....', SERIAL))}", " ".join(re.findall("." * 8, SERIAL)),
+]  # fmt: skip
+FINGERPRINTS = [
+    FINGERPRINT, f"sha256:{FINGERPRINT}", f"SHA256 Fingerprint={pairs(FINGERPRINT, ':').upper()}",
+    f"sha256 Fingerprint={pairs(FINGERPRINT, ':')}", f"SHA-256: {pairs(FINGERPRINT, ' ')}", pairs(FINGERPRINT, ":"),
+    f"Thumbprint: {FINGERPRINT}", f"SHA-256: {pairs(FINGERPRINT[:32], ' ')}\n{pairs(FINGERPRINT[32:], ' ')}",
+]  # fmt: skip
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16"]
+FORMS = [
+    *((form, "north") for form in NAMES),
+    *((form, f"serial={SERIAL}") for form in SERIALS),
+    *((form, FINGERPRINT) for form in FINGERPRINTS),
+]
+
+
+def test_every_form_of_an_entry_counts_whatever_stands_around_it(tmp_path):
+    drawn = random.Random(0)
+    for form, meant in FORMS * 8:
+        others = drawn.sample(FORMS, 3)
+        lines = [form, *(other for other, _ in others), "# nobody", "", "south"]
+        drawn.shuffle(lines)
+        text = drawn.choice(["\n", "\r\n"]).join(lines)
+        (tmp_path / "denied").write_bytes(text.encode(drawn.choice(ENCODINGS)))
+        found = read_list(tmp_path / "denied")
+        assert {meant, "south", *(other for _, other in others)} <= found.entries, text
+        assert not found.unclear, text
+
+
+def test_a_small_serial_number_of_openssl_means_no_other_certificate():
+    assert parse_list("Serial Number: 4660 (0x1234)").entries == {"serial=1234"}
+    assert parse_list("serial=10").entries == {"serial=10"}
+    assert parse_list("Serial Number: 10 00").entries == {"serial=1000"}
+    assert parse_list("hospital/10, reader=20").entries == {"10", "20"}
+    assert parse_list("a1 b2").entries == {"a1", "b2", "serial=a1b2"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "*",
+        "hospital/*",
+        "spiffe://datavector.local/hospital/*",
+        " ".join(["30"] * 90),
+        "7" * 5000,
+        "nörth",
+        "n\u043erth",
+        "north.",
+        "serial=xyz",
+        "sha256 Fingerprint=AB:CD",
+        "St. Mary's",
+    ],
+)
+def test_a_line_that_means_nobody_is_named(line):
+    assert parse_list(f"south\n{line}").unclear[0].startswith("line 2: ")
+
+
+def test_a_list_of_a_gigabyte_is_refused_at_once(tmp_path):
+    with (tmp_path / "denied").open("wb") as file:
+        file.truncate(1 << 30)
+    with pytest.raises(ValueError, match="a list has at most 4194304"):
+        read_list(tmp_path / "denied")
+
+
+# --- What a cluster's store remembers -------------------------------------------------------------------------
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Path:
+    return Store(tmp_path).root
+
+
+def denied(store: Path) -> frozenset[str]:
+    return read_list(store / DENIED).entries
+
+
+def test_who_was_on_the_list_stays_denied_until_somebody_lifts_it(store):
+    assert follow_list(store, parse_list("north\nsouth")) == set()
+    assert follow_list(store, parse_list("south")) == {"north"}  # as after a rollback
+    assert denied(store) == {"north", "south"}
+    with pytest.raises(UsageError, match="'south' is still on the list"):
+        lift(store, "south")
+    with pytest.raises(UsageError, match="denies nobody as 'west'"):
+        lift(store, "west")
+    lift(store, "NORTH")
+    assert denied(store) == {"south"}
+    assert follow_list(store, parse_list("south")) == set()
+
+
+def test_the_list_of_an_older_version_is_remembered(store):
+    (store / DENIED).write_text("north  # left the trial")
+    assert follow_list(store, parse_list("")) == {"north"}
+
+
+def test_a_first_list_must_be_clear_and_a_later_one_lets_nobody_in(store):
+    with pytest.raises(UsageError, match="line 1: 'nörth'"):
+        follow_list(store, parse_list("nörth"))
+    assert not (store / DENIED).exists()  # so everybody is denied
+    follow_list(store, parse_list("north"))
+    follow_list(store, parse_list("nörth\nsouth"))
+    assert denied(store) == {"north", "south"}
+
+
+def test_a_list_that_a_power_cut_has_emptied_lets_nobody_in_and_is_written_again(store):
+    follow_list(store, parse_list("north"))
+    (store / DENIED).write_bytes(b"")
+    with pytest.raises(ValueError, match="it is empty"):
+        denied(store)
+    follow_list(store, parse_list("north"))
+    assert denied(store) == {"north"}
+
+
+def test_a_lift_opens_no_store_whose_list_is_lost(store):
+    follow_list(store, parse_list("north"))
+    follow_list(store, parse_list(""))
+    (store / DENIED).unlink()
+    lift(store, "north")
+    assert not (store / DENIED).exists()

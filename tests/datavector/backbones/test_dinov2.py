@@ -1,0 +1,187 @@
+"""DINOv2: the same features as the original, fully fine-tuned or in part."""
+
+import json
+import math
+
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch.nn import functional
+
+from datavector.backbones.factory import build, create_base, preprocess
+from datavector.errors import BaseModelError, UsageError
+from datavector.labels import Classes, pairs
+from datavector.training.inference import ask
+from tests.datavector.training.dinov2 import ARCHITECTURE, FORM, published, small_dinov2
+
+
+@pytest.fixture(autouse=True)
+def _small(monkeypatch):
+    small_dinov2(monkeypatch)
+
+
+def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tensor:
+    """The network as it was published: the class token and the mean of the patches, after the last norm."""
+
+    def linear(name, values):
+        return functional.linear(values, state[f"{name}.weight"], state[f"{name}.bias"])
+
+    def norm(name, values):
+        return functional.layer_norm(
+            values, values.shape[-1:], state[f"{name}.weight"], state[f"{name}.bias"], eps=1e-6
+        )
+
+    def heads(name, values):
+        return linear(name, values).unflatten(-1, (FORM.heads, -1)).transpose(1, 2)
+
+    name = "embeddings.patch_embeddings.projection"
+    patches = functional.conv2d(images, state[f"{name}.weight"], state[f"{name}.bias"], stride=14)
+    places, side = state["embeddings.position_embeddings"], images.shape[-1] // 14
+    before = math.isqrt(places.shape[1] - 1)
+    grid = places[:, 1:].unflatten(1, (before, before)).permute(0, 3, 1, 2)
+    grid = functional.interpolate(grid, (side, side), mode="bicubic", align_corners=False)
+    tokens = torch.cat([places[:, :1] + state["embeddings.cls_token"], torch.zeros(1, side**2, FORM.width)], dim=1)
+    tokens = tokens.repeat(len(images), 1, 1)
+    tokens[:, 1:] = (patches + grid).flatten(2).transpose(1, 2)
+    for index in range(FORM.blocks):
+        layer = f"encoder.layer.{index}"
+        seen = norm(f"{layer}.norm1", tokens)
+        query, key, value = (heads(f"{layer}.attention.attention.{each}", seen) for each in ("query", "key", "value"))
+        weights = (query @ key.transpose(2, 3) / math.sqrt(query.shape[-1])).softmax(dim=-1)
+        mixed = linear(f"{layer}.attention.output.dense", (weights @ value).transpose(1, 2).flatten(2))
+        tokens = tokens + state[f"{layer}.layer_scale1.lambda1"] * mixed
+        hidden = functional.gelu(linear(f"{layer}.mlp.fc1", norm(f"{layer}.norm2", tokens)))
+        tokens = tokens + state[f"{layer}.layer_scale2.lambda1"] * linear(f"{layer}.mlp.fc2", hidden)
+    tokens = norm("layernorm", tokens)
+    return torch.cat([tokens[:, 0], tokens[:, 1:].mean(dim=1)], dim=1)
+
+
+def as_their_authors_have_it(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """The same weights by the names of https://github.com/facebookresearch/dinov2."""
+    found = {}
+    for name, tensor in state.items():
+        for theirs, ours in (
+            ("embeddings.cls_token", "cls_token"), ("embeddings.mask_token", "mask_token"),
+            ("embeddings.position_embeddings", "pos_embed"),
+            ("embeddings.patch_embeddings.projection", "patch_embed.proj"),
+            ("encoder.layer.", "blocks."), ("layernorm.", "norm."), ("attention.output.dense", "attn.proj"),
+            ("layer_scale1.lambda1", "ls1.gamma"), ("layer_scale2.lambda1", "ls2.gamma"),
+        ):  # fmt: skip
+            name = name.replace(theirs, ours)
+        found[name] = tensor
+    for index in range(FORM.blocks):
+        for kind in ("weight", "bias"):
+            parts = [
+                found.pop(f"blocks.{index}.attention.attention.{each}.{kind}") for each in ("query", "key", "value")
+            ]
+            found[f"blocks.{index}.attn.qkv.{kind}"] = torch.cat(parts)
+    return found
+
+
+def make(path, **changes):
+    return create_base(
+        path, **{"architecture": ARCHITECTURE, "classes": ("a", "b"), "size": 42, "blocks": 2, **changes}
+    )
+
+
+@pytest.mark.parametrize("blocks", [2, None], ids=["folded LayerScale", "full fine-tuning"])
+@pytest.mark.parametrize("renamed", [dict, as_their_authors_have_it], ids=["transformers", "authors"])
+def test_features_are_those_of_the_original(tmp_path, renamed, blocks):
+    state = published()
+    save_file(renamed(state), tmp_path / "w.safetensors")
+    base = make(tmp_path / "base", weights=tmp_path / "w.safetensors", blocks=blocks)
+    network, features = build(base), []
+    network.heads.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0]))
+    images = torch.randint(0, 256, (3, 3, 42, 42), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    seen = preprocess(images, base.input)
+    with torch.no_grad():
+        logits = network(seen)
+        torch.testing.assert_close(features[0], original(state, seen), rtol=0, atol=1e-4)
+        torch.testing.assert_close(network(network.embed(seen)), logits)
+    assert (base.head, base.features) == ("heads.head", 2 * FORM.width)
+
+
+@pytest.mark.slow
+def test_the_published_weights_give_the_features_that_transformers_computes(tmp_path):
+    try:
+        base = create_base(tmp_path, classes=("a", "b"))
+    except BaseModelError as error:
+        pytest.skip(error.message)
+    pattern = torch.arange(3 * 126 * 126) * 7919 % 251
+    images = pattern.reshape(1, 3, 126, 126).to(torch.uint8)
+    features = ask(build(base), base, images).features[0]
+    expected = torch.tensor([0.335601, 1.280845, 1.236952, 0.468300, 1.035701, -0.062042])  # of its version 5
+    torch.testing.assert_close(features[[0, 100, 383, 384, 500, 767]], expected, rtol=0, atol=1e-4)
+    assert base.origin.licence == "apache-2.0"
+
+
+def test_the_last_blocks_are_trained_and_nothing_before_them(tmp_path):
+    base = make(tmp_path, weights="random", blocks=1)
+    parts = ("encoder.layers.encoder_layer_2.", "encoder.ln.", "heads.head.")
+    assert list(base.tuned_layout.by_name) == [name for name in base.layout.by_name if name.startswith(parts)]
+    learning = {name for name, parameter in build(base).named_parameters() if parameter.requires_grad}
+    assert learning == set(base.tuned_layout.by_name)
+
+
+def test_by_default_all_but_the_embedding_and_layer_scale_is_trained(tmp_path):
+    base = make(tmp_path, weights="random", blocks=None)
+    frozen = base.layout.by_name.keys() - base.tuned_layout.by_name.keys()
+    scales = {f"encoder.layers.encoder_layer_{block}.scale_{branch}" for block in range(3) for branch in (1, 2)}
+    assert frozen == {"class_token", "conv_proj.weight", "conv_proj.bias", "encoder.pos_embedding", *scales}
+    description = json.loads((tmp_path / "base.json").read_text())
+    assert (description["format"], description["needs"]) == ("datavector-base/7", "0.14.0")
+
+
+@pytest.mark.parametrize(
+    ("changes", "number"),
+    [
+        ({"blocks": 3}, 4),
+        ({"blocks": None, "classes": pairs(("a", "b"))}, 5),
+        ({"blocks": None, "classes": Classes("ab", pictures=4)}, 6),
+    ],
+    ids=["blocks", "multi-label", "multi-image"],
+)
+def test_other_base_models_keep_the_formats_and_recipes_that_older_agents_read(tmp_path, changes, number):
+    assert make(tmp_path, weights="random", **changes).caches_tokens
+    description = json.loads((tmp_path / "base.json").read_text())
+    assert description["format"] == f"datavector-base/{number}"
+    assert description["recipe"].keys() == {"epochs", "learning_rate", "method"}
+
+
+@pytest.mark.parametrize(("mirror", "degrees"), [("none", 12), ("left-right", 12), ("both", 180)])
+def test_only_images_without_an_up_and_down_are_rotated_freely(tmp_path, mirror, degrees):
+    assert make(tmp_path, weights="random", blocks=None, mirror=mirror).recipe.augmentation.degrees == degrees
+
+
+def test_patches_are_dropped_in_training_only_and_the_class_token_never(tmp_path):
+    network = build(make(tmp_path, weights="random", blocks=None, size=56))
+    images = torch.randn(1, 3, 56, 56).expand(2, -1, -1, -1)
+    every = network.embed(images)
+    some = network.train().embed(images)
+    assert (every.shape[1], some.shape[1]) == (17, 9)
+    positions = torch.cdist(some, every).argmin(dim=2)
+    assert positions[:, 0].tolist() == [0, 0]
+    assert [len(set(row)) for row in positions.tolist()] == [9, 9]
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"size": 40}, "an input of 40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 126"),
+        ({"blocks": 9}, "9 blocks; dinov2_tiny has 3: train 1 or more of them"),
+    ],
+    ids=["size", "blocks"],
+)
+def test_what_the_network_cannot_do_is_told(tmp_path, changes, says):
+    with pytest.raises(UsageError, match=says):
+        make(tmp_path, weights="random", **changes)
+
+
+def test_weights_of_another_form_are_refused_and_leave_nothing(tmp_path):
+    state = published()
+    del state["encoder.layer.2.norm1.weight"]
+    state["embeddings.register_tokens"] = torch.zeros(1, 4, FORM.width)
+    save_file(state, tmp_path / "w.safetensors")
+    with pytest.raises(BaseModelError, match=r"lacks 1 tensors \(.*ln_1.weight\) and has 1 .*register_tokens"):
+        make(tmp_path / "base", weights=tmp_path / "w.safetensors")
+    assert [path.name for path in tmp_path.iterdir()] == ["w.safetensors"]

@@ -1,0 +1,212 @@
+"""Spreadsheets count as people see them: without hidden sheets and lines, and with merged cells over their lines."""
+
+from __future__ import annotations
+
+import base64
+import zipfile
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from xml.sax.saxutils import escape
+
+import pytest
+
+from datavector.data import Table
+from datavector.data.index.loader import read_records
+from datavector.errors import UnreadableData
+from tests.datavector.data.index.test_manifest import manifest
+
+OF = "http://schemas.openxmlformats.org"
+ROWS = [["file", "patient", "label"], ["1.png", "P1", "x"], ["2.png", None, "x"], ["3.png", "P2", "y"]]
+Rows = Sequence[Sequence[object]]
+XLS = (  # ROWS in an .xls file, from B3 on, with P1 merged over its lines, and the last line hidden; b85 of zlib
+    "c-rk)O=uHA6#iy^l1AG!t*y`sB^0b$i;&iXmo_SB4`PX46cIEvtAvImgdD6Ft2IYK@T7Pt^x~!J#UB*Wn+Kty2SE^0#givN!9$w$"
+    "y|<f~Xbuh3(#n2e-n@A;-_Fl_GdtNgiyg(e2fa)917pxpwgd3h*c7Eer4Rzu+cv9}yoHkOVM8I%LXPyAc-r>b&pu>-FG0h7<0VPp"
+    "6Q$G0Vj`2a!fS|wGKRR~F^npMVo$>zN<s9<xH?6i6S+m?J!$()<bJVS7dc98i|P~>qZ5Ps+&Dg|^-Eolq{1WNd=N_n-FU@ueEEiQ"
+    "+L}0!OU6^{v!c&v#XQJ!<5t?r#ZyIekqhVX!wv)AD|_`t*t4&#U4iUB>+Svq_M4gk%)maYI1meTyq0vw!SMn%W3P`@9hp?3gd=1C"
+    "Hc=wZ`DDr>w`b$|q?OK_Kq@|Ir6`Z=$)+z*kX$5vn03lWIH%~24O7K5D-nK-v-d-Fd%sO~L@UVz+C}e>eG#J5y>$26+oO}Q=ozuh"
+    "$a(L)6}Iy<VB-oih#Zs_KB?uJK`HMRc~zdeP4r%oT@=lf55&4%<?yVuxhAy()X#|EU35o{zLWIA*JF?S3ZJ99NM9IVy41DsK01ef"
+    "TE+zN`8SIpHKcCeVmygfa^;>MA4T^3b(XYfA;}Hc?yIjI%e3^)dN7=lMkQ4(>F!!FTW`SDg{`~obzujpC1x8g+i1WxgiYSWbDFIo"
+    "Y|X8y<(f6zu*)@t>vQ`uh3l`Dn9aWYLM4tiLuNLnb>bmUhfdSqSiQJG!?>x(MvEI+Gc;N=4<0;t@ZiCNhxG!!z4Fb)xvxTQk9?o="
+    "yWe$|DV4p?B>ydrBSXJD{VhF&H03!=Hx)lyVXDfr)CxJ3?}dyL)O!w7n3Qo$H66cnA6K>WSuruRdRwU3{>#mb^B?#B3l<aqvj"
+)
+
+
+def write_xlsx(
+    path: Path,
+    rows: Rows,
+    *,
+    hidden: Collection[int] = (),
+    merged: Sequence[str] = (),
+    columns: Collection[int] = (),
+    before: Mapping[str, Rows] | None = None,
+    state: str = "visible",
+) -> Path:
+    """A spreadsheet as small as the standard allows.
+
+    Args:
+        hidden: numbers of lines.
+        merged: ranges of cells, such as B2:B3.
+        columns: numbers of hidden columns, from 1 on.
+        before: sheets that stand before the one with `rows`, by name. They have the `state`.
+    """
+
+    def cell(value: object) -> str:
+        if isinstance(value, str):
+            return f'<c t="inlineStr"><is><t>{escape(value)}</t></is></c>'
+        return "<c/>" if value is None else f"<c><v>{value}</v></c>"
+
+    def sheet(rows: Rows, hidden: Collection[int] = (), merged: Sequence[str] = ()) -> str:
+        lines = "".join(
+            f'<row r="{at}" hidden="{int(at in hidden)}">{"".join(map(cell, row))}</row>'
+            for at, row in enumerate(rows, 1)
+            if row
+        )
+        ranges = "".join(f'<mergeCell ref="{each}"/>' for each in merged)
+        unseen = "".join(f'<col min="{at}" max="{at}" hidden="1"/>' for at in columns)
+        return (
+            f"<cols>{unseen}</cols>" * bool(columns)
+            + f"<sheetData>{lines}</sheetData>"
+            + f"<mergeCells>{ranges}</mergeCells>" * bool(merged)
+        )
+
+    main, office = f'xmlns="{OF}/spreadsheetml/2006/main"', f"{OF}/officeDocument/2006/relationships"
+    sheets = {name: sheet(rows) for name, rows in (before or {}).items()} | {"Bilder": sheet(rows, hidden, merged)}
+    links = f'<Relationships xmlns="{OF}/package/2006/relationships">{{}}</Relationships>'
+    link = f'<Relationship Id="r{{}}" Type="{office}/{{}}" Target="{{}}"/>'
+    with zipfile.ZipFile(path, "w") as file:
+        file.writestr("_rels/.rels", links.format(link.format(0, "officeDocument", "xl/workbook.xml")))
+        # The files' numbers go backwards, as only the links say which sheet is in which file.
+        targets = [f"worksheets/sheet{len(sheets) - at}.xml" for at in range(len(sheets))]
+        named = "".join(link.format(at, "worksheet", target) for at, target in enumerate(targets))
+        file.writestr("xl/_rels/workbook.xml.rels", links.format(named))
+        listed = "".join(
+            f'<sheet name="{name}" sheetId="{at + 1}" state="{"visible" if name == "Bilder" else state}" r:id="r{at}"/>'
+            for at, name in enumerate(sheets)
+        )
+        file.writestr("xl/workbook.xml", f'<workbook {main} xmlns:r="{office}"><sheets>{listed}</sheets></workbook>')
+        for target, content in zip(targets, sheets.values(), strict=True):
+            file.writestr(f"xl/{target}", f"<worksheet {main}>{content}</worksheet>")
+    return path
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    """The name of a spreadsheet, with the images 1 to 3 beside it."""
+    return manifest(tmp_path, "", "1.png", "2.png", "3.png").with_name("Befunde.xlsx")
+
+
+def test_a_spreadsheet_is_a_table(path: Path) -> None:
+    write_xlsx(path, [[], ["Bild", "label", "frame"], [1, "x", 1.0], [2, "Müller", None]])
+    found = read_records(path, Table(columns={"file": "Bild"}))
+    assert [(record.path.name, record.label, record.frame) for record in found] == [
+        ("1.png", "x", 1),
+        ("2.png", "Müller", 0),
+    ]
+    write_xlsx(path, [[], [], ["file", "label"], ["1", "x"], ["lost", "x"]])
+    with pytest.raises(UnreadableData, match="line 5: the file is not there"):
+        read_records(path)
+    whole = path.read_bytes()
+    for damaged in (whole[:300], whole.replace(b"PK\1\2", b"\0\0\0\0", 1)):
+        path.write_bytes(damaged)
+        with pytest.raises(UnreadableData, match="cannot be read"):
+            read_records(path)
+
+
+def test_a_merged_cell_counts_for_all_its_lines(path: Path) -> None:
+    write_xlsx(path, [["Studien 2026"], *ROWS], merged=["A1:C1", "B3:B4"])
+    assert [record.group for record in read_records(path)] == ["P1", "P1", "P2"]
+
+
+def test_a_header_may_have_two_lines_with_merged_cells(path: Path) -> None:
+    rows = [["file", "patient", "class", None], [None, None, "x", "y"], ["1.png", "P1", 1, 0], ["2.png", "P2", 0, 1]]
+    write_xlsx(path, rows, merged=["A1:A2", "B1:B2", "C1:D1"])
+    assert [(record.label, record.group) for record in read_records(path)] == [("x", "P1"), ("y", "P2")]
+
+
+def test_hidden_lines_are_refused_unless_data_only_leaves_them_out(path: Path) -> None:
+    rows = [[*row, sure] for row, sure in zip(ROWS, ["sure", "yes", "yes", "no"], strict=True)]
+    write_xlsx(path, [["title"], *rows], hidden=[1, 5])
+    with pytest.raises(
+        UnreadableData, match=r"line 5: hidden, by a filter or by hand; save what you see as a new sheet"
+    ):
+        read_records(path)
+    assert len(read_records(path, Table(only={"sure": "yes"}))) == 2
+
+
+def test_a_hidden_column_does_not_count_beside_one_of_the_same_name(path: Path) -> None:
+    rows = [["file", "label", "label", "patient"], ["1.png", "old", "x", "P1"], ["2.png", "old", "y", "P2"]]
+    found = read_records(write_xlsx(path, rows, columns=(2, 4)))
+    assert [(record.label, record.group) for record in found] == [("x", "P1"), ("y", "P2")]
+
+
+def test_a_hidden_sheet_does_not_count(path: Path) -> None:
+    old = [["file", "label"], ["1.png", "wrong"]]
+    for state in ("hidden", "veryHidden"):
+        write_xlsx(path, ROWS, before={"old": old}, state=state)
+        said = list[str]()
+        assert [record.label for record in read_records(path, tell=said.append)] == ["x", "x", "y"]
+        assert said == []
+    write_xlsx(path, ROWS, before={"2025": old})
+    assert [record.label for record in read_records(path, tell=said.append)] == ["wrong"]
+    assert said == ["Of several sheets '2025' is read."]
+
+
+def test_many_sheets_have_numbers_as_their_names_may_be_patients(path: Path) -> None:
+    write_xlsx(path, ROWS, before={f"Jane Doe {number}": [["a"]] for number in range(20)})
+    said = list[str]()
+    read_records(path, tell=said.append)
+    assert said == ["Of several sheets '21' is read."]
+
+
+def test_a_legend_before_the_table_is_passed_over(path: Path) -> None:
+    legend = [["column", "meaning"], ["file", "name of the image"], ["label", "diagnosis"]]
+    write_xlsx(path, ROWS, before={"Legende": legend, "empty": []})
+    said = list[str]()
+    assert len(read_records(path, tell=said.append)) == 3
+    assert said == ["Of several sheets 'Bilder' is read."]
+    write_xlsx(path, ROWS, before={"Legende": legend[:2]})
+    assert len(read_records(path)) == 3
+    write_xlsx(path, [["a", "b"]], before={"Legende": legend})
+    with pytest.raises(UnreadableData, match=r"sheet 'Legende', line 1: column 'label' is missing"):
+        read_records(path)
+
+
+def test_merged_cells_and_hidden_lines_of_old_excel_count_likewise(path: Path) -> None:
+    path = path.with_suffix(".xls")
+    path.write_bytes(zlib.decompress(base64.b85decode(XLS)))
+    with pytest.raises(UnreadableData, match="line 6: hidden"):
+        read_records(path)
+    assert [record.group for record in read_records(path, Table(only={"label": "x"}))] == ["P1", "P1"]
+
+
+def test_merged_cells_and_hidden_lines_of_libreoffice_count_likewise(path: Path) -> None:
+    def row(*cells: str, more: str = "") -> str:
+        return f"<table:table-row{more}>{''.join(cells)}</table:table-row>"
+
+    def cell(text: str, more: str = "") -> str:
+        return f'<table:table-cell office:value-type="string"{more}><text:p>{text}</text:p></table:table-cell>'
+
+    names = ("office", "table", "text")
+    spaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in names)
+    rows = [
+        row(*map(cell, ("file", "patient", "label"))),
+        row(cell("1.png"), cell("P1", ' table:number-rows-spanned="2"'), cell("x")),
+        row(cell("2.png"), "<table:covered-table-cell/>", cell("x")),
+        row(*map(cell, ("3.png", "P2", "y"))),
+    ]
+    path = path.with_suffix(".ods")
+
+    def write(*rows: str) -> None:
+        table = f'<table:table table:name="a">{"".join(rows)}</table:table>'
+        with zipfile.ZipFile(path, "w") as file:
+            file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+            file.writestr("META-INF/manifest.xml", "<manifest/>")
+            body = f"<office:body><office:spreadsheet>{table}</office:spreadsheet></office:body>"
+            file.writestr("content.xml", f"<office:document-content {spaces}>{body}</office:document-content>")
+
+    write(*rows)
+    assert [record.group for record in read_records(path)] == ["P1", "P1", "P2"]
+    write(*rows[:3], rows[3].replace("row>", 'row table:visibility="filter">', 1))
+    with pytest.raises(UnreadableData, match="line 4: hidden"):
+        read_records(path)

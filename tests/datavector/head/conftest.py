@@ -1,0 +1,1 @@
+from tests.datavector.merge.conftest import base  # noqa: F401

@@ -1,0 +1,175 @@
+"""A PACS on loopback, and a running DICOM listener beside it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from pydicom import Dataset, dcmread
+from pydicom.uid import CTImageStorage, EnhancedSRStorage, ExplicitVRLittleEndian, SecondaryCaptureImageStorage
+from pynetdicom import AE, evt
+from pynetdicom.association import Association
+from pynetdicom.sop_class import KeyObjectSelectionDocumentStorage, StudyRootQueryRetrieveInformationModelFind
+
+from datavector.errors import TryAgain
+from datavector.pacs.listener import answer_studies
+from datavector.pacs.revoke import revoke
+from datavector.pacs.settings import ArchiveSettings
+from datavector.release.predict import Model
+from datavector.serving.model_pool import Models, Served
+
+KINDS = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
+STORED = (0x0000, 0x0001, 0x0107, 0x0111, 0x0116, 0xB000, 0xB006, 0xB007)
+OWN_KIND = "1.2.3.4.5.6"  # as some vendors' archives have
+
+
+class Archive:
+    """An archive as others make them: it keeps what comes, tells of it, and sends studies."""
+
+    def __init__(self, port: int) -> None:
+        self.port, self.kept = port, dict[str, Dataset]()
+        self.entity = AE("PACS")
+        for kind in KINDS:
+            self.entity.add_supported_context(kind)
+            self.entity.add_requested_context(kind)
+        self.entity.add_requested_context(OWN_KIND)
+        self.entity.add_supported_context(StudyRootQueryRetrieveInformationModelFind)
+        self.attempts = list[str]()  # the modality of each object that was offered
+        self.status: Callable[[Dataset], int | None] = lambda _: 0  # the response to a C-STORE; None aborts
+        self._server = None
+
+    def open(self, tls: object = None) -> None:
+        def keep(event: evt.Event) -> int:
+            dataset = event.dataset
+            dataset.file_meta = event.file_meta
+            self.attempts.append(dataset.Modality)
+            status = self.status(dataset)
+            if status is None:
+                event.assoc.abort()
+            elif status in STORED:
+                self.kept[dataset.SOPInstanceUID] = dataset
+            return status or 0
+
+        def find(event: evt.Event) -> Iterator[tuple[int, Dataset | None]]:
+            for each in self.kept.values():
+                if each.StudyInstanceUID == event.identifier.StudyInstanceUID:
+                    match = Dataset()
+                    for tag in (0x00080005, *event.identifier.keys()):
+                        if tag in each:
+                            match[tag] = each[tag]
+                    yield 0xFF00, match
+                    break
+            yield 0, None
+
+        handlers = [(evt.EVT_C_STORE, keep), (evt.EVT_C_FIND, find)]
+        self._server = self.entity.start_server(
+            ("127.0.0.1", self.port), block=False, evt_handlers=handlers, ssl_context=tls
+        )
+
+    def close(self) -> None:
+        if self._server:
+            self._server.shutdown()
+
+    def send(self, settings: ArchiveSettings, paths: Sequence[Path], title: str = "PACS", tls: object = None) -> bool:
+        """Sends files to a node; false if it lets nobody of that name in."""
+        self.entity.ae_title = title
+        port = int(settings.listen.rpartition(":")[2])
+        association = self.entity.associate(
+            "127.0.0.1", port, ae_title=settings.title, tls_args=(tls, "localhost") if tls else None
+        )
+        if not association.is_established:
+            return False
+        assert [association.send_c_store(dcmread(path)).Status for path in paths] == [0] * len(paths)
+        association.release()
+        return True
+
+    def forget(self, study: str) -> None:
+        self.kept = {name: each for name, each in self.kept.items() if each.StudyInstanceUID != study}
+
+    def answers(self) -> list[Dataset]:
+        return [each for each in self.kept.values() if each.Manufacturer == "DataVector"]
+
+    def modalities(self) -> list[str]:
+        return sorted(answer.Modality for answer in self.answers())
+
+    def scored(self) -> list[set[str]]:
+        """The images on which each structured report with scores rests."""
+        reports = [answer for answer in self.answers() if values(answer, "NumericValue")]
+        return [set(values(report, "ReferencedSOPInstanceUID")) for report in reports]
+
+
+def values(dataset: Dataset, keyword: str) -> list[str]:
+    """The values of an attribute at any depth."""
+    return [str(element.value) for element in dataset.iterall() if element.keyword == keyword]
+
+
+def uids(paths: Sequence[Path]) -> set[str]:
+    return {dcmread(path).SOPInstanceUID for path in paths}
+
+
+def associate(settings: ArchiveSettings, *contexts: tuple[str, Sequence[str]]) -> Association:
+    """Open an association with the listener. By default it proposes uncompressed CT images."""
+    entity = AE("PACS")
+    for sop_class, syntaxes in contexts or [(CTImageStorage, [ExplicitVRLittleEndian])]:
+        entity.add_requested_context(sop_class, syntaxes)
+    return entity.associate("127.0.0.1", int(settings.listen.rpartition(":")[2]), ae_title=settings.title)
+
+
+@asynccontextmanager
+async def running(settings: ArchiveSettings, release: Path, models: Models | None = None) -> AsyncIterator[Models]:
+    """A node whose model answers, as `datavector serve` has them."""
+    models = models or Models()
+    models.take_over(Served("brain", release, Model.open(release, None)))
+    task = asyncio.create_task(answer_studies(settings, models))
+    await asyncio.sleep(0)
+    try:
+        yield models
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+async def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 50
+    while not condition():
+        assert time.monotonic() < deadline
+        await asyncio.sleep(0.05)
+
+
+def waiting(settings: ArchiveSettings) -> list[Path]:
+    folders = os.walk(settings.folder)  # which, unlike rglob, passes over a folder that is just being removed
+    return [Path(folder, name) for folder, _, names in folders for name in names if name.endswith(".dcm")]
+
+
+def fall_quiet(settings: ArchiveSettings) -> None:
+    """Lets all that waits have come long ago."""
+    for study in (settings.folder / "waiting").iterdir():
+        with suppress(FileNotFoundError):
+            os.utime(study, (0, 0))
+
+
+async def settle(settings: ArchiveSettings) -> None:
+    """Let time pass until the listener has finished with every study."""
+    await until(lambda: fall_quiet(settings) or not waiting(settings))
+
+
+async def deliver(archive: Archive, settings: ArchiveSettings, *batches: Sequence[Path]) -> None:
+    """Send each batch of files once the listener has finished with the one before."""
+    for paths in batches:
+        assert await asyncio.to_thread(archive.send, settings, paths)
+        await settle(settings)
+
+
+def mark(settings: ArchiveSettings, version: str) -> list[str]:
+    said = list[str]()
+    try:
+        for each in revoke(settings, version):
+            said.append(each)
+    except TryAgain as error:
+        said.append(error.message)
+    return said

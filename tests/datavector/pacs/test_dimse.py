@@ -1,0 +1,114 @@
+"""Associations: the choice of transfer syntaxes, idle senders, and what is said when TLS fails."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from pydicom import uid
+from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, ImplicitVRLittleEndian, JPEGBaseline8Bit
+from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelMove, Verification
+from pynetdicom.transport import ThreadedAssociationServer
+
+from datavector.errors import TryAgain
+from datavector.pacs import dimse as network
+from datavector.pacs.settings import ArchiveSettings, Tls
+from datavector.pacs.study_spool import LONGEST_SECONDS, open_studies
+from tests.datavector.pacs.conftest import Scan, self_signed
+from tests.datavector.pacs.pacs import OWN_KIND, associate, until
+
+PRIVATE_SYNTAX, JPEG_XL = "1.2.752.24.3.7.7", "1.2.840.10008.1.2.4.110"
+
+
+@contextmanager
+def listening(settings: ArchiveSettings) -> Iterator[ThreadedAssociationServer]:
+    with open_studies(settings.folder) as studies:
+        server = network.listen(settings, studies)
+        try:
+            yield server
+        finally:
+            server.ae.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("sop_class", "proposed", "accepted"),
+    [
+        (CTImageStorage, [[PRIVATE_SYNTAX, JPEG_XL, ImplicitVRLittleEndian]], [ImplicitVRLittleEndian]),
+        (CTImageStorage, [[uid.HTJ2KLossless], [ExplicitVRLittleEndian]], [ExplicitVRLittleEndian]),
+        (CTImageStorage, [[uid.HTJ2KLossless]], []),
+        (CTImageStorage, [[uid.JPEG2000MCLossless, JPEGBaseline8Bit]], [JPEGBaseline8Bit]),
+        (CTImageStorage, [[uid.JPEGLSNearLossless, uid.JPEG2000, uid.JPEGLosslessSV1]], [uid.JPEGLosslessSV1]),
+        (CTImageStorage, [[uid.RLELossless, ExplicitVRLittleEndian]], [uid.RLELossless]),
+        (
+            CTImageStorage,
+            [[JPEGBaseline8Bit], [JPEGBaseline8Bit, ExplicitVRLittleEndian]],
+            [JPEGBaseline8Bit, ExplicitVRLittleEndian],
+        ),
+        (uid.UltrasoundMultiFrameImageStorage, [[uid.MPEG4HP41], [JPEGBaseline8Bit]], [JPEGBaseline8Bit]),
+        (uid.VideoEndoscopicImageStorage, [[uid.MPEG4HP41]], [uid.MPEG4HP41]),
+        (OWN_KIND, [[PRIVATE_SYNTAX]], [PRIVATE_SYNTAX]),
+        (StudyRootQueryRetrieveInformationModelMove, [[ImplicitVRLittleEndian]], []),
+    ],
+)
+def test_the_listener_accepts_what_it_can_decode_and_prefers_lossless(settings, sop_class, proposed, accepted):
+    contexts = [(sop_class, syntaxes) for syntaxes in proposed]
+    with listening(settings):
+        association = associate(settings, (Verification, [ImplicitVRLittleEndian]), *contexts)
+        assert association.send_c_echo().Status == 0
+        association.release()
+    assert [context.transfer_syntax[0] for context in association.accepted_contexts[1:]] == accepted
+
+
+def test_an_idle_sender_has_the_documented_ten_minutes(settings):
+    with listening(settings) as server:
+        association = associate(settings)
+        (accepted,) = server.active_associations
+        assert accepted.network_timeout >= LONGEST_SECONDS == 600
+        association.release()
+
+
+def with_tls(settings: ArchiveSettings, pair: tuple[Path, Path], ca: Path) -> ArchiveSettings:
+    return settings.model_copy(update={"tls": Tls(certificate=pair[0], key=pair[1], ca=ca)})
+
+
+def context(purpose: ssl.Purpose, pair: tuple[Path, Path], ca: Path) -> ssl.SSLContext:
+    tls = ssl.create_default_context(purpose, cafile=ca)
+    tls.load_cert_chain(*pair)
+    tls.verify_mode = ssl.CERT_REQUIRED
+    return tls
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("host name", "IP address mismatch"),
+        ("our trust", "self.signed certificate"),
+        ("its trust", "TLS"),
+        ("PACS without TLS", "TLS"),
+        ("listener without TLS", "TLS"),
+    ],
+)
+def test_a_tls_failure_towards_the_pacs_is_named(archive, settings, pair, tmp_path: Path, monkeypatch, fault, cause):
+    monkeypatch.setattr(network, "SECONDS", 2.0)  # a PACS without TLS may wait for the rest of a PDU
+    other = self_signed(tmp_path / "other", "DNS:localhost")
+    served = other if fault in ("host name", "our trust") else pair
+    trusted = other if fault == "its trust" else pair
+    archive.open(None if fault == "PACS without TLS" else context(ssl.Purpose.CLIENT_AUTH, served, trusted[0]))
+    if fault != "listener without TLS":
+        settings = with_tls(settings, pair, (other if fault == "host name" else pair)[0])
+    with pytest.raises(TryAgain, match=cause):
+        network.greet(settings)
+
+
+@pytest.mark.parametrize("fault", ["other CA", "its trust", "sender without TLS", "listener without TLS"])
+async def test_a_tls_failure_of_a_sender_is_logged(archive, settings, scan: Scan, pair, tmp_path: Path, capsys, fault):
+    other = self_signed(tmp_path / "other", "DNS:localhost")
+    presented = other if fault == "other CA" else pair
+    trusted = other if fault == "its trust" else pair
+    tls = None if fault == "sender without TLS" else context(ssl.Purpose.SERVER_AUTH, presented, trusted[0])
+    with listening(settings if fault == "listener without TLS" else with_tls(settings, pair, pair[0])):
+        assert not archive.send(settings, scan(), tls=tls)
+        await until(lambda: "TLS" in (output := capsys.readouterr().out) and "127.0.0.1" in output)

@@ -1,0 +1,91 @@
+"""`certs sign` checks the request's fingerprint, and writes the hospital's Helm values."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner, Result
+
+from datavector.commands.main import app
+from datavector.errors import CertificateError, UsageError
+from datavector.pki.authority import server_names
+from datavector.pki.helm_values import default_address
+
+DIGEST = "sha256:" + "a" * 64
+VALUES = Path("certs/north.yaml")
+
+
+def certs(*arguments: str) -> Result:
+    return CliRunner().invoke(app, ["certs", *arguments])
+
+
+def sign(*options: str) -> Result:
+    return certs("sign", "north/north.csr", "--hospital", "north", *options)
+
+
+@pytest.fixture(autouse=True)
+def fingerprint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """A CA and a request in the working folder; the fingerprint that the hospital reads out."""
+    monkeypatch.chdir(tmp_path)
+    certs("init", "--server-name", "merge.example.org")
+    return certs("request", "--hospital", "north", "--output", "north").output.split()[-1]
+
+
+def test_the_values_name_the_public_address_and_the_secret():
+    assert sign().exit_code == 0
+    expected = {"aggregator": "merge.example.org:8443", "hospital": "north", "tls": {"secret": "north-tls"}}
+    assert yaml.safe_load(VALUES.read_text()) == expected
+    assert "site-receiver.datavector.svc" in server_names(Path("certs/aggregator.crt"))
+
+
+@pytest.mark.parametrize(
+    ("image", "expected"),
+    [
+        ("example.org:5000/agent", ("example.org:5000/agent", "", "")),
+        ("example.org/agent:1.10", ("example.org/agent", "1.10", "")),
+        (f"agent:1@{DIGEST}", ("agent", "1", DIGEST)),
+    ],
+)
+def test_an_image_is_split_as_the_chart_takes_it(image: str, expected: tuple[str, str, str]):
+    sign("--image", image)
+    assert yaml.safe_load(VALUES.read_text())["image"] == dict(
+        zip(("repository", "tag", "digest"), expected, strict=True)
+    )
+
+
+def test_a_renewal_keeps_the_values_unless_others_are_given():
+    sign("--address", "gateway.example.org:443", "--policy", "2026")
+    assert sign().exit_code == 0
+    values = yaml.safe_load(VALUES.read_text())
+    assert (values["aggregator"], values["policy"]) == ("gateway.example.org:443", "2026")
+    sign("--policy", "skin")
+    assert yaml.safe_load(VALUES.read_text())["policy"] == "skin"
+
+
+@pytest.mark.parametrize("option", [("--address", "https://a.org"), ("--image", "a b"), ("--policy", "Brain")])
+def test_nothing_is_signed_with_a_value_that_the_chart_would_refuse(option: tuple[str, str]):
+    assert isinstance(sign(*option).exception, UsageError)
+    assert not Path("certs/north.crt").exists()
+
+
+def test_only_the_request_with_the_given_fingerprint_is_signed(fingerprint: str):
+    assert fingerprint == hashlib.sha256(Path("north/north.csr").read_bytes()).hexdigest()
+    for wrong in ("", fingerprint[:-1], "0" * 64):
+        assert isinstance(sign("--fingerprint", wrong).exception, CertificateError)
+    assert not Path("certs/north.crt").exists()
+    assert sign("--fingerprint", f"{fingerprint[:32].upper()} {fingerprint[32:]}").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("names", "address"),
+    [
+        (["localhost", "site-receiver.datavector.svc", "127.0.0.1"], "site-receiver.datavector.svc:8443"),
+        (["localhost", "site-receiver.datavector.svc", "2001:db8::1"], "[2001:db8::1]:8443"),
+        ([], ""),
+    ],
+)
+def test_the_default_address_is_the_most_public_name(names: list[str], address: str):
+    assert default_address(names) == address

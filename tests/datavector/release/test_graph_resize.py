@@ -1,0 +1,57 @@
+"""Images are reduced alike by ONNX Runtime and by a runtime that passes over attributes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pytest
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.release import MODEL, PROBES
+from datavector.release.onnx_graph import fill_graph, save_graph
+from datavector.release.onnx_session import onnx_logits, open_model
+from datavector.release.parity_probes import compare, load_probes
+
+PHOTOGRAPHS = ((1200, 1700), (1900, 1400), (3000, 4000))  # height, width
+
+
+@pytest.fixture
+def with_resize(base: BaseModel, weights: Path, tmp_path: Path) -> Path:
+    """The model of `tiny_release` as torch's exporter writes it."""
+    save_graph(fill_graph(base, weights), tmp_path / "model.onnx", {})
+    return tmp_path / "model.onnx"
+
+
+def photograph(height: int, width: int) -> np.ndarray:
+    """A coloured shape under a camera's noise."""
+    random = np.random.default_rng(height)
+    rows, columns = np.mgrid[-1 : 1 : height * 1j, -1 : 1 : width * 1j]
+    shape = np.where((rows**2 + columns**2 < 0.3)[..., None], (90, 60, 40), (220, 180, 160))
+    return np.clip(shape + random.normal(0, 25, (height, width, 3)), 0, 255).astype(np.uint8)[None]
+
+
+def test_a_release_reduces_images_as_its_network_learnt_it(tiny_release: Path, with_resize: Path) -> None:
+    assert "Resize" not in {node.op_type for node in onnx.load(tiny_release / MODEL).graph.node}
+    images = [photograph(*shape) for shape in (*PHOTOGRAPHS, (9, 300), (1, 1))]
+    expected = onnx_logits(open_model(with_resize), images)
+    assert compare(expected, onnx_logits(open_model(tiny_release / MODEL), images)).max_abs_difference < 1e-4
+
+
+def test_openvino_answers_photographs_as_onnx_runtime_does(tiny_release: Path, with_resize: Path) -> None:
+    openvino = pytest.importorskip("openvino", reason="no openvino: pip install openvino")
+
+    def ask(model: Path, images: list[np.ndarray]) -> list[np.ndarray]:
+        exactly = {"INFERENCE_PRECISION_HINT": "f32"}  # else it rounds to 16 bits where the processor can
+        compiled = openvino.compile_model(model, "CPU", exactly)
+        return [compiled({"images": each})[compiled.output("logits")] for each in images]
+
+    images = [photograph(*shape) for shape in PHOTOGRAPHS]
+    expected = onnx_logits(open_model(tiny_release / MODEL), images)
+    assert compare(expected, ask(tiny_release / MODEL, images)).max_abs_difference < 1e-4
+    probes, stored = load_probes(tiny_release / PROBES)
+    assert compare(stored, ask(tiny_release / MODEL, probes)).difference_ok
+    assert not compare(stored, ask(with_resize, probes)).difference_ok, (
+        "the probes show a runtime that reduces otherwise"
+    )

@@ -1,0 +1,136 @@
+"""Predictions on a machine whose GPU is visible, but unusable. The driver and the CUDA provider are stand-ins."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import onnxruntime
+import pytest
+from onnxruntime.capi.onnxruntime_pybind11_state import Fail, InvalidArgument
+from PIL import Image
+from typer.testing import CliRunner
+
+from datavector.commands.main import command_line
+from datavector.errors import ReleaseError
+from datavector.release import MODEL
+from datavector.release.predict import Model
+from datavector.serving.model_pool import Models
+from datavector.serving.release_watcher import Folder
+
+CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
+
+
+@dataclass
+class Gpu:
+    """The stage at which the GPU fails; "" if it works."""
+
+    fails_at: str = ""
+
+
+@pytest.fixture
+def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
+    gpu, load_library = Gpu(), ctypes.CDLL
+
+    def count_devices(count: Any) -> int:
+        count._obj.value = 1
+        return 0
+
+    def load_driver(name: str, *arguments: Any, **options: Any) -> Any:
+        if name != "libcuda.so.1":
+            return load_library(name, *arguments, **options)
+        if gpu.fails_at == "no driver":
+            raise OSError(name)
+        return SimpleNamespace(cuInit=lambda _: 803 if gpu.fails_at == "driver" else 0, cuDeviceGetCount=count_devices)
+
+    def preload() -> None:
+        if gpu.fails_at == "libraries":
+            raise OSError("libcudnn.so.9: file too short")
+
+    class Session(onnxruntime.InferenceSession):
+        def __init__(self, model: Any, options: Any, providers: list[str], **more: Any) -> None:
+            if CUDA in providers and gpu.fails_at == "session":
+                raise Fail("CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED")
+            super().__init__(model, options, providers=[CPU], **more)
+            self.on_gpu = CUDA in providers and gpu.fails_at != "provider"
+
+        def get_providers(self) -> list[str]:
+            return [CUDA, CPU] if self.on_gpu else [CPU]
+
+        def run(self, *arguments: Any) -> Any:
+            if self.on_gpu and gpu.fails_at == "inference":
+                raise Fail("CUDA error cudaErrorNoKernelImageForDevice")
+            return super().run(*arguments)
+
+    monkeypatch.setattr(ctypes, "CDLL", load_driver)
+    monkeypatch.setattr(onnxruntime, "get_available_providers", lambda: [CUDA, CPU])
+    monkeypatch.setattr(onnxruntime, "preload_dlls", preload)
+    monkeypatch.setattr(onnxruntime, "InferenceSession", Session)
+    return gpu
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Path:
+    Image.new("RGB", (9, 9), "brown").save(tmp_path / "brown.png")
+    return tmp_path / "brown.png"
+
+
+def run_predict(release: Path, image: Path) -> tuple[dict[str, Any], str]:
+    """The prediction, and the last line of the log."""
+    result = CliRunner().invoke(command_line(), ["predict", "--unsigned", str(release), str(image)])
+    assert result.exit_code == 0, (result.exception, result.stdout)
+    return json.loads(result.stdout), result.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("stage", "cause"),
+    [
+        ("driver", "803"),
+        ("libraries", "file too short"),
+        ("provider", "CUDA"),
+        ("session", "CUBLAS_STATUS_ALLOC_FAILED"),
+        ("inference", "cudaErrorNoKernelImageForDevice"),
+    ],
+)
+def test_predict_falls_back_to_the_cpu_and_logs_why(gpu: Gpu, tiny_release: Path, image: Path, stage: str, cause: str):
+    expected, _ = run_predict(tiny_release, image)
+    gpu.fails_at = stage
+    prediction, log = run_predict(tiny_release, image)
+    assert prediction == expected
+    assert CPU in log
+    assert cause in log.partition(CPU)[2]
+
+
+@pytest.mark.parametrize(("stage", "provider"), [("", CUDA), ("no driver", CPU)])
+def test_predict_always_logs_the_provider(gpu: Gpu, tiny_release: Path, image: Path, stage: str, provider: str):
+    gpu.fails_at = stage
+    assert run_predict(tiny_release, image)[1].endswith(provider)
+
+
+async def test_serve_goes_on_when_its_gpu_fails_between_requests(gpu: Gpu, tiny_release: Path, image: Path, capsys):
+    models, content = Models(), image.read_bytes()  # noqa: ASYNC240
+    await Folder(tiny_release, None).look(models)
+    expected = await models.classify(content)
+    gpu.fails_at = "inference"
+    assert [await models.classify(content), await models.classify(content)] == [expected, expected]
+    log = capsys.readouterr().out
+    assert (log.count(CUDA), log.count(CPU)) == (1, 1)
+
+
+def test_a_wrong_input_does_not_cost_the_gpu(gpu: Gpu, tiny_release: Path):
+    model = Model.open(tiny_release, None)
+    with pytest.raises(InvalidArgument):
+        model.answer(np.zeros((1, 9, 9, 7), np.uint8))
+    assert model.session.get_providers()[0] == CUDA
+
+
+def test_a_damaged_model_is_not_blamed_on_the_gpu(gpu: Gpu, tmp_path: Path):
+    (tmp_path / MODEL).parent.mkdir()
+    (tmp_path / MODEL).write_bytes(b"no model")
+    with pytest.raises(ReleaseError, match="cannot load"):
+        Model.open(tmp_path, None)

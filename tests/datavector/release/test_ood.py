@@ -1,0 +1,82 @@
+"""A release that knows which pictures are unlike the site's images."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pytest
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.release import MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
+from datavector.release.onnx_graph import ask_graph
+from datavector.release.onnx_session import open_model
+from datavector.release.ood import FEWEST_IMAGES, Familiar
+from datavector.release.parity_probes import draw_probes
+from datavector.release.predict import Model
+from datavector.release.verify import verify_release
+from datavector.release.write import write_release
+from tests.datavector.release.samples import INPUT, lineage
+
+
+def draw(count: int, seed: int, shift: float = 0) -> np.ndarray:
+    """Features that vary much in few directions and little in the others, as those of networks do."""
+    random = np.random.default_rng(seed)
+    return (random.normal(size=(count, 100)) / np.arange(1, 101) + shift).astype(np.float32)
+
+
+def test_what_is_like_the_sites_images_is_familiar_and_what_lies_elsewhere_is_not():
+    known = Familiar.learn(draw(60, 0))
+    assert known
+    assert np.mean(known.distances(draw(500, 1)) >= 1) < 0.02
+    assert (known.distances(draw(500, 2, shift=1)) >= 1).all()
+
+
+def test_too_few_images_or_images_that_are_all_alike_do_not_say_what_is_far():
+    assert Familiar.learn(draw(FEWEST_IMAGES, 0))
+    assert Familiar.learn(draw(FEWEST_IMAGES - 1, 0)) is None
+    assert Familiar.learn(np.ones((50, 8), np.float32)) is None
+
+
+@pytest.fixture(scope="module")
+def familiar(base: BaseModel, weights: Path) -> Familiar:
+    pixels = np.random.default_rng(0).integers(100, 156, (40, INPUT.size, INPUT.size, 3), dtype=np.uint8)
+    known = Familiar.learn(ask_graph(base, weights, pixels))
+    assert known
+    return known
+
+
+@pytest.fixture(scope="module")
+def release(familiar: Familiar, base: BaseModel, weights: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("familiar") / "release"
+    return write_release(folder, base=base, weights=weights, lineage=lineage(), familiar=familiar)
+
+
+def test_a_release_says_of_each_picture_how_far_it_is(
+    release: Path, familiar: Familiar, base: BaseModel, weights: Path
+) -> None:
+    assert verify_release(release).ok
+    assert [each.name for each in open_model(release / MODEL).get_outputs()] == ["logits", "probabilities"]
+    session = Model.open(release, None).session
+    assert [each.name for each in session.get_outputs()] == ["logits", "probabilities", UNFAMILIAR]
+    pictures = np.random.default_rng(1).integers(0, 256, (5, INPUT.size, INPUT.size, 3), dtype=np.uint8)
+    (found,) = session.run([UNFAMILIAR], {"images": pictures})
+    assert (found.dtype, found.shape) == (np.float32, (5, 1))
+    np.testing.assert_allclose(found[:, 0], familiar.distances(ask_graph(base, weights, pictures)), rtol=1e-3)
+
+
+def test_the_bytes_that_make_it_an_output_are_those_that_onnx_writes() -> None:
+    output = onnx.helper.make_tensor_value_info(UNFAMILIAR, onnx.TensorProto.FLOAT, ["batch", 1])
+    written = onnx.ModelProto(graph=onnx.GraphProto(output=[output])).SerializeToString(deterministic=True)
+    assert written == UNFAMILIAR_OUTPUT
+
+
+def test_the_distance_is_a_number_for_any_picture_and_changes_no_answer(release: Path, tiny_release: Path) -> None:
+    with_distance, without = (Model.open(each, None).session for each in (release, tiny_release))
+    areas = [np.full((1, 1, 1, 3), value, np.uint8) for value in (0, 255)]
+    for images in (*draw_probes(INPUT), *areas):
+        logits, probabilities, distance = with_distance.run(None, {"images": images})
+        assert np.isfinite(distance).all()
+        for found, expected in zip((logits, probabilities), without.run(None, {"images": images}), strict=True):
+            np.testing.assert_allclose(found, expected, atol=1e-6)

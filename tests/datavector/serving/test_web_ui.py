@@ -1,0 +1,447 @@
+"""The page of `datavector serve --web`, over HTTP and as a real browser shows it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import pytest
+import starlette.requests
+from PIL import Image
+
+from datavector.errors import UsageError
+from datavector.release.prevalence import Frequencies
+from datavector.serving.http import read_form
+from datavector.serving.server import Options
+from datavector.serving.status_overview import (
+    ALONE,
+    FORBIDDEN,
+    OVERVIEW,
+    UNREADABLE,
+    UNTOLD,
+    Hospital,
+    Overview,
+    Reason,
+    Version,
+    read_overview,
+)
+from datavector.serving.web_ui import make_pages
+from tests.datavector.release.browser import CHROMIUM, Browser, browser
+from tests.datavector.release.samples import CLASSES, FINDINGS, release_films
+from tests.datavector.release.test_predict import notice_bright
+from tests.datavector.release.test_report import CONTRAST, EVIL, text_of
+from tests.datavector.serving.conftest import Server, serving
+
+REASON = Reason(
+    "warn", "No newer model yet: the next one is held back", "lesions-2 is finished, but nobody gets it yet."
+)
+OVERVIEW_OF_TWO = Overview(
+    {"lesions": REASON, "mri": Reason("warn", "No model yet: the site waits for hospitals", "1 of 2 hospitals.")},
+    [Hospital("north", "lesions: 100 images, 1 training", ""), Hospital("south", "", "1 training withdrawn")],
+    [
+        Version("lesions-2", "Ready", "2030-01-02 00:00"),
+        Version("lesions-1", "Ready", "2030-01-01 00:00", "85.0% ± 9.0"),
+    ],
+    {"lesions-1": (0.85, 0.09), "lesions-2": (0.874, 0.05)},
+)
+BOUNDARY = "here-it-ends"
+
+
+def form(**parts: bytes | str) -> bytes:
+    """The body that a browser sends; bytes are a file."""
+    lines = []
+    for name, value in parts.items():
+        is_file = isinstance(value, bytes)
+        lines += [f'--{BOUNDARY}\r\nContent-Disposition: form-data; name="{name}"'.encode()]
+        lines += [b'; filename="patient.png"\r\n\r\n' if is_file else b"\r\n\r\n"]
+        lines += [value if is_file else value.encode(), b"\r\n"]
+    return b"".join([*lines, f"--{BOUNDARY}--\r\n".encode()])
+
+
+def get(url: str, body: bytes | None = None, **headers: str) -> tuple[int, str]:
+    """The status and the text of an answer."""
+    headers = {"Content-Type": f"multipart/form-data; boundary={BOUNDARY}", **headers}
+    try:
+        with urlopen(Request(url, body, headers), timeout=60) as reply:
+            assert reply.headers["Cache-Control"] == "no-store"
+            return reply.status, reply.read().decode()
+    except HTTPError as error:
+        return error.code, error.read().decode()
+
+
+@pytest.fixture(scope="session")
+def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A store with two versions of `lesions`, of which the older one is served. Its classes differ in thresholds."""
+    root = tmp_path_factory.mktemp("store")
+    for version in ("lesions-1", "lesions-2"):
+        shutil.copytree(make_release(version), root / "releases" / version)
+    release = root / "releases" / "lesions-1" / "release.json"
+    told = json.loads(release.read_bytes())
+    points = [(0, 0), (0, 2), (2, 2)]
+    told["evaluation"]["byClass"] = [
+        {"points": {"screening": {"threshold": low}, "confirming": {"threshold": high}}} for low, high in points
+    ]
+    told["evaluation"]["byClass"][0]["calibration"] = {"intercept": -9, "slope": 0, "gap": 0}
+    release.write_text(json.dumps(told), encoding="utf-8")
+    (root / "releases" / "lesions").symlink_to("lesions-1")
+    OVERVIEW_OF_TWO.write(root)
+    os.utime(root / OVERVIEW, (1.9e9, 1.9e9))
+    for hospital in ("north", "idle"):
+        (root / "seen").mkdir(exist_ok=True)
+        (root / "seen" / hospital).touch()
+        os.utime(root / "seen" / hospital, (1.9e9, 1.9e9))
+    return root
+
+
+@pytest.fixture(scope="session")
+def site(store: Path) -> Iterator[Server]:
+    with serving(store, "--web", "--largest=1") as running:
+        yield running
+
+
+# --- What it says ---------------------------------------------------------------------------------------------
+
+
+def test_the_page_tells_what_is_served_why_nothing_is_newer_and_who_takes_part(site: Server):
+    status, page = get(site.url)
+    text = text_of(page)
+    assert status == 200
+    assert "lesions-1 is served, with a balanced accuracy of 85.0% ± 9.0. Its report says what it misses." in text
+    assert f"{REASON.title} {REASON.text}" in text
+    assert "mri Nothing is served. No model yet: the site waits for hospitals 1 of 2 hospitals." in text
+    assert "north 2030-03-17 17:46 lesions: 100 images, 1 training" in text
+    assert "idle 2030-03-17 17:46 nothing has sent nothing yet south unknown nothing 1 training withdrawn" in text
+    assert "The aggregator was last at work at 2030-03-17 17:46 UTC." in text
+    assert "lesions-1 served Ready 2030-01-01 00:00" in text
+    assert 'aria-label="Balanced accuracy of 2 versions, from 85 % for lesions-1 to 87 % for lesions-2"' in page
+
+
+def test_an_aggregator_that_has_stopped_leaves_no_green_page(store: Path, tmp_path: Path):
+    (tmp_path / "releases").symlink_to(store / "releases")
+    Overview({"lesions": Reason("good", "No newer model yet", "lesions-1 is Ready.")}).write(tmp_path)
+    with serving(tmp_path, "--web") as server:
+        assert 'class="box good"' in get(server.url)[1]
+        os.utime(tmp_path / OVERVIEW, (1.7e9, 1.7e9))
+        page = get(server.url)[1]
+    assert "The aggregator has been silent since 2023-11-14 22:13 UTC It has probably stopped." in text_of(page)
+    assert page.count('class="box warn"') == 2
+    assert 'class="box good"' not in page
+
+
+def test_an_overview_that_this_server_may_not_read_is_not_called_absent(store: Path, monkeypatch: pytest.MonkeyPatch):
+    def refuse(path: Path) -> bytes:
+        raise PermissionError(13, "Permission denied", str(path))
+
+    monkeypatch.setattr(Path, "read_bytes", refuse)  # root, who may run this, reads whatever its mode is
+    assert read_overview(store).missing == FORBIDDEN
+
+
+def test_the_file_has_only_what_the_aggregator_knows(store: Path):
+    told = json.loads((store / OVERVIEW).read_bytes())
+    assert told.keys() == {"reasons", "hospitals", "versions", "figures"}
+    assert told["hospitals"][1] == {"name": "south", "taught": "", "note": "1 training withdrawn"}
+
+
+def test_reports_open_and_no_other_file(site: Server):
+    for version in ("lesions-1", "lesions-2"):
+        assert f"<h1>{version}</h1>" in get(f"{site.url}/releases/{version}/report.html")[1]
+    for path in ("lesions-3/report.html", "lesions/report.html", "lesions-1/model.sig", "..%2Foverview/report.html"):
+        assert get(f"{site.url}/releases/{path}")[0] == 404
+
+
+def test_an_answer_says_what_each_score_means_and_that_this_is_no_medical_device(site: Server, image: Path):
+    status, page = get(site.url, form(image=image.read_bytes()))
+    text = text_of(page)
+    assert status == 200
+    assert "patient.png: highest score for" in text
+    meanings = ("speaks for it", "reason to look again", "speaks against it", "too few patients had it")
+    shares = ("0 have it", "unknown", "unknown", "unknown")
+    for label, meaning, share in zip(CLASSES, meanings, shares, strict=True):
+        row = page[page.index(f'<th scope="row">{label}') :]
+        assert meaning in row[: row.index("</tr>")]
+        assert share in row[: row.index("</tr>")]
+    assert "This model cannot tell whether it knows such pictures" in text
+    assert "or, for a class that too few of them had, images of the aggregation site" in text
+    assert "This is not a medical device." in text
+
+
+def test_an_answer_says_what_is_probable_where_it_is_known_how_common_each_class_is(
+    make_release: Callable[[str], Path], image: Path, tmp_path: Path
+):
+    patients = {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}
+    Frequencies("<north>", patients).write(tmp_path / "here.json")
+    with serving(make_release("brain-1"), "--web", "--frequencies", str(tmp_path / "here.json")) as server:
+        page = get(server.url, form(image=image.read_bytes()))[1]
+    assert f"patient.png: probably {CLASSES[2]}" in text_of(page)
+    assert "a patient of &lt;north&gt; (1,000,000,000 patients)" in page
+
+
+def test_an_answer_shows_the_picture_and_on_request_where_in_it_it_comes_from(site: Server, image: Path):
+    page = get(site.url, form(image=image.read_bytes()))[1]
+    assert page.count('<image href="data:image/png;base64,') == 1
+    page = get(site.url, form(image=image.read_bytes(), where="yes"))[1]
+    assert page.count('<image href="data:image/png;base64,') == 2
+    assert re.search("comes from (the bright parts|no single part)", page)
+
+
+def test_a_picture_that_no_model_knows_is_called_so_before_any_diagnosis(
+    make_release: Callable[[str], Path], tmp_path: Path
+):
+    Image.new("RGB", (8, 8), "white").save(tmp_path / "white.png")
+    with serving(notice_bright(make_release("brain-1"), tmp_path / "release"), "--web") as server:
+        text = text_of(get(server.url, form(image=(tmp_path / "white.png").read_bytes()))[1])
+    before, _, after = text.partition("Unlike all images that the model knows: patient.png")
+    assert "Do not rely on its answer." in after
+    assert not any(label in before for label in CLASSES)
+
+
+@pytest.mark.parametrize(
+    ("parts", "status", "sentence"),
+    [
+        ({"image": b"no image"}, 400, "The image cannot be decoded"),
+        ({"image": b""}, 400, "Choose an image first."),
+        ({}, 400, "Choose an image first."),
+        ({"image": b"0" * (1 << 21)}, 413, "The file is too large: at most 1 MiB can be sent."),
+        ({"image": b"0", "model": "other"}, 404, "there is no model 'other'"),
+        ({"image": b"0", "frame": "9" * 5000}, 400, "The number of a picture is 1 or more."),
+        ({"image": b"0", "frame": "0"}, 400, "The number of a picture is 1 or more."),
+    ],
+    ids=["no image", "an empty file", "no file", "too large", "another model", "a long number", "no number"],
+)  # fmt: skip
+def test_a_refusal_is_a_sentence_on_the_page(site: Server, parts: dict, status: int, sentence: str):
+    found, page = get(site.url, form(**parts))
+    assert found == status
+    assert f"No answer {sentence}" in text_of(page)
+
+
+def test_a_file_of_several_pictures_wants_the_number_of_one(site: Server, image: Path, tmp_path: Path):
+    with Image.open(image) as picture:
+        picture.save(tmp_path / "stack.tiff", save_all=True, append_images=[picture])
+    stack = (tmp_path / "stack.tiff").read_bytes()
+    assert "The image holds 2 pictures" in get(site.url, form(image=stack))[1]
+    assert "highest score for" in get(site.url, form(image=stack, frame="2"))[1]
+
+
+def test_of_several_models_one_must_be_chosen(store: Path, image: Path, tmp_path: Path):
+    shutil.copytree(store, tmp_path / "two", symlinks=True)
+    (tmp_path / "two" / "releases" / "other").symlink_to("lesions-2")
+    with serving(tmp_path / "two", "--web") as server:
+        assert "Choose the model that you want to ask." in get(server.url, form(image=image.read_bytes(), model=""))[1]
+        assert "Answer of lesions-2" in get(server.url, form(image=image.read_bytes(), model="other"))[1]
+
+
+def test_a_revoked_model_gives_no_answer(store: Path, image: Path, tmp_path: Path):
+    shutil.copytree(store, tmp_path / "store", symlinks=True)
+    with serving(tmp_path / "store", "--web") as server:
+        (tmp_path / "store" / "releases" / "lesions").unlink()
+        until = time.monotonic() + 30
+        while "was revoked" not in get(server.url)[1]:
+            assert time.monotonic() < until
+        status, page = get(server.url, form(image=image.read_bytes()))
+    assert status == 503
+    assert "Nothing is served: lesions-1 was revoked." in text_of(page)
+    assert "No answer" in page
+
+
+def test_an_image_touches_no_disk():
+    sent = iter([{"type": "http.request", "body": form(image=b"0" * (1 << 22))}])
+    headers = [(b"content-type", f"multipart/form-data; boundary={BOUNDARY}".encode())]
+
+    async def receive() -> dict:
+        return next(sent)
+
+    found = asyncio.run(read_form(starlette.requests.Request({"type": "http", "headers": headers}, receive), 64))
+    assert found["image"].size == 1 << 22
+    assert not found["image"].file._rolled
+
+
+def test_what_others_write_stays_text(store: Path, image: Path, tmp_path: Path):
+    shutil.copytree(store, tmp_path / "evil", symlinks=True)
+    evil = json.loads((store / OVERVIEW).read_text(encoding="utf-8").replace("north", json.dumps(EVIL)[1:-1]))
+    (tmp_path / "evil" / OVERVIEW).write_text(json.dumps(evil), encoding="utf-8")
+    with serving(tmp_path / "evil", "--web") as server:
+        page = get(server.url, form(image=image.read_bytes()).replace(b"patient.png", b"<script>alert(1)</script>"))[1]
+    assert page.count("<script") == 1, "the page's own"
+    assert "<img" not in page
+    assert page.count("&lt;script&gt;") == 2
+
+
+@pytest.mark.parametrize(("content", "missing"), [(None, UNTOLD), ("{", UNREADABLE), ('{"reasons": []}', UNREADABLE)])
+def test_a_store_without_an_overview_says_so_and_serves(store: Path, tmp_path: Path, content: str | None, missing: str):
+    (tmp_path / "releases").symlink_to(store / "releases")
+    if content:
+        (tmp_path / "overview").mkdir()
+        (tmp_path / OVERVIEW).write_text(content, encoding="utf-8")
+    with serving(tmp_path, "--web") as server:
+        text = text_of(get(server.url)[1])
+    assert missing in text
+    assert "lesions-1 is served" in text
+
+
+def test_a_thousand_versions_and_two_hundred_hospitals_are_shown_in_short(store: Path, tmp_path: Path):
+    (tmp_path / "releases").symlink_to(store / "releases")
+    hospitals = [Hospital(f"hospital-{number}") for number in range(200)]
+    versions = [Version(f"lesions-{number}", "Superseded", "2030-01-01 00:00") for number in range(1000)]
+    Overview({"lesions": REASON}, hospitals, versions).write(tmp_path)
+    with serving(tmp_path, "--web") as server:
+        page = get(server.url)[1]
+    assert len(page) < 300_000
+    assert "180 more" in page
+    assert "980 more" in page
+
+
+# --- Who gets in ----------------------------------------------------------------------------------------------
+
+
+def test_there_is_no_page_unless_the_site_wants_one(server: Server):
+    assert get(server.url)[0] == 404
+
+
+def test_a_release_alone_has_a_page(make_release: Callable[[str], Path]):
+    with serving(make_release("brain-1"), "--web") as server:
+        text = text_of(get(server.url)[1])
+    assert f"brain-1 is served. Its report says what it misses. {ALONE}" in text
+
+
+def test_a_model_that_gives_several_labels_answers_programs_and_people(image: Path, tmp_path: Path):
+    with serving(release_films(tmp_path, {}), "--web") as server:
+        said = server.ask("/predict", image.read_bytes()).content
+        page = get(server.url, form(image=image.read_bytes()))[1]
+    best = max(said["probabilities"], key=said["probabilities"].get)
+    assert set(said["findings"]) <= set(FINDINGS) == set(said["probabilities"])
+    assert f"highest score for {best}" in text_of(page)
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:8000", "localhost:8000", "[::1]:8000"])
+def test_nobody_else_reaches_a_page_on_this_machine_alone(listen: str):
+    make_pages(Path(), Options(listen=listen))
+
+
+@pytest.mark.parametrize("listen", ["0.0.0.0:8000", ":8000", "[::]:8000", "192.0.2.1:8000", "merge.example.org:8000"])
+def test_a_page_that_others_reach_wants_a_token(listen: str):
+    with pytest.raises(UsageError, match="give --token FILE"):
+        make_pages(Path(), Options(listen=listen))
+    make_pages(Path(), Options(listen=listen, tokens=Path("tokens")))
+
+
+def test_the_command_ends_before_it_listens_without_a_token(store: Path):
+    command = (sys.executable, "-m", "datavector", "serve", str(store), "--unsigned", "--web", "--listen=0.0.0.0:0")
+    ended = subprocess.run(command, capture_output=True, text=True)
+    assert ended.returncode == 2
+    assert "give --token FILE, or listen on 127.0.0.1" in ended.stderr
+
+
+def test_a_browser_sends_the_token_as_a_password(store: Path, tmp_path: Path):
+    (tmp_path / "tokens").write_text("secret\n")
+    with serving(store, "--web", f"--token={tmp_path / 'tokens'}") as server:
+        assert get(server.url)[0] == 401
+        assert get(server.url, Authorization=f"Basic {b64encode(b'anybody:secret').decode()}")[0] == 200
+
+
+# --- As a browser shows it ------------------------------------------------------------------------------------
+
+in_a_browser = pytest.mark.skipif(
+    CHROMIUM is None, reason="there is no chromium here; Debian's package chromium has it"
+)
+
+
+@pytest.fixture(scope="module")
+def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with browser(tmp_path_factory.mktemp("chromium") / "profile") as running:
+        yield running
+
+
+@in_a_browser
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_the_first_screen_answers_why_there_is_no_new_model(chromium: Browser, site: Server, scheme: str):
+    chromium.open(site.url, width=1280, height=900, scheme=scheme)
+    shown = "[...document.querySelectorAll('.box')].map(e => [e.innerText, e.getBoundingClientRect().bottom])"
+    text, bottom = chromium.evaluate(shown)[0]
+    assert text.startswith(REASON.title)
+    assert bottom < 900
+    assert chromium.evaluate(CONTRAST)[0] >= 4.5
+    assert chromium.complaints() == []
+    assert chromium.requests() == [f"{site.url}/"]
+
+
+@in_a_browser
+def test_nothing_is_wider_than_a_phone(chromium: Browser, site: Server):
+    chromium.open(site.url, width=360, height=800)
+    assert chromium.evaluate("document.documentElement.scrollWidth") == 360
+
+
+@in_a_browser
+def test_the_keyboard_alone_asks_a_model(chromium: Browser, site: Server, image: Path):
+    chromium.open(site.url, width=1280)
+    met = []
+    while "BUTTON" not in met:
+        press(chromium, "Tab", 9)
+        met.append(chromium.evaluate("document.activeElement.name || document.activeElement.tagName"))
+        assert chromium.evaluate("getComputedStyle(document.activeElement).outlineStyle") == "solid"
+    assert met == ["A", "image", "frame", "where", "BUTTON"]
+    document = chromium.call("DOM.getDocument")["root"]["nodeId"]
+    field = chromium.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
+    chromium.call("DOM.setFileInputFiles", nodeId=field, files=[str(image)])  # as the system's dialogue does
+    chromium.events.clear()
+    press(chromium, "Enter", 13, "\r")
+    chromium.wait_for("Page.loadEventFired")
+    assert "image.png: highest score for" in chromium.evaluate("document.querySelector('#image h3').innerText")
+    assert 0 <= chromium.evaluate("document.querySelector('#image h3').getBoundingClientRect().top") < 900
+
+
+def press(chromium: Browser, key: str, code: int, text: str = "") -> None:
+    for kind in ("keyDown", "keyUp"):
+        chromium.call("Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code, text=text)
+
+
+@in_a_browser
+def test_a_study_is_a_folder_that_is_dropped_on_the_page(chromium: Browser, case_release: Path, tmp_path: Path):
+    for name in ("a/1.png", "a/2.png", "b/1.png"):
+        (tmp_path / "study" / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.effect_noise((60, 60), 60).save(tmp_path / "study" / name)
+    with serving(case_release, "--web") as server:
+        chromium.open(server.url, width=1280)
+        place = chromium.evaluate(
+            "(() => { const field = document.querySelector('input[type=file]'); field.scrollIntoView();"
+            " const box = field.getBoundingClientRect(); return [box.x + box.width / 2, box.y + box.height / 2] })()"
+        )
+        dropped = {"items": [], "files": [str(tmp_path / "study")], "dragOperationsMask": 1}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            chromium.call("Input.dispatchDragEvent", type=kind, x=place[0], y=place[1], data=dropped)
+        chosen = "[...document.querySelector('input[type=file]').files].map(file => file.name).sort()"
+        until = time.monotonic() + 30
+        while len(names := chromium.evaluate(chosen)) < 3:
+            assert time.monotonic() < until
+        chromium.events.clear()
+        chromium.evaluate("document.querySelector('form button').click()")
+        chromium.wait_for("Page.loadEventFired")
+        text = chromium.evaluate("document.body.innerText")
+    assert names == ["study/a/1.png", "study/a/2.png", "study/b/1.png"]
+    assert "3 files: highest score for" in text
+    assert "of 3, share" in text
+
+
+@in_a_browser
+def test_a_file_too_large_is_refused_on_the_page_and_not_by_a_broken_connection(
+    chromium: Browser, site: Server, tmp_path: Path
+):
+    (tmp_path / "large.png").write_bytes(b"0" * (20 << 20))
+    chromium.open(site.url, width=1280)
+    document = chromium.call("DOM.getDocument")["root"]["nodeId"]
+    field = chromium.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
+    chromium.call("DOM.setFileInputFiles", nodeId=field, files=[str(tmp_path / "large.png")])
+    chromium.events.clear()
+    chromium.evaluate("document.querySelector('button').click()")
+    chromium.wait_for("Page.loadEventFired")
+    assert "The file is too large" in chromium.evaluate("document.querySelector('#image .box').innerText")

@@ -1,0 +1,20 @@
+import pytest
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.data import Decoded
+from tests.datavector.training.samples import colour_base, noisy_colours
+
+
+@pytest.fixture(scope="session")
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+    return colour_base(tmp_path_factory.mktemp("base"))
+
+
+@pytest.fixture(scope="session")
+def train_set() -> Decoded:
+    return noisy_colours(26, 1)
+
+
+@pytest.fixture(scope="session")
+def val_set() -> Decoded:
+    return noisy_colours(9, 2)

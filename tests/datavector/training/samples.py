@@ -1,0 +1,30 @@
+"""Images of three colours, and a small network that can learn them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import create_base
+from datavector.data import Decoded, Record
+from datavector.labels import Classes
+
+SIZE = 32
+CLASSES = Classes(("dark", "red", "bright"))
+COLOURS = ((40, 40, 40), (200, 40, 40), (200, 200, 200))
+
+
+def colour_base(folder: Path) -> BaseModel:
+    """MobileNetV3: BatchNorm, dropout, and quick at 32 pixels."""
+    return create_base(folder, name="colours", architecture="mobilenet_v3_small", classes=CLASSES, size=SIZE, seed=0)
+
+
+def noisy_colours(images: int, seed: int, size: int = SIZE) -> Decoded:
+    generator = torch.Generator().manual_seed(seed)
+    labels = torch.arange(images) % len(CLASSES)
+    noise = torch.randint(-40, 41, (images, 3, size, size), generator=generator)
+    pixels = (torch.tensor(COLOURS)[labels][:, :, None, None] + noise).clamp(0, 255).to(torch.uint8)
+    records = tuple(Record(Path(f"{index}.png"), (CLASSES[label],)) for index, label in enumerate(labels.tolist()))
+    return Decoded(pixels, labels, records, ())

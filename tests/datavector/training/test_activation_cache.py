@@ -1,0 +1,87 @@
+"""Training where most of the network is frozen."""
+
+import threading
+
+import numpy as np
+import pytest
+import torch
+
+from datavector.artifacts.vector import open_vector, write_vector
+from datavector.backbones.factory import build
+from datavector.errors import Interrupted
+from datavector.merge import MergeInput, merge_vectors
+from datavector.merge.apply_vector import write_whole
+from datavector.training import activation_cache as frozen
+from datavector.training.inference import ask
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from tests.damage import damages
+from tests.datavector.training.dinov2 import small_base, small_dinov2
+from tests.datavector.training.samples import CLASSES, noisy_colours
+
+SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
+
+
+@pytest.fixture(autouse=True)
+def _small(monkeypatch):
+    small_dinov2(monkeypatch)
+
+
+@pytest.fixture
+def base(tmp_path):
+    return small_base(tmp_path / "base", CLASSES)
+
+
+def test_a_vector_holds_only_what_was_trained_and_the_rest_stays_as_it_was(base, tmp_path):
+    result = train(base, noisy_colours(26, 1, 42), noisy_colours(9, 2, 42), SETTINGS, tmp_path / "run")
+    assert result.validation.sum() == 9
+    write_vector(tmp_path / "vector", base, result.tensors(base))
+    with open_vector(tmp_path / "vector", base) as vector:
+        assert all(vector.read(name).any() for name in base.tuned_layout.by_name)
+    assert (tmp_path / "vector").stat().st_size < 0.8 * base.layout.size
+    merge_vectors(base, [MergeInput(tmp_path / "vector")], "mean", {}, tmp_path / "merged")
+    write_whole(tmp_path / "whole", base, tmp_path / "merged")
+    whole = (tmp_path / "whole").read_bytes()
+    with base.open() as before:
+        for name, offset in base.layout.offsets.items():
+            values = before.read(name)
+            after = np.frombuffer(whole, "<f4", values.size, offset).reshape(values.shape)
+            assert np.array_equal(values, after) != base.is_trained(name)
+
+
+def test_output_that_a_power_cut_has_damaged_is_computed_again(base, tmp_path):
+    file, images = tmp_path / "output", noisy_colours(26, 1, 42).images
+
+    def embed() -> torch.Tensor:
+        return frozen.embed_images(base, images, file, torch.device("cpu")).clone()
+
+    expected = embed()
+    for damage in damages(file):
+        assert torch.equal(embed(), expected), damage
+
+
+def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_path, monkeypatch):
+    images = noisy_colours(26, 1, 42), noisy_colours(9, 2, 42)
+    looks: list[int] = []
+    expected = train(base, *images, SETTINGS, tmp_path / "once", on_step=lambda done, total: looks.append(total - done))
+    assert looks == list(reversed(range(frozen.count_batches(26 + 9, torch.device("cpu")) + 2 * 3)))
+    stop, again = threading.Event(), None
+    for _ in looks:
+        stop.clear()
+        try:
+            again = train(base, *images, SETTINGS, tmp_path / "run", stop=stop, on_step=lambda *_: stop.set())
+        except Interrupted:
+            continue
+    assert again is not None
+    assert again.weights.read_bytes() == expected.weights.read_bytes()
+    assert sorted(path.name for path in (tmp_path / "run").iterdir()) == ["result.json", "tuned.safetensors"]
+
+
+def test_what_all_networks_see_gives_each_the_same_answers_and_leaves_no_file(base, tmp_path):
+    images = noisy_colours(5, 1, 42).images
+    (tmp_path / "here").mkdir()
+    seen = frozen.seen_by_all(base, images, tmp_path / "here", torch.device("cpu"))
+    assert seen.dtype == torch.float16
+    assert list((tmp_path / "here").iterdir()) == []
+    network = build(base)
+    torch.testing.assert_close(ask(network, base, seen).logits, ask(network, base, images).logits, atol=1e-2, rtol=0)

@@ -1,0 +1,66 @@
+"""Training where several pictures have one label together."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import build, create_base, load_file
+from datavector.data import Decoded
+from datavector.errors import Interrupted
+from datavector.labels import Classes
+from datavector.training.inference import ask
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from datavector.utils.fs import sha256_file
+from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
+
+SETTINGS = TrainSettings(epochs=8, batch_size=24, learning_rate=1e-3, device="cpu")
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+    classes = Classes(CLASSES[1:], pictures=4)  # red and bright among dark pictures
+    return create_base(
+        tmp_path_factory.mktemp("base"), architecture="mobilenet_v3_small", classes=classes, size=SIZE, seed=0
+    )
+
+
+def cases(count: int, seed: int) -> Decoded:
+    """Cases of two, three and four pictures, of which one has the colour that is the label. The others are dark."""
+    pictures, sizes = noisy_colours(12 * count, seed), [2 + index % 3 for index in range(count)]
+    dark, labels, chosen = np.flatnonzero(pictures.labels == 0).tolist(), [], []
+    for index, size in enumerate(sizes):
+        own = [dark.pop() for _ in range(size)]
+        labels.append(index // 3 % 2)
+        own[index % size] = int(np.flatnonzero(pictures.labels == labels[-1] + 1)[index])
+        chosen += own
+    records = pictures.records[:count]
+    return Decoded(pictures.images[chosen], torch.tensor(labels), records, (), tuple(sizes))
+
+
+def test_a_network_learns_from_the_one_picture_that_tells(base: BaseModel, tmp_path: Path) -> None:
+    result = train(base, cases(48, 0), cases(12, 1), SETTINGS, tmp_path)
+    network, others = build(base), cases(48, 2)
+    load_file(network, base, result.weights)
+    answers = ask(network, base, others.images, sizes=others.sizes)
+    assert answers.logits.shape == (48, 2)
+    assert len(answers.of_pictures) == sum(others.sizes)
+    assert (answers.logits.argmax(dim=1) == others.labels).float().mean() > 0.9
+    assert result.images == 48
+    assert result.validation.sum() == 12
+
+
+def test_a_training_that_was_stopped_gives_the_same_weights(base: BaseModel, tmp_path: Path) -> None:
+    settings, given, stop = SETTINGS.model_copy(update={"epochs": 2}), cases(24, 0), threading.Event()
+    whole = sha256_file(train(base, given, None, settings, tmp_path / "whole").weights)
+    with pytest.raises(Interrupted):
+        train(
+            base, given, None, settings, tmp_path / "cut", on_step=lambda done, _: done == 3 and stop.set(), stop=stop
+        )
+    assert sha256_file(train(base, given, None, settings, tmp_path / "cut").weights) == whole

@@ -1,0 +1,149 @@
+"""GPUs, though there is none here: torch's answers about them are stand-ins."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+
+from agent.settings import AgentSettings
+from agent.training import preflight
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import build
+from datavector.errors import DataVectorError, UsageError
+from datavector.training import device
+from datavector.training.augment import change, draw
+from datavector.training.device import choose_device, find_cards, in_words, precision_of
+from datavector.training.settings import TrainSettings
+from datavector.training.trainer import answer, loss_of
+from tests.datavector.training.samples import noisy_colours
+
+TOO_OLD = (
+    "CUDA initialization: The NVIDIA driver on your system is too old (found version 12080). Please update your GPU "
+    "driver by downloading and installing a new version"
+)
+
+
+@pytest.fixture(autouse=True)
+def _asked_anew() -> Iterator[None]:
+    device.unusable.cache_clear()
+    yield
+    device.unusable.cache_clear()
+
+
+@pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="torch was built without CUDA")
+@pytest.mark.parametrize("precision", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("sizes", [(), (3, 5)])
+@pytest.mark.filterwarnings("ignore:CUDA is not available")
+def test_a_step_of_training_leaves_no_tensor_on_the_cpu(
+    base: BaseModel, monkeypatch: pytest.MonkeyPatch, precision: torch.dtype, sizes: tuple[int, ...]
+) -> None:
+    """Tensors on a GPU that is not there have no values, and refuse to meet others on the CPU."""
+    monkeypatch.setattr(torch.__future__, "_overwrite_module_params_on_conversion", True)
+    network, images = build(base).train(), noisy_colours(8, 1)
+    own = images.labels[: len(sizes) or 8]
+    with FakeTensorMode() as fake:
+        network._apply(lambda tensor: fake.from_tensor(tensor).to("cuda"))
+        given = (images.images, draw(0, 0, range(8)), own)
+        pictures, draws, labels = (fake.from_tensor(each).to("cuda") for each in given)
+        logits = answer(network, base, change(pictures, draws, "both", base.recipe.augmentation), sizes, precision)
+        assert (logits.device.type, logits.dtype, len(logits)) == ("cuda", torch.float32, len(own))
+        assert loss_of(logits + torch.zeros(3, device="cuda"), labels).device.type == "cuda"
+        with pytest.raises(RuntimeError, match="two different devices"):
+            loss_of(logits + torch.zeros(3), labels)
+
+
+def give(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
+    """Gives this machine GPUs. With a fault, none can compute."""
+
+    def compute(*_: object, **__: object) -> torch.Tensor:
+        if fault:
+            raise RuntimeError(fault)
+        return torch.zeros(1)
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(names))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(names))
+    monkeypatch.setattr(torch.cuda, "get_device_name", names.__getitem__)
+    monkeypatch.setattr(torch, "ones", compute)
+
+
+def checked(wanted: str = "auto", images: int = 32) -> str:
+    training = SimpleNamespace(device=wanted, hours="", processes=0, batch_size=images)
+    return preflight.device(AgentSettings.model_construct(training=training))
+
+
+def test_only_gpus_like_the_first_one_train_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    give(monkeypatch, "NVIDIA RTX A6000", "NVIDIA T400", "NVIDIA RTX A6000")
+    assert find_cards() == [0, 2]
+    said = checked()
+    assert said.startswith("2 x NVIDIA RTX A6000, ")
+    assert said.endswith("; left out: NVIDIA T400")
+    give(monkeypatch, "NVIDIA H100")
+    assert "left out" not in checked()
+
+
+def test_a_gpu_trains_alone_if_each_would_get_few_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    give(monkeypatch, *["NVIDIA H100"] * 8)
+    assert checked(images=16).startswith("1 x NVIDIA H100, ")
+    assert "; 7 more left free" in checked(images=16)
+    assert checked(images=128).startswith("8 x NVIDIA H100, ")
+    for wanted, trained in ((4, 4), (9, 8)):  # by training.processes
+        settings = TrainSettings(batch_size=16, processes=wanted)
+        assert device.count_processes(settings, torch.device("cuda")) == trained
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [
+        ("CUDA error: no kernel image is available for execution on the device", "this GPU is too old"),
+        ("CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity", "not enough free memory"),
+        ("CUDA error: CUDA-capable device(s) is/are busy or unavailable", "another process holds the GPU"),
+    ],
+)
+def test_a_gpu_that_cannot_compute_is_named_before_anything_begins(
+    monkeypatch: pytest.MonkeyPatch, fault: str, said: str
+) -> None:
+    give(monkeypatch, "Tesla V100", fault=fault)
+    with pytest.raises(DataVectorError, match=said):
+        checked()
+    monkeypatch.setattr(preflight, "are_now", lambda _hours: False)
+    assert checked().startswith("1 x Tesla V100"), "outside of the hours of training others may have it"
+    assert choose_device("cpu").type == "cpu"
+    with pytest.raises(RuntimeError, match="another fault"), in_words():
+        raise RuntimeError("another fault")
+
+
+def test_a_driver_that_is_too_old_is_named_where_the_cpu_computes_instead(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    told = []
+
+    def available() -> bool:
+        if not told:  # torch says it only once
+            told.append(True)
+            warnings.warn(TOO_OLD, stacklevel=1)
+        return False
+
+    monkeypatch.setattr(torch.cuda, "is_available", available)
+    said = checked()
+    assert said.startswith("CPU, ")
+    assert said.endswith("; no GPU is used, as the NVIDIA driver on your system is too old (found version 12080)")
+    assert "driver" not in checked("cpu")
+    with pytest.raises(UsageError, match=r"is cuda, but the NVIDIA driver .* too old .*; .* driver 580 or newer"):
+        checked("cuda")
+
+
+@pytest.mark.parametrize(("generation", "precision"), [(7, torch.float16), (8, torch.bfloat16)])
+def test_a_gpu_that_only_emulates_bfloat16_computes_in_float16(
+    monkeypatch: pytest.MonkeyPatch, generation: int, precision: torch.dtype
+) -> None:
+    """This GPU is said to be a T4 (7), or an A100 (8), and tensors can be made on it."""
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(major=generation))
+    monkeypatch.setattr(torch.cuda, "_check_bf16_tensor_supported", lambda _: True)
+    assert precision_of(torch.device("cuda")) is precision

@@ -1,0 +1,171 @@
+"""Full fine-tuning of a small DINOv2: from the starting head to the merged network and its graph."""
+
+import threading
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.vector import open_vector, write_vector
+from datavector.backbones.factory import build, create_base, load_file
+from datavector.errors import Interrupted
+from datavector.merge import MergeInput, gram_matrix, merge_vectors
+from datavector.merge.apply_vector import write_tuned
+from datavector.release.export import write_graph
+from datavector.release.onnx_graph import ask_graph, fill_graph
+from datavector.training.head_init import MAX_IMAGES_PER_CLASS, choose_images, solve_starting_head
+from datavector.training.inference import ask
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from tests.datavector.training.dinov2 import ARCHITECTURE, published, small_dinov2
+from tests.datavector.training.samples import CLASSES, noisy_colours
+
+SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
+IMAGES = noisy_colours(26, 1, 42)
+
+
+@pytest.fixture
+def base(tmp_path, monkeypatch) -> BaseModel:
+    small_dinov2(monkeypatch)
+    weights = tmp_path / "published.safetensors"
+    save_file(published(), weights)
+    return create_base(tmp_path / "base", architecture=ARCHITECTURE, classes=CLASSES, weights=weights, size=42)
+
+
+def with_recipe(base, **changes):
+    return replace(base, recipe=replace(base.recipe, **changes))
+
+
+def train_vector(base, folder, seed=0):
+    """A hospital's vector, and the weights that it was computed from."""
+    tensors = train(base, noisy_colours(26, seed, 42), None, SETTINGS, folder).tensors(base)
+    write_vector(folder / "vector", base, tensors)
+    return MergeInput(folder / "vector"), tensors
+
+
+def read_all(file):
+    with file:
+        return {name: file.read(name) for name in file.layout.by_name}
+
+
+def test_a_vector_changes_every_trained_tensor_and_the_model_knows_the_classes(base, tmp_path):
+    result = train(base, IMAGES, noisy_colours(9, 2, 42), SETTINGS, tmp_path / "run")
+    write_vector(tmp_path / "vector", base, result.tensors(base))
+    assert all(values.any() for values in read_all(open_vector(tmp_path / "vector", base)).values())
+    assert np.trace(result.validation) == 9
+
+
+def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_path):
+    base = with_recipe(base, epochs=2, min_steps=8)
+    settings = TrainSettings(batch_size=8, device="cpu")
+    left = []
+    expected = train(base, IMAGES, None, settings, tmp_path / "once", on_step=lambda done, all: left.append(all - done))
+    assert left == list(reversed(range(2 + 8))), "two batches for the starting head, then the minimum of steps"
+    for last in range(1, 10):
+        stop = threading.Event()
+        with pytest.raises(Interrupted):
+            train(
+                base, IMAGES, None, settings, tmp_path / "run", stop=stop,
+                on_step=lambda done, _, stop=stop, last=last: done >= last and stop.set(),
+            )  # fmt: skip
+    assert train(base, IMAGES, None, settings, tmp_path / "run").weights.read_bytes() == expected.weights.read_bytes()
+
+
+def test_epochs_in_a_hospitals_settings_replace_the_minimum_of_steps(base, tmp_path):
+    totals = set()
+    train(base, IMAGES, None, SETTINGS, tmp_path, on_step=lambda _, total: totals.add(total))
+    assert totals == {2 + 2 * 3}
+
+
+def test_a_learning_rate_for_the_last_blocks_is_lowered_to_the_recipes_limit(base, tmp_path, capsys):
+    results = [
+        train(base, IMAGES, None, SETTINGS.model_copy(update={"learning_rate": rate}), tmp_path / str(rate))
+        for rate in (1e-4, 2e-4)
+    ]
+    assert results[0].weights.read_bytes() == results[1].weights.read_bytes()
+    printed = capsys.readouterr()
+    assert (printed.out + printed.err).count("training.learning_rate") == 1
+
+
+def test_gradients_are_clipped_to_the_recipes_norm(base, tmp_path, monkeypatch):
+    norms = []
+    step = torch.optim.AdamW.step
+
+    def measured(optimizer):
+        gradients = [tensor.grad for group in optimizer.param_groups for tensor in group["params"]]
+        norms.append(float(torch.nn.utils.get_total_norm(gradients)))
+        step(optimizer)
+
+    monkeypatch.setattr(torch.optim.AdamW, "step", measured)
+    train(with_recipe(base, max_gradient_norm=0.01), IMAGES, None, SETTINGS, tmp_path)
+    assert norms == pytest.approx([0.01] * 6, rel=1e-3)
+
+
+def test_the_starting_head_is_a_soft_ridge_classifier_that_ignores_a_random_head(base):
+    features = ask(build(base), base, IMAGES.images).features.numpy()
+    labels = IMAGES.labels.numpy()
+    weight, bias = solve_starting_head(base, features, np.where(labels == 2, -1, labels)).values()
+    logits = (features @ weight.T + bias)[labels < 2]
+    assert (logits.argmax(axis=1) == labels[labels < 2]).all()
+    assert logits.max(axis=1).mean() == pytest.approx(0.25, abs=0.02), "a quarter of the ridge's target, 1"
+    assert not weight[2].any()
+
+
+def test_a_hospital_with_one_class_trains_without_a_head_of_its_own(base, tmp_path):
+    one_class = replace(IMAGES, labels=torch.zeros_like(IMAGES.labels))
+    assert not train(base, one_class, None, SETTINGS, tmp_path).tensors(base)["heads.head.weight"].any()
+
+
+def test_the_starting_head_takes_all_images_of_rare_classes_and_some_of_common_ones():
+    labels = torch.tensor([0] * 1000 + [1] * 7 + [-1] * 3)
+    assert labels[choose_images(labels)].tolist() == [0] * MAX_IMAGES_PER_CLASS + [1] * 7
+
+
+@pytest.mark.parametrize("method", ["rescaled-mean", "sum"])
+def test_the_merged_head_is_the_mean_of_the_trained_heads_in_every_generation(base, tmp_path, method):
+    start = base
+    for generation, share in enumerate((1.0, 0.5)):
+        vectors, tensors = zip(
+            *(train_vector(start, tmp_path / f"{generation}-{seed}", seed) for seed in (1, 2)), strict=True
+        )
+        merge_vectors(start, vectors, method, {}, tmp_path / f"merged-{generation}", share=share)
+        merged = read_all(base.open_tuned(tmp_path / f"merged-{generation}"))
+        for name in base.head_tensors:
+            np.testing.assert_allclose(merged[name], (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
+        write_tuned(tmp_path / "own", start, vectors[0].path)
+        for name, values in read_all(base.open_tuned(tmp_path / "own")).items():
+            np.testing.assert_allclose(values, tensors[0][name], atol=1e-6)
+        start = base.going_on(tmp_path / f"merged-{generation}")
+
+
+def test_the_merged_backbone_moves_as_far_as_the_hospitals_did_whatever_their_heads(base, tmp_path):
+    vectors, tensors = zip(*(train_vector(base, tmp_path / str(seed), seed) for seed in (1, 2, 3)), strict=True)
+    before = read_all(base.open())
+
+    def squared_distance(weights):
+        return sum(np.square(weights[name] - before[name]).sum() for name in weights if name not in base.head_tensors)
+
+    squared_lengths = [squared_distance(weights) for weights in tensors]
+    np.testing.assert_allclose(np.diag(gram_matrix(base, vectors)), squared_lengths, rtol=1e-4)
+    merge_vectors(base, vectors, base.recipe.method, {}, tmp_path / "merged")
+    assert squared_distance(read_all(base.open_tuned(tmp_path / "merged"))) == pytest.approx(
+        np.mean(squared_lengths), rel=3e-3
+    )
+    merge_vectors(base, vectors[::-1], base.recipe.method, {}, tmp_path / "again")
+    assert (tmp_path / "again").read_bytes() == (tmp_path / "merged").read_bytes()
+
+
+def test_the_graph_has_layer_scale_folded_and_computes_the_same(base, tmp_path):
+    write_graph(base, build(base))
+    trained = train(base, IMAGES, None, SETTINGS, tmp_path / "run").weights
+    for weights in (base.path / WEIGHTS, trained):
+        network = build(base)
+        load_file(network, base, weights)
+        features = ask_graph(base, weights, IMAGES.images.permute(0, 2, 3, 1).numpy())
+        np.testing.assert_allclose(features, ask(network, base, IMAGES.images).features, atol=1e-4)
+    graph = fill_graph(base, trained).graph
+    assert not [name for node in graph.node for name in node.input if ".scale_" in name]
+    assert not [tensor.name for tensor in graph.initializer if ".scale_" in tensor.name]
