@@ -20,8 +20,9 @@ from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BINS, EDGES
 from datavector.head.linear import apart
 from datavector.labels import Classes
-from datavector.utils.console import counted, printable
+from datavector.utils.console import counted
 from datavector.utils.fs import sha256_file
+from datavector.utils.log import printable
 from datavector.wire.private_visits import from_guest_message
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, VectorInfo, VisitReport
 

@@ -48,7 +48,7 @@ from datavector.errors import (
 from datavector.release.prevalence import Frequencies
 from datavector.utils.console import say
 from datavector.utils.fs import write_json
-from datavector.utils.log import LINES
+from datavector.utils.log import configure_logging
 from datavector.utils.names import log_no_names
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, PolicyInfo, VectorInfo
@@ -75,7 +75,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
             has changed, and looks again.
         trains: if False, only looks at releases. The hospital must have sent a vector before.
     """
-    LINES.form = settings.log_format
+    configure_logging(settings.log_format, settings.log_level)
     log_no_names()
     stop_by_signal(exit_code=1 if once else 0)
     if not once:

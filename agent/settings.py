@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
-from datavector.config import LogFormat, MetricsPort, Section
+from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.data import Answer, Table
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import SMALLEST_CLASS
@@ -231,6 +231,7 @@ class AgentSettings(Section):
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
+    log_level: LogLevel = "info"
     tls: Tls
     data: Data | None = None  # not needed to withdraw, or to fetch a release
     training: Training = Training()

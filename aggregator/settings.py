@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, Json
 
 from datavector import config
-from datavector.config import LogFormat, MetricsPort, Section
+from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.errors import ConfigError
 from datavector.pki.certificate import TRUST_DOMAIN
 
@@ -105,6 +105,7 @@ class ClusterReceiverSettings(ReceiverSettings):
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
+    log_level: LogLevel = "info"
     namespace: Any = Field(default=None, deprecated="is ignored: the receiver does not talk to Kubernetes any more")
     deny_list_config_map: Annotated[Any, BeforeValidator(_moved)] = Field(default=None, deprecated=True)
 

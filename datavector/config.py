@@ -20,7 +20,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from datavector.errors import ConfigError
 from datavector.utils.fs import read_text
-from datavector.utils.log import LogForm
+from datavector.utils.log import LogFormatName, LogLevelName
 
 _PATHS = (Path, Path | None)
 
@@ -34,7 +34,8 @@ class Section(BaseModel):
 _METRICS = "Port of Prometheus metrics, on all addresses, without authentication; 0 serves none."
 MetricsPort = Annotated[int, Field(ge=0, le=65535, description=_METRICS)]
 _LOG = "Lines of the log: text for people, or json, an object a line, for programs that collect logs."
-LogFormat = Annotated[LogForm, Field(description=_LOG)]
+LogFormat = Annotated[LogFormatName, Field(description=_LOG)]
+LogLevel = Annotated[LogLevelName, Field(description="Lowest level that is logged: debug, info, warning or error.")]
 
 Settings = TypeVar("Settings", bound=Section)
 

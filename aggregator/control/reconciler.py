@@ -33,7 +33,7 @@ from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal, in_force
 from datavector.errors import ApiConflict, ApiRejected, ApiUnavailable, DataVectorError, ObjectsLost, StoreMissing
 from datavector.serving.status_overview import note_alive, note_usual, was_silent
-from datavector.utils.log import Facts
+from datavector.utils.log import LogFields
 
 log = logging.getLogger(__name__)
 
@@ -252,7 +252,7 @@ class Reconciler:
                     else:
                         self._inbox.withdraw(Withdrawal.of(vector, utc_now()))
                         about = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
-                        log.info(Facts({**about, "outcome": "done", "by": "the object's consent"}))
+                        log.info(LogFields({**about, "outcome": "done", "by": "the object's consent"}))
         except ApiUnavailable as error:
             faults["what has arrived"] = error
         return bool(arrived or seen.unrecorded)

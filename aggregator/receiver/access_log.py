@@ -20,8 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from datavector.errors import DataVectorError, DiskFull, NotReady
-from datavector.utils.console import printable
-from datavector.utils.log import Facts
+from datavector.utils.log import LogFields, printable
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +84,7 @@ class ContactLog:
             facts["more"] = "left out for up to a minute"
         unforeseen = error if not isinstance(error, DataVectorError) else None
         level = logging.ERROR if unforeseen or isinstance(error, DiskFull) else logging.INFO
-        log.log(level, Facts({name: _short(value) for name, value in facts.items()}), exc_info=unforeseen)
+        log.log(level, LogFields({name: _short(value) for name, value in facts.items()}), exc_info=unforeseen)
 
 
 def _short(value: object) -> object:

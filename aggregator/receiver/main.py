@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import resource
 import signal
 from collections.abc import Coroutine
@@ -14,7 +13,7 @@ from aggregator.settings import ClusterReceiverSettings
 from aggregator.store.files import Store, alone
 from datavector.utils.console import say
 from datavector.utils.fs import remove_leftovers
-from datavector.utils.log import LINES
+from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 
 STOP_SECONDS = 5.0
@@ -24,8 +23,7 @@ VIEW_SECONDS = 0.2  # between looks for the first view
 
 def run(settings: ClusterReceiverSettings) -> None:
     """Serves until SIGTERM or SIGINT."""
-    LINES.form = settings.log_format
-    logging.getLogger("aggregator").setLevel(logging.INFO)
+    configure_logging(settings.log_format, settings.log_level)
     store = Store(settings.store)
     with alone(store.root, patient=True):  # waits for the Pod that this one replaces
         for folder in ("uploads", "inbox"):  # elsewhere the operator and its Jobs may be writing

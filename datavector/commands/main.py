@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import io
-import logging
 import os
 import sys
 from collections.abc import Callable
@@ -22,7 +21,7 @@ from datavector.commands import models as models
 from datavector.commands.groups import app
 from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted, UsageError
-from datavector.utils.log import LINES
+from datavector.utils.log import log_to_stdout
 
 _WRONG_PATH = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
 
@@ -45,9 +44,7 @@ def run(command: Callable[[], object]) -> None:
     """Runs a command. A DataVectorError ends the process with its message and what to do next, without a traceback."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # a file's name may not be UTF-8
         sys.stdout.reconfigure(errors="backslashreplace")
-    output = logging.StreamHandler(sys.stdout)
-    output.setFormatter(LINES)
-    logging.basicConfig(handlers=[output])
+    log_to_stdout()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own log; its errors are reported as ours
     try:
         command()

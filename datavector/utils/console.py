@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from threading import Event, Thread
 from typing import TYPE_CHECKING
 
-from datavector.utils.log import LINES
+from datavector.utils.log import FORMATTER, printable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -24,7 +24,7 @@ Progress = Callable[[int, int], None]
 
 def say(text: str) -> None:
     """Prints a line. Without a terminal, the line has the form of the log."""
-    line = printable(text) if sys.stdout.isatty() else LINES.line(printable(text))
+    line = printable(text) if sys.stdout.isatty() else FORMATTER.format_text(printable(text))
     print(f"{line}\n", end="", flush=True)  # in one write, so that threads do not mix their lines
 
 
@@ -34,11 +34,6 @@ def wide_console() -> Console:
 
     console = Console()
     return console if console.is_terminal else Console(width=LOG_WIDTH)
-
-
-def printable(text: str) -> str:
-    """A text with spaces in place of line ends and control characters, which could deceive a reader or a terminal."""
-    return "".join(letter if letter.isprintable() else " " for letter in text)
 
 
 def listed(names: Sequence[str], most: int = 5) -> str:

@@ -21,7 +21,7 @@ from datavector.errors import (
     Unreachable,
     recreate,
 )
-from datavector.utils.console import printable
+from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Refusal
 
 MOST = 1000  # characters: gRPC carries 8 KiB of metadata

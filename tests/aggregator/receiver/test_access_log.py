@@ -13,7 +13,7 @@ import pytest
 from agent.transport.upload import upload
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady, Unreachable
 from datavector.release import MODEL
-from datavector.utils.log import Facts, LogLines
+from datavector.utils.log import LogFields, LogLines
 from datavector.wire.upload_chunks import CHUNK
 from tests.integration.processes import Process, serving, until
 from tests.serving import announce, write_tau
@@ -80,7 +80,7 @@ def test_an_upload_that_was_cut_has_a_line_too(start_receiver, large_base, conne
 
 
 def test_a_line_is_text_for_people_or_an_object_for_programs():
-    form, facts = LogLines(), Facts(hospital="north", outcome="TryAgain", error="wait a minute", bytes=7)
+    form, facts = LogLines(), LogFields(hospital="north", outcome="TryAgain", error="wait a minute", bytes=7)
     record = logging.makeLogRecord({"msg": facts, "levelname": "INFO", "created": 0.5})
     assert form.format(record) == ('1970-01-01T00:00:00Z hospital=north outcome=TryAgain error="wait a minute" bytes=7')
     form.form = "json"
