@@ -88,7 +88,7 @@ def check_images(
         )
     chosen = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
     settings = _settings(config, NOBODY | {name: value for name, value in chosen.items() if value})
-    images = settings.demand_data()
+    images = settings.require_data()
     from datavector.data import refuse_large
 
     refuse_large(images.path)  # before torch is imported, which takes seconds

@@ -20,7 +20,7 @@ from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BINS, EDGES
 from datavector.head.linear import apart
 from datavector.labels import Classes
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
 from datavector.wire.private_visits import from_guest_message
@@ -40,7 +40,9 @@ def print_ledger(state: State, *, as_json: bool) -> None:
             print(printable(f"{number:>4}  {entry.time}  {what}  {about} -> {entry.to}"))
     if (budget := Budget.find(state.ledger.entries())) and not as_json:
         left = budget.left(state.ledger.entries())
-        print(f"The guarantee of {budget.auroc:g} suffices for {left} of {counted(budget.most_looks, 'look')} more.")
+        print(
+            f"The guarantee of {budget.auroc:g} suffices for {left} of {format_count(budget.most_looks, 'look')} more."
+        )
 
 
 def print_entry(state: State, number: int) -> None:
@@ -95,7 +97,7 @@ def _words(entry: Entry, state: State) -> Iterator[str]:
         yield from _vector(entry, state.vector, base)
     elif entry.what == What.ANNOUNCEMENT:
         info = ParseDict(dict(entry.said or {}), VectorInfo())
-        yield f"It announces vector {info.sha256[:16]}, trained on {counted(info.sample_count, base.classes.unit)}:"
+        yield f"It announces vector {info.sha256[:16]}, trained on {format_count(info.sample_count, base.classes.unit)}:"
         if info.class_counts:  # old agents told of no class
             yield from _by_class(info.class_counts, base.classes)
         if info.start:
@@ -207,7 +209,7 @@ def _may_tell(entry: Entry) -> bool:
 def _guest(message: GuestSums, base: BaseModel) -> Iterator[str]:
     classes = apart(base.classes)
     directions = len(message.sums) // len(classes)
-    told = from_guest_message(message, len(classes), directions).scaled(classes.rivals)
+    told = from_guest_message(message, len(classes), directions).scaled(classes.softmax_size)
     patients, features, (noise, noise_of_features) = told
     yield f"Patients of each class, give or take {noise:.1f} by noise, then the sums of their features in {directions}"
     yield f"directions, give or take {noise_of_features:.1f}; those of one patient have a length of 1 at most:"
@@ -216,7 +218,7 @@ def _guest(message: GuestSums, base: BaseModel) -> Iterator[str]:
 
 
 def _by_class(counts: Sequence[int], classes: Classes) -> Iterator[str]:
-    few = "0 or few" if classes.several else "few"
+    few = "0 or few" if classes.is_multilabel else "few"
     for name, count in zip(classes, counts, strict=True):
         yield f"{count:>10,}  {name}" if count else f"{few:>10}  {name} (how many is not told)"
 

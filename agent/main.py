@@ -20,11 +20,11 @@ from agent.evaluation.training_history import Taught
 from agent.runtime import (
     Agent,
     connect,
-    demand_connection,
     last_policy,
     only_agent,
     open_agent,
     policy_name,
+    require_connection,
     stop_by_signal,
 )
 from agent.settings import AgentSettings
@@ -46,7 +46,7 @@ from datavector.errors import (
     Unreachable,
 )
 from datavector.release.prevalence import Frequencies
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
 from datavector.utils.names import log_no_names
@@ -79,7 +79,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     log_no_names()
     stop_by_signal(exit_code=1 if once else 0)
     if not once:
-        demand_connection(settings, "with `post` the agent needs --once")
+        require_connection(settings, "with `post` the agent needs --once")
     try:
         _check_this_machine(settings)
         with only_agent(State(settings.state)), open_agent(settings) as agent:
@@ -95,13 +95,13 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
                 except CertificateError as error:  # it may have ended since the start
                     if once or not agent.prepared:
                         raise
-                    say(f"waiting for another certificate: {error}")
+                    print_line(f"waiting for another certificate: {error}")
                     await_certificate(agent)
                 except AlreadyWithdrawn as error:
                     forget_networks(agent)
                     if once:
                         raise
-                    say(f"standing by: {error}")
+                    print_line(f"standing by: {error}")
                     withdrawn.set()
                     agent.reminder.hurry()  # the aggregator may not have heard of it
                     stand_by(agent)
@@ -110,7 +110,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     except Interrupted as stopped:
         if once:
             raise
-        say(f"{stopped.message}; {stopped.remedy}")  # an orderly end of what otherwise has none
+        print_line(f"{stopped.message}; {stopped.remedy}")  # an orderly end of what otherwise has none
 
 
 def _take_part(agent: Agent, *, once: bool, trains: bool) -> None:
@@ -127,7 +127,7 @@ def _take_part(agent: Agent, *, once: bool, trains: bool) -> None:
     else:
         sent = read_stored(agent.state.announcement, VectorInfo())
         if sent is None or sent.base_digest != ready.base.digest:
-            say("releases are not looked at before this hospital has trained: run `datavector agent --once`")
+            print_line("releases are not looked at before this hospital has trained: run `datavector agent --once`")
             return
         vector = sent
     come_by(agent, ready, vector, once=once, trains=trains)
@@ -177,7 +177,7 @@ def check(settings: AgentSettings) -> None:
     _check_this_machine(settings)
     with open_agent(settings, patience_seconds=0) as agent:
         _prepare(agent, partial(preflight.aggregator, settings, agent.client))
-    say("ready")
+    print_line("ready")
 
 
 # --- The steps ------------------------------------------------------------------------------------------------
@@ -186,8 +186,8 @@ def check(settings: AgentSettings) -> None:
 def _check_this_machine(settings: AgentSettings) -> None:
     """Runs the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
     if zone := unknown_zone():
-        say(f"warning: this machine knows no time zone {zone} (TZ), so training.hours are in UTC")
-    checks = preflight.Preflight(say)
+        print_line(f"warning: this machine knows no time zone {zone} (TZ), so training.hours are in UTC")
+    checks = preflight.Preflight(print_line)
     checks.check("certificate", partial(preflight.certificate, settings))
     checks.check("state", partial(preflight.state, settings))
     checks.check("about", partial(preflight.about, settings))
@@ -202,7 +202,7 @@ def _prepare(agent: Agent, ask: Callable[[], tuple[PolicyInfo, str]]) -> Ready:
     Args:
         ask: finds the policy to take part in, and a sentence about it.
     """
-    settings, checks = agent.settings, preflight.Preflight(say)
+    settings, checks = agent.settings, preflight.Preflight(print_line)
     policy, base, images = checks.find("aggregator", ask), None, None
     if policy is not None:
         checks.check("consent", partial(preflight.consent, agent.state.ledger, policy.base_digest))
@@ -234,7 +234,7 @@ def come_by(agent: Agent, ready: Ready, vector: VectorInfo, *, once: bool, train
     """
     settings, ledger = agent.settings, agent.state.ledger
     if not settings.visits.enabled:
-        say("releases are not looked at: visits.enabled is false")
+        print_line("releases are not looked at: visits.enabled is false")
     visitor = _visitor(agent, ready, vector)
     asked_at = time.monotonic()
     while True:
@@ -243,18 +243,18 @@ def come_by(agent: Agent, ready: Ready, vector: VectorInfo, *, once: bool, train
             begun = newest_release(agent, ready.policy.name)
             _repeat_withdrawals(agent, agent.client)
             pause: float = begun.poll_seconds
-            ledger.demand_consent(ready.base.digest)
+            ledger.require_consent(ready.base.digest)
             agent.say_once(ALONE if begun.alone else "", "company")
             if time.monotonic() > asked_at + HOUR:
                 asked_at = time.monotonic()
                 if _has_other_base(agent, ready.policy):
-                    say(f"policy {ready.policy.name} has another base model now")
+                    print_line(f"policy {ready.policy.name} has another base model now")
                     return
             reason = ""
             if not begun.version or not settings.visits.enabled:
                 reason = visitor.NOTHING if once else ""
             elif not (reason := visitor.waits(begun)):
-                say(f"looking at {begun.version}: {visitor.look(begun, agent.state.visit)}")
+                print_line(f"looking at {begun.version}: {visitor.look(begun, agent.state.visit)}")
                 outcome = "done"
             if trains:
                 networks = [getattr(begun, each) for each in ("network", "anew") if begun.HasField(each)]
@@ -326,7 +326,7 @@ def newest_release(agent: Agent, policy: str) -> BeginVisitReply:
     if ledger and begun.HasField("withdrawn"):
         there = {(each.base_digest, each.sha256) for each in begun.withdrawn.vectors}
         for sha256 in ledger.note_site(there):
-            say(f"the aggregation site has taken back vector {sha256[:16]} of this hospital")
+            print_line(f"the aggregation site has taken back vector {sha256[:16]} of this hospital")
         agent.reminder.compare(lacking=bool(set(ledger.vectors(withdrawn=True)) - there))
     return begun
 

@@ -14,7 +14,7 @@ from agent.settings import AgentSettings
 from agent.transport.client import Client
 from agent.transport.removable_media import Contents, copy_from_medium, copy_to_medium, original_stem, scan
 from datavector.errors import ArtifactError, DataVectorError, Interrupted, Unreachable, UsageError
-from datavector.utils.console import Progress, progress, say
+from datavector.utils.console import Progress, print_line, progress
 
 PATIENCE_SECONDS = 120
 
@@ -43,7 +43,7 @@ def carry_letters(settings: AgentSettings, folder: Path) -> None:
         )
     failure = None
     for path, damage in unreadable.items():
-        say(f"{path.name} is not delivered: {damage}, or remove it")
+        print_line(f"{path.name} is not delivered: {damage}, or remove it")
         failure = damage
     with open_agent(settings, patience_seconds=PATIENCE_SECONDS, reading=True) as agent:
         for hospital in sorted(hospitals):
@@ -54,7 +54,7 @@ def carry_letters(settings: AgentSettings, folder: Path) -> None:
             except DataVectorError as error:  # the other hospitals' letters may be in order
                 failure = error
         for policy in agent.client.describe().policies:
-            say(f"the site on {policy.name}: {policy.waiting_for}; run this again for what is new by then")
+            print_line(f"the site on {policy.name}: {policy.waiting_for}; run this again for what is new by then")
     if failure:
         raise failure
 
@@ -78,9 +78,9 @@ def _exchange(client: Client, hospital: str, contents: Contents, medium: Path) -
         try:
             copy_to_medium(answer, target)
         except DataVectorError as error:
-            say(f"{outcome}, but its answer of {size} is not written: {error}")
+            print_line(f"{outcome}, but its answer of {size} is not written: {error}")
             raise
-    say(f"{outcome}; carry {target.name} back: {size}")
+    print_line(f"{outcome}; carry {target.name} back: {size}")
 
 
 def _newest_copies(hospital: str, contents: Contents) -> list[Path]:
@@ -110,5 +110,5 @@ def _delivering(name: str) -> Iterator[Progress]:
         with progress(name) as show:
             yield show
     except DataVectorError as error:
-        say(f"{name} is not delivered: {error}")
+        print_line(f"{name} is not delivered: {error}")
         raise

@@ -23,7 +23,7 @@ from agent.transport.http_proxy import find_proxy
 from agent.transport.offline_client import Post
 from agent.transport.withdrawal_replay import Reminder
 from datavector.errors import TryAgain, UsageError
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import locked, remove_leftovers
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, PolicyInfo
 
@@ -60,11 +60,11 @@ class Agent:
             detail: is printed behind the sentence. If it alone has changed, the state is still the same.
         """
         if sentence and sentence != self.said.get(subject):
-            say(sentence + detail)
+            print_line(sentence + detail)
         self.said[subject] = sentence
 
 
-def demand_connection(settings: AgentSettings, what: str) -> None:
+def require_connection(settings: AgentSettings, what: str) -> None:
     """Raises UsageError for what cannot wait for letters."""
     if settings.post:
         raise UsageError(f"letters do not come by themselves, so {what}", remedy="run it once after each letter")
@@ -96,7 +96,7 @@ def open_agent(
     metrics = Metrics()
 
     def tell(sentence: str) -> None:
-        say(f"aggregator {sentence}")  # the setting's name
+        print_line(f"aggregator {sentence}")  # the setting's name
 
     def wait(sentence: str) -> None:
         metrics.retries.inc()
@@ -137,8 +137,8 @@ def connect(
     *,
     patience_seconds: float | None,
     reading: bool = False,
-    on_waiting: Callable[[str], None] = say,
-    on_return: Callable[[str], None] = say,
+    on_waiting: Callable[[str], None] = print_line,
+    on_return: Callable[[str], None] = print_line,
 ) -> Client:
     """A client for the aggregator of the settings, through the environment's proxy, or by letter.
 

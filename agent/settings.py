@@ -256,7 +256,7 @@ class AgentSettings(Section):
             training.enabled and training.again and training.most_again > 0 and visits.enabled and not visits.as_guest
         )
 
-    def demand_data(self) -> Data:
+    def require_data(self) -> Data:
         """The settings of the images; raises UsageError if none are named."""
         if self.data is None:
             raise UsageError("no images are named", remedy="give their folder or table, or data.path in the settings")

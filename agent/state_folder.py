@@ -27,7 +27,7 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import UsageError
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 AGENT = "agent"  # the owner of a state folder
@@ -75,5 +75,5 @@ def read_stored(path: Path, message: Stored) -> Stored | None:
     except FileNotFoundError:
         return None
     except (ParseError, ValueError) as error:
-        say(f"{path} cannot be read and is made anew ({' '.join(str(error).split())})")
+        print_line(f"{path} cannot be read and is made anew ({' '.join(str(error).split())})")
         return None

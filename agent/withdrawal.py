@@ -11,7 +11,7 @@ from agent.transport.disclosure_ledger import What
 from agent.transport.privacy_budget import Budget
 from datavector.artifacts.base_model import DIGEST
 from datavector.errors import DataVectorError, Interrupted, UsageError, recreate
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import claim_folder
 
 WITHDRAW_SECONDS = 300  # long enough for an aggregator that is started anew; a person waits, and may run it again
@@ -30,9 +30,9 @@ def withdraw(
         confirm: called with the consequences, in words. If it returns False, nothing is withdrawn.
     """
     state = State(settings.state)
-    _demand_decidable(state, base_digest)
+    _require_decidable(state, base_digest)
     if not confirm(_consequences(settings, base_digest)):
-        say("nothing was withdrawn")
+        print_line("nothing was withdrawn")
         return
     state.ledger.decide(What.WITHDRAWAL, base_digest)
     nothing_leaves = f"nothing{f' for {base_digest}' if base_digest else ''} leaves from here any more"
@@ -46,14 +46,14 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{cure}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
-    say(f"withdrawn: {', '.join(reply.vectors) or 'nothing was there'}")
+    print_line(f"withdrawn: {', '.join(reply.vectors) or 'nothing was there'}")
     none = "no model contained it"
     if Budget.find(state.ledger.entries()):  # a guest
         none += "; a site that is back at a version before 0.9.0 cannot tell, and revokes them once it is upgraded"
-    say(f"revoked: {', '.join(reply.revoked_versions) or none}")
+    print_line(f"revoked: {', '.join(reply.revoked_versions) or none}")
     if reply.revoked_versions:
-        say("hospitals that have fetched one of these models are told at their next contact to stop using it")
-    say(f"{nothing_leaves}; to take part again, run `datavector rejoin`")
+        print_line("hospitals that have fetched one of these models are told at their next contact to stop using it")
+    print_line(f"{nothing_leaves}; to take part again, run `datavector rejoin`")
 
 
 def tell_uses(settings: AgentSettings) -> None:
@@ -61,9 +61,13 @@ def tell_uses(settings: AgentSettings) -> None:
     State(settings.state).demand()
     with connect(settings, patience_seconds=WITHDRAW_SECONDS) as client:
         reply = client.withdraw("", preview=True)
-    say(f"this hospital's images have taught: {', '.join(reply.vectors) or 'nothing that the aggregation site has'}")
-    say(f"models that contain it, unless revoked: {', '.join(reply.revoked_versions) or 'none'}")
-    say("`datavector withdraw` takes all of that back; `datavector agent ledger` shows whatever left this hospital")
+    print_line(
+        f"this hospital's images have taught: {', '.join(reply.vectors) or 'nothing that the aggregation site has'}"
+    )
+    print_line(f"models that contain it, unless revoked: {', '.join(reply.revoked_versions) or 'none'}")
+    print_line(
+        "`datavector withdraw` takes all of that back; `datavector agent ledger` shows whatever left this hospital"
+    )
 
 
 def _consequences(settings: AgentSettings, base_digest: str) -> str:
@@ -83,7 +87,7 @@ def rejoin(state: State, *, base_digest: str) -> None:
     Args:
         base_digest: rejoins only for this base model; empty for all.
     """
-    _demand_decidable(state, base_digest)
+    _require_decidable(state, base_digest)
     was_guest = Budget.find(state.ledger.entries()) is not None
     state.ledger.decide(What.REJOIN, base_digest)
     then = (
@@ -91,10 +95,10 @@ def rejoin(state: State, *, base_digest: str) -> None:
         if was_guest
         else "vectors that were withdrawn are not taken: train with another seed or images"
     )
-    say(f"this hospital takes part again{f' for {base_digest}' if base_digest else ''}; {then}")
+    print_line(f"this hospital takes part again{f' for {base_digest}' if base_digest else ''}; {then}")
 
 
-def _demand_decidable(state: State, base_digest: str) -> None:
+def _require_decidable(state: State, base_digest: str) -> None:
     """Raises UsageError unless `state` is an agent's folder, and `base_digest` is a digest or empty.
 
     An empty folder becomes an agent's.

@@ -26,7 +26,7 @@ from datavector.commands.groups import (
     with_flags,
 )
 from datavector.utils.child_python import python_module
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 
 FLAGS = {
     "--store": "store",
@@ -109,7 +109,7 @@ def backup(
     """Save an aggregator's store. Only what is new travels, so do it every few minutes."""
     from aggregator.store.backup import save
 
-    say(save(to, store, keep_days=keep_days, verify=verify, new_target=new_target))
+    print_line(save(to, store, keep_days=keep_days, verify=verify, new_target=new_target))
 
 
 @app.command(rich_help_panel=SITE)
@@ -124,7 +124,7 @@ def restore(
     """Bring an aggregator's store back. What was withdrawn stays withdrawn, whichever time you name."""
     from aggregator.store.backup import restore as bring_back
 
-    say(bring_back(source, store, at=at and (at if at.tzinfo else at.replace(tzinfo=UTC)), if_empty=if_empty))
+    print_line(bring_back(source, store, at=at and (at if at.tzinfo else at.replace(tzinfo=UTC)), if_empty=if_empty))
 
 
 @app.command(rich_help_panel=SITE, cls=with_flags(TyperCommand, RECEIVER_FLAGS))

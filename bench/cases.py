@@ -26,16 +26,16 @@ from datavector.data import Decoded, Images, Record
 from datavector.data.index.loader import read_records
 from datavector.data.records import classes_of
 from datavector.evaluation.classification import balanced_accuracy
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 from datavector.release.export import write_graph
-from datavector.training.inference import Answers, ask
+from datavector.training.inference import Answers, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
 
 SLICES, SHOWING = 10, (2, 5)  # of a case, and of those the ones that show it: from 2 up to, not including, 5
 TUMOURS = ("glioma", "meningioma", "pituitary")
 TASKS = {  # the classes, the slices of each that show it, and all others
-    "finding": (pairs(["glioma"], pictures=SLICES), ("meningioma", "glioma"), "meningioma"),
+    "finding": (multilabel_classes(["glioma"], pictures=SLICES), ("meningioma", "glioma"), "meningioma"),
     "diagnosis": (Classes(TUMOURS, pictures=SLICES), TUMOURS, "no_tumor"),
 }
 HOSPITALS, SITE_CASES, TEST_CASES = ("north", "south", "east", "west"), 60, 400
@@ -88,7 +88,7 @@ class Slices(Study):
         for case, label in zip(chosen, labels, strict=True):
             count = random.integers(*SHOWING)
             case[:count] = random.choice(slices[self.showing[label]], count, replace=False)
-        return chosen, labels[:, None] if self.classes.several else labels
+        return chosen, labels[:, None] if self.classes.is_multilabel else labels
 
     def _cases(self, slices: Decoded, chosen: NDArray[np.int64], labels: NDArray[np.int64]) -> Decoded:
         records = tuple(Record(Path(f"{index}"), (), group=f"{index}") for index in range(len(chosen)))
@@ -113,9 +113,9 @@ class Slices(Study):
         """The answers to the test cases. Each slice is in several, and is asked about once."""
         network, (own, places) = build(self.base), np.unique(self.tested, return_inverse=True)
         load_file(network, base or self.base, weights)
-        found = ask(network, self.base, self.test.images[torch.from_numpy(own)])
+        found = run_inference(network, self.base, self.test.images[torch.from_numpy(own)])
         logits = found.logits.numpy()[places.ravel()]
-        joined = join_logits(logits, (SLICES,) * len(self.tested), several=self.classes.several)
+        joined = join_logits(logits, (SLICES,) * len(self.tested), several=self.classes.is_multilabel)
         return replace(found, logits=torch.from_numpy(joined))
 
     def run(self) -> None:
@@ -134,7 +134,7 @@ class Slices(Study):
             print(f"{path.stem:<40}{self._score(logits, truth):.3f} ±{np.diff(spread)[0] / 2:.3f}")
 
     def _score(self, logits: NDArray[np.float32], truth: NDArray[np.int64]) -> float:
-        if self.classes.several:
+        if self.classes.is_multilabel:
             return area(logits[:, 1] - logits[:, 0], truth == 1)
         confusion = np.zeros((len(self.classes),) * 2, dtype=np.int64)
         np.add.at(confusion, (truth, logits.argmax(axis=1)), 1)

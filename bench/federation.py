@@ -33,11 +33,11 @@ from datavector.data.index.manifest import write_manifest
 from datavector.evaluation.patient_counts import SMALLEST_CLASS, People
 from datavector.head.linear import Layer
 from datavector.head.ridge import IMAGES_PER_DIRECTION, FeatureSums
-from datavector.labels import count_labels, teaching
+from datavector.labels import count_labels, mask_rare_classes
 from datavector.merge.apply_vector import write_tuned
 from datavector.training.create_base import create
 from datavector.training.head_init import choose_images, solve_starting_head
-from datavector.training.inference import Answers, ask
+from datavector.training.inference import Answers, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import progress
@@ -172,7 +172,7 @@ class Federation:
             paths[name] = self.folder / "vectors" / f"{name}.zero.safetensors"
             if paths[name].is_file():
                 continue
-            labels = teaching(hospital.train.labels.numpy(), len(base.classes))
+            labels = mask_rare_classes(hospital.train.labels.numpy(), len(base.classes))
             chosen = choose_images(torch.from_numpy(labels))
             features = self.features(base.path / WEIGHTS, hospital.train)
             write_vector(paths[name], base, unchanged | solve_starting_head(base, features[chosen], labels[chosen]))
@@ -206,7 +206,7 @@ class Federation:
             network = build(self.base)
             load_file(network, self.base, weights)
             with atomic_write(path) as output:
-                np.save(output, ask(network, self.base, images.images).features.numpy())
+                np.save(output, run_inference(network, self.base, images.images).features.numpy())
         return np.load(path)
 
     def logits(self, weights: Path, images: Decoded) -> FloatArray:

@@ -30,7 +30,7 @@ from datavector.evaluation.classification import Confusion, balanced_accuracy, m
 from datavector.evaluation.patient_counts import People, count_answers, softmax
 from datavector.evaluation.roc import Estimate, Scores, at_threshold, auroc, count_scores, elsewhere, operating_points
 from datavector.head.ridge import solve_head, sum_features
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 
 SETS = ("brain-mri", "skin-sites")
 SEEDS = 200
@@ -89,7 +89,7 @@ def _features(data: Path, folder: Path) -> Features:
     if not file.is_file():
         base = create_base(folder / "base", architecture=DEFAULT, classes=classes)
         images = Images(records, classes).decoded(base.input)
-        np.save(file, ask(build(base), base, images.images).features.numpy())
+        np.save(file, run_inference(build(base), base, images.images).features.numpy())
     labels = np.array([classes.index(record.label) for record in records])
     return np.load(file), labels, [record.group or str(place) for place, record in enumerate(records)]
 

@@ -24,7 +24,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import DEFAULT, build, create_base
 from datavector.data import Decoded, Record
 from datavector.evaluation.patient_counts import softmax
-from datavector.labels import UNKNOWN, pairs
+from datavector.labels import UNKNOWN, multilabel_classes
 from datavector.release.export import write_graph
 from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
@@ -118,7 +118,7 @@ class Films(Study):
         path = self.folder / "base"
         if not (path / "graph.onnx").is_file():
             untaught = create_base(
-                self.folder / "untaught", architecture=DEFAULT, classes=pairs(FINDINGS), seed=self.seed
+                self.folder / "untaught", architecture=DEFAULT, classes=multilabel_classes(FINDINGS), seed=self.seed
             )
             own = films(SITE, SITE_FILMS, untaught.input.size, self.seed)
             lesson = Lesson(_part(own, slice(SITE_FILMS * 4 // 5)), _part(own, slice(SITE_FILMS * 4 // 5, None)))

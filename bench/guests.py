@@ -27,7 +27,7 @@ from datavector.head.ridge import FeatureSums
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import pooled_statistics
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 
 DRAWS = 5
 LOOKS = 4  # for which a guarantee suffices by default
@@ -61,7 +61,7 @@ def models(study: Study, guest: str) -> Iterator[tuple[str, NDArray[np.float64]]
     replace_tensors(weights, base, first.head)
     every, site, network = study.visits(weights, first.directions), Site.find(base, weights), build(base)
     load_file(network, base, weights)
-    tests, own = (ask(network, base, images) for images in (study.test.images, study.training[guest].images))
+    tests, own = (run_inference(network, base, images) for images in (study.test.images, study.training[guest].images))
 
     def reached(visits: Mapping[str, FeatureSums], guests: Guests) -> NDArray[np.float64]:
         with patch.object(Site, "find", return_value=site):  # it is the same each time

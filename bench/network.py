@@ -22,7 +22,7 @@ from datavector.data import Decoded, Record
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import fill_graph
 from datavector.release.onnx_session import open_model
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
@@ -53,7 +53,7 @@ def main() -> None:
 def measure(base: BaseModel, folder: Path) -> dict[str, str]:
     images = draw(base.input.size, BATCH)
     network = build(base)
-    forward = fastest(lambda: ask(network, base, images.images)) / BATCH
+    forward = fastest(lambda: run_inference(network, base, images.images)) / BATCH
     plain = fastest(plain_step(base, images)) / BATCH
     found = {
         "forward, ms an image": f"{1000 * forward:.1f}",

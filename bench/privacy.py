@@ -38,7 +38,7 @@ from datavector.data import Decoded, Images, Table
 from datavector.data.index.manifest import read_rows
 from datavector.evaluation.patient_counts import SMALLEST_CLASS, count_answers
 from datavector.merge.apply_vector import write_tuned
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from demo.sources import by_column
 
 OTHERS = 200  # images of a hospital that it did not train on
@@ -111,7 +111,7 @@ def _gain(study: Study, start: Path, own: Path, images: Decoded) -> NDArray[np.f
     network, losses = build(study.base), list[NDArray[np.float64]]()
     for weights in (start, own):
         load_file(network, study.base, weights)
-        logits = ask(network, study.base, images.images).logits
+        logits = run_inference(network, study.base, images.images).logits
         losses.append(functional.cross_entropy(logits, images.labels, reduction="none").double().numpy())
     return losses[0] - losses[1]
 
@@ -147,7 +147,9 @@ def from_sums(study: Study, members: Decoded, others: Decoded) -> list[float]:
     """
     network = build(study.base)
     load_file(network, study.base, study.folder / "merged-mean")
-    own, foreign = (ask(network, study.base, each.images).features.double().numpy() for each in (members, others))
+    own, foreign = (
+        run_inference(network, study.base, each.images).features.double().numpy() for each in (members, others)
+    )
     _, _, directions = np.linalg.svd(own - own.mean(axis=0), full_matrices=False)
     vectors, areas = [study.vector(name) for name in study.training], []
     taken = solve(study.base, study.folder / "merged-mean", vectors, study.told_counts(), {}).directions
@@ -167,7 +169,7 @@ def from_answers(study: Study, members: Decoded, others: Decoded) -> list[float]
     """
     network = build(study.base)
     load_file(network, study.base, study.folder / "released-mean")
-    logits = [ask(network, study.base, images.images).logits.numpy() for images in (members, others)]
+    logits = [run_inference(network, study.base, images.images).logits.numpy() for images in (members, others)]
     counts = count_answers(members.labels, logits[0], fewest=SMALLEST_CLASS)
     tellable = counts.confusion.any(axis=1)
     cells: list[list[NDArray[np.int64]]] = [[], []]

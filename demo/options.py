@@ -47,7 +47,7 @@ def check(options: DemoOptions) -> Source | None:
     Returns:
         The images of `data`; None if images will be drawn.
     """
-    _demand_place(options.output)
+    _require_place(options.output)
     if missing := [name for name in PACKAGES if find_spec(name) is None]:
         raise UsageError(f"the demo needs {' and '.join(missing)}", remedy="run: pip install 'datavector[demo]'")
     MethodChoice(name=options.method).check()
@@ -68,7 +68,7 @@ def check(options: DemoOptions) -> Source | None:
     )
 
 
-def _demand_place(output: Path) -> None:
+def _require_place(output: Path) -> None:
     """Raises UsageError unless `output` is an empty folder or can be created."""
     there = next(folder for folder in (output, *output.absolute().parents) if folder.exists())
     if not there.is_dir() or not os.access(there, os.R_OK | os.W_OK | os.X_OK):

@@ -14,7 +14,7 @@ from datavector.artifacts.reference_images import FEWEST_IMAGES
 from datavector.data import Record, Table
 from datavector.data.index.manifest import Rows, read_rows
 from datavector.errors import UsageError
-from datavector.utils.console import Progress, listed, say
+from datavector.utils.console import Progress, format_list, print_line
 from datavector.utils.cpu_memory import available_cores
 from demo.images.synthetic import hospital_name, synthesise
 
@@ -76,10 +76,12 @@ def from_manifest(path: Path, *, column: str, site: str, hospitals: int, images:
     if not test:
         raise UsageError(f"{path} has no test image", remedy="mark some with test in its column split")
     if unable:
-        say(f"left out, as their chosen images are of one class: {listed(unable)}; --images may choose more")
+        print_line(
+            f"left out, as their chosen images are of one class: {format_list(unable)}; --images may choose more"
+        )
     names = hospital_names(able)
     if renamed := [f"{name} for {value!r}" for value, name in names.items() if name != value]:
-        say(f"hospitals are called {', '.join(renamed)}")
+        print_line(f"hospitals are called {', '.join(renamed)}")
     classes = tuple(sorted({record.label for record, _ in rows}))
     known = [replace(record, split="") for record in _draw(public, images, seed)]
     if len(known) < FEWEST_IMAGES or not _can_train(known):
@@ -138,7 +140,7 @@ def _wrong_column(path: Path, rows: Rows, column: str) -> UsageError:
         remedy = "use more images of each with --images"
     elif fitting:
         remedy = f"give --split-column {' or '.join(fitting)}"
-    return UsageError(f"{path}: column {column!r} {what}; there are {listed(columns, 12)}", remedy=remedy)
+    return UsageError(f"{path}: column {column!r} {what}; there are {format_list(columns, 12)}", remedy=remedy)
 
 
 def _draw(records: Sequence[Record], images: int, seed: int) -> list[Record]:

@@ -28,7 +28,7 @@ from datavector.pki.authority import init_authority, issue_aggregator, issue_hos
 from datavector.release.onnx_graph import ask_graph, embed
 from datavector.release.predict import predict
 from datavector.training.create_base import create
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from demo import report
 from demo.clock import TRAINING, Clock
 from demo.options import DemoOptions
@@ -63,7 +63,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
         )
         hospitals = source.hospitals
         held = f"{len(source.site)} images of the aggregation site" if source.site else "no images at the site"
-        say(f"images: {len(hospitals)} hospitals, {held}, {len(source.test)} test images")
+        print_line(f"images: {len(hospitals)} hospitals, {held}, {len(source.test)} test images")
     count = len(hospitals)
     clock.work = {  # in epochs of one hospital, as measured on two cores
         TRAINING: count * (options.epochs + 2.5), "first model": 1, "withdrawal": 1.5, "visits": count + 1,
@@ -91,13 +91,15 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
                 training = {"epochs": options.epochs, "seed": options.seed, "again": False}
                 sites.write_agent(hospital, manifest, training, DRAWN if given is None else {})
                 taught = sum(record.split != "test" for record in hospitals[hospital])
-                say(f"{hospital}: trains on its {taught} images, then sends its vector and stops")
+                print_line(f"{hospital}: trains on its {taught} images, then sends its vector and stops")
                 sites.run([hospital], "agent", "--once", "--set", "visits.enabled=false")  # it comes by later
 
         # The site merges the vectors. No hospital is needed for that, unless one is left without company.
         with clock.stage("first model"):
             first = _join(sites, registry, [*hospitals])
-            say(f"{first.name}: there is a model, {_seconds_to_merge(registry, first):.0f} s after the last vector")
+            print_line(
+                f"{first.name}: there is a model, {_seconds_to_merge(registry, first):.0f} s after the last vector"
+            )
             models["merged at once"] = _copy(store, first, output)
 
         # A hospital may withdraw its vector at any time. The site then merges as many of the others as do not give it
@@ -110,9 +112,9 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
                 rest = (
                     f"{newest.name} of {', '.join(newest.hospitals)} is ready without it" if newest else "none is left"
                 )
-                say(f"{leaving}: withdrew, which ends all models with its vector; {rest}")
+                print_line(f"{leaving}: withdrew, which ends all models with its vector; {rest}")
                 if status.parted:
-                    say(f"{', '.join(status.parted)}: in no model now, as that would give {leaving} away")
+                    print_line(f"{', '.join(status.parted)}: in no model now, as that would give {leaving} away")
                 first = _join(sites, registry, staying)
                 models[f"after {leaving} withdrew"] = _copy(store, first, output)
             else:
@@ -120,7 +122,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
 
         # Hospitals that run their agents again try the model on their own patients, and leave sums that improve it.
         with clock.stage("visits"):
-            say(f"{', '.join(staying)}: come by, and look at the model with their own images")
+            print_line(f"{', '.join(staying)}: come by, and look at the model with their own images")
             sites.run(staying, "agent", "--once")
         with clock.stage("better model"):
             released, left = first, set(store.visits(first.spec.body))  # hospitals with few images leave no sums
@@ -128,26 +130,28 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
                 released = wait_for_model(
                     registry, lambda version: {each.hospital for each in version.spec.visits} == left
                 )
-                say(f"{released.name}: the next one, with what {len(left)} hospitals left")
+                print_line(f"{released.name}: the next one, with what {len(left)} hospitals left")
                 models["after hospitals came by"] = _copy(store, released, output)
                 sites.run(staying, "agent", "--once")
-                say(f"{released.name}: they have tried it, too, so its report says what it misses")
+                print_line(f"{released.name}: they have tried it, too, so its report says what it misses")
 
         # Clients get no model without alarms in place of one with them. The trials give it the thresholds for alarms.
         with clock.stage("release"):
             wait_for_model(registry, lambda version: version.name == released.name and version.served)
             reader = staying[-1]
             sites.run([reader], "release", "fetch", "--output", str(output / "release"))
-            say(f"{reader}: fetched and verified the release")
+            print_line(f"{reader}: fetched and verified the release")
             _show_predictions(output / "release", source.test, certificates / "ca.crt")
 
         with clock.stage("test"):
             rows = _compare(output, base, source, models)
     report.show(rows, clock.seconds, output)
-    say(f"release: {output / 'release'}; table: {output / 'report.json'}; picture: {output / 'report.png'}")
-    say(f"is it better for the patients of {reader}? See {output / 'sites' / reader / 'state' / 'evaluation.html'}")
+    print_line(f"release: {output / 'release'}; table: {output / 'report.json'}; picture: {output / 'report.png'}")
+    print_line(
+        f"is it better for the patients of {reader}? See {output / 'sites' / reader / 'state' / 'evaluation.html'}"
+    )
     use = ["datavector", "predict", "--ca", certificates / "ca.crt", output / "release", source.test[0].path]
-    say(f"use it: {shlex.join(map(str, use))}")
+    print_line(f"use it: {shlex.join(map(str, use))}")
 
 
 def _join(sites: Sites, registry: SqliteRegistry, hospitals: Sequence[str]) -> ModelVersion:
@@ -158,7 +162,7 @@ def _join(sites: Sites, registry: SqliteRegistry, hospitals: Sequence[str]) -> M
             return newest
         others = [name for name in hospitals if name not in (*status.parted, *status.alone)]
         teaching = [*status.parted, *others][:2] if status.parted else others[:1]
-        say(f"{', '.join(teaching)}: come by, and train once more, so that nobody is in a model alone")
+        print_line(f"{', '.join(teaching)}: come by, and train once more, so that nobody is in a model alone")
         sites.run(teaching, "agent", "--once", "--set", "training.again=true")
 
 
@@ -173,7 +177,9 @@ def _make_base(options: DemoOptions, source: Source) -> BaseModel:
     architecture = options.architecture or _best_architecture()
     blocks = BLOCKS if architecture in SHAPES else None
     if blocks:
-        say(f"to finish in minutes, hospitals train only the last {blocks} blocks; the default is full fine-tuning")
+        print_line(
+            f"to finish in minutes, hospitals train only the last {blocks} blocks; the default is full fine-tuning"
+        )
     return create(
         folder / "base",
         architecture=architecture,
@@ -193,7 +199,7 @@ def _best_architecture() -> str:
     try:
         find_weights(DEFAULT, None)
     except BaseModelError as error:
-        say(f"{error.message}; so the demo takes {LITE0}, which needs no download and recognises less")
+        print_line(f"{error.message}; so the demo takes {LITE0}, which needs no download and recognises less")
         return LITE0
     return DEFAULT
 
@@ -204,7 +210,7 @@ def _issue_certificates(folder: Path, hospitals: list[str]) -> Path:
     issue_releases(folder)
     for hospital in hospitals:
         issue_hospital(folder, hospital)
-    say(f"certificates: an authority, an aggregator, {', '.join(hospitals)} in {folder}")
+    print_line(f"certificates: an authority, an aggregator, {', '.join(hospitals)} in {folder}")
     return folder
 
 
@@ -244,7 +250,7 @@ def _show_predictions(release: Path, test: Sequence[Record], ca: Path) -> None:
     for record, result in zip(chosen, predict(release, [record.path for record in chosen], ca), strict=True):
         answer = f"{result['label']}, score {result['probability']:.2f}" if "label" in result else result["error"]
         strange = ", though the image is unlike all that the site knows" if result.get("unfamiliar") else ""
-        say(f"predict {record.path.name}: {answer}{strange}; the label is {record.label}")
+        print_line(f"predict {record.path.name}: {answer}{strange}; the label is {record.label}")
 
 
 def _compare(output: Path, base: BaseModel, source: Source, merged: dict[str, Path]) -> list[Row]:

@@ -1,6 +1,7 @@
 """Check two rules of style that ruff does not know: `python tests/check_style.py [PATH ...]`.
 
-- A variable is named for what it holds, never `found`, `each`, `said`, `told`, `there` or `own`.
+- A variable is named for what it holds, never `found`, `each`, `said`, `told`, `there` or `own`. A line that
+  must use such a name, because a protocol or a stored format has it, ends in `# a released name`.
 - A statement does one thing: unrelated assignments are not packed into one, as in `base, result = ready.base, None`.
   Related ones, such as `width, height = 4, 3`, are why a few are allowed.
 """
@@ -46,7 +47,9 @@ def main(arguments: list[str]) -> int:
         source = path.read_bytes()
         tree = ast.parse(source)
         lines += source.count(b"\n")
-        vague += [f"{path}:{line}: name `{name}` for what it holds" for line, name in vague_names(tree)]
+        exempt = {number for number, text in enumerate(source.splitlines(), 1) if text.endswith(b"# a released name")}
+        names = [(line, name) for line, name in vague_names(tree) if line not in exempt]
+        vague += [f"{path}:{line}: name `{name}` for what it holds" for line, name in names]
         packed += [f"{path}:{line}: assign one thing in a statement" for line in packed_assignments(tree)]
     rate = 1000 * len(packed) / max(lines, 1)
     problems = vague + (packed if rate > MAX_PACKED_PER_1000_LINES else [])

@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Event
 
 from agent.downloads.triton import Triton
-from agent.runtime import Agent, connect, demand_connection, open_agent, policy_name
+from agent.runtime import Agent, connect, open_agent, policy_name, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import State
 from agent.transport.client import Client, inside
@@ -35,7 +35,7 @@ from datavector.release import CONFIRMATION, CURRENT, DESCRIPTION
 from datavector.release.checksums import compare_sums
 from datavector.release.lineage import read_description
 from datavector.release.prevalence import Frequencies
-from datavector.utils.console import progress, say
+from datavector.utils.console import print_line, progress
 from datavector.utils.fs import claim_folder, fsync, turn_link, write_json
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
@@ -60,18 +60,18 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         newest: takes the newest Ready release, even if the policy's gate holds it back.
     """
     output = output.resolve()
-    _demand_replaceable(output)
+    _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_SECONDS, reading=True) as agent:
         if held := _versions([output]):
             with suppress(NotFound):  # an old site, which has other visits
                 tell_revoked(agent.client.begin_visit(settings.policy or "", held, trains=False).revoked, held)
         version = _download_served(agent, held, output, verify, newest=newest)
-    say(f"{output}: {version}")
+    print_line(f"{output}: {version}")
     state = State(settings.state)
     if state.ledger.path.is_file():  # the state folder of an agent, which hears when a release is revoked
         write_json(state.releases, sorted({*_folders(state), str(output)}), mode=0o600)
     else:
-        say(f"no agent works in {settings.state}, so nobody tells when this is revoked: fetch again regularly")
+        print_line(f"no agent works in {settings.state}, so nobody tells when this is revoked: fetch again regularly")
     _export_frequencies(settings, output)
 
 
@@ -109,7 +109,7 @@ def _describe(agent: Agent, held: Iterable[str], *, newest: bool = False) -> Des
 def tell_revoked(revoked: Iterable[str], held: Mapping[str, Path]) -> None:
     """Prints which fetched releases nobody may use any more."""
     for version in revoked:
-        say(f"STOP USING {held[version]}: {version} {NO_LONGER}; fetch a newer release")
+        print_line(f"STOP USING {held[version]}: {version} {NO_LONGER}; fetch a newer release")
 
 
 def watch_releases(
@@ -131,7 +131,7 @@ def watch_releases(
     Args:
         triton, triton_header: a Triton to keep up to date, too, from `output/models`; as for `Triton`.
     """
-    demand_connection(settings, "with `post` there is no --watch")
+    require_connection(settings, "with `post` there is no --watch")
     output = output.resolve()
     output.mkdir(parents=True, exist_ok=True)
     if triton is None and (output / MODELS).is_dir():
@@ -146,7 +146,7 @@ def watch_releases(
             try:
                 serve_metrics(agent.metrics.registry, settings.metrics_port)
             except UsageError as error:  # an agent with the same settings has the port
-                say(str(error))
+                print_line(str(error))
         failing_since = None
         while not agent.stop.is_set():
             pause = POLL_SECONDS
@@ -165,7 +165,7 @@ def watch_releases(
                     f"looking again every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
                 )
             agent.stop.wait(pause)
-    say(f"stopped; {output / CURRENT} stays as it is, also if its release is revoked")
+    print_line(f"stopped; {output / CURRENT} stays as it is, also if its release is revoked")
 
 
 def _look(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
@@ -194,7 +194,7 @@ def _look(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
         raise TryAgain(f"{release.version} is not taken: {error.message}", remedy=error.remedy) from error
     turn_link(current, release.version)
     _clear(output, release.version)
-    say(f"{current}: {release.version}")
+    print_line(f"{current}: {release.version}")
     return True
 
 
@@ -213,7 +213,7 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
             target.unlink(missing_ok=True)
         elif (exported := counts.suppressed(settings.visits.smallest_class)) != previous:
             exported.write(target, mode=0o644)
-            say(
+            print_line(
                 f"{target}: this hospital's class counts, which predictions reveal; export_frequencies=false omits them"
             )
 
@@ -268,7 +268,7 @@ def _end_revoked(agent: Agent, client: Client, current: Path, triton: Triton | N
         if held in revoked:
             current.unlink()
             shutil.rmtree(current.with_name(held), ignore_errors=True)  # `_clear` finds what is left
-            say(f"{current} is removed: {held} {NO_LONGER}")
+            print_line(f"{current} is removed: {held} {NO_LONGER}")
     finally:  # also while the site is away
         if triton:
             triton.settle(current.resolve() if current.is_symlink() else None)
@@ -308,7 +308,7 @@ def _download_served(agent: Agent, held: Iterable[str], output: Path, verify: Ve
             before, release = release, _describe(agent, held, newest=newest)
             if release == before or not left:
                 raise
-            say("the site has just renewed this release; fetching it again")
+            print_line("the site has just renewed this release; fetching it again")
     return release.version
 
 
@@ -332,7 +332,7 @@ def _download(agent: Agent, release: DescribeReleaseReply, output: Path, verify:
     shutil.rmtree(old, ignore_errors=True)
 
 
-def _demand_replaceable(output: Path) -> None:
+def _require_replaceable(output: Path) -> None:
     """Raises UsageError unless `output` can be replaced: it is absent, empty, or a release with nothing else in it."""
     if output.is_mount():
         raise UsageError(f"{output} is a volume, and cannot be replaced", remedy=f"give a folder in it: {output}/model")
@@ -355,5 +355,5 @@ def _folders(state: State) -> list[str]:
         return []
     except ValueError:
         state.releases.unlink()
-        say(f"{state.releases} was damaged: fetch your releases again, or nobody tells you when one is revoked")
+        print_line(f"{state.releases} was damaged: fetch your releases again, or nobody tells you when one is revoked")
         return []

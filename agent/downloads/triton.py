@@ -31,7 +31,7 @@ from prometheus_client import Gauge
 
 from datavector.errors import DataVectorError, TryAgain, Unreachable, UsageError
 from datavector.release import CONFIG, DESCRIPTION, LABELS, MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
-from datavector.utils.console import listed, say
+from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import atomic_write
 
 CALL_SECONDS = 3.0  # Triton goes on with what takes longer
@@ -130,7 +130,7 @@ class Triton:
         left = [copy.release for copy in self._ended(release)]
         self._answering.set(bool(left))
         if left:
-            troubles.insert(0, f"REVOKED, BUT {self.url} MAY STILL ANSWER WITH IT: {listed(left)}")
+            troubles.insert(0, f"REVOKED, BUT {self.url} MAY STILL ANSWER WITH IT: {format_list(left)}")
         self._tell("; ".join(troubles))
 
     def _ended(self, release: Path | None) -> list[TritonCopy]:
@@ -152,7 +152,7 @@ class Triton:
                 time.sleep(WAIT_SECONDS / 10)
             if state in GONE:
                 copy.erase()
-                say(f"{self.url} has let {copy.release} go; its files are erased")
+                print_line(f"{self.url} has let {copy.release} go; its files are erased")
 
     def _serve(self, release: Path) -> TritonCopy:
         """Has Triton serve a release. Returns its copy once that is ready.
@@ -181,7 +181,7 @@ class Triton:
             self._loading = copy
             raise TryAgain(f"{self.url} is loading {copy.release}", remedy="what it served before answers until then")
         if copy != self._served:
-            say(f"{self.url} serves {copy.release} as version {copy.folder.name} of model {copy.name}")
+            print_line(f"{self.url} serves {copy.release} as version {copy.folder.name} of model {copy.name}")
         self._served = copy
         return copy
 

@@ -25,9 +25,9 @@ from datavector.backbones.dinov2 import SIZE
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
 from datavector.backbones.pretrained import RANDOM
 from datavector.data import Checked, DataSummary, Images, Record, check
-from datavector.data.checks.csv_report import demand_free, write_table
+from datavector.data.checks.csv_report import require_free, write_table
 from datavector.data.checks.html_report import write_page
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 from datavector.training.activation_cache import count_batches
 from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
@@ -37,7 +37,7 @@ from datavector.training.inference import BATCHES
 from datavector.training.lr_schedule import Schedule
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from datavector.utils.console import duration, progress, wide_console
+from datavector.utils.console import format_duration, progress, wide_console
 
 
 def run_check(
@@ -63,10 +63,10 @@ def run_check(
         seeing: how images are seen without a base model, as in `datavector.artifacts.base_model.Input`.
     """
     if table:
-        demand_free(table)
+        require_free(table)
     model = BaseModel.load(base) if base else None
     names = read_classes(classes) if classes else ()
-    given = pairs(names, pictures=pictures) if several else Classes(names, pictures=pictures)
+    given = multilabel_classes(names, pictures=pictures) if several else Classes(names, pictures=pictures)
     labels = model.classes if model else given
     input_ = model.input if model else Input(SIZE, IMAGENET_MEAN, IMAGENET_STD, **seeing)
     checked = check(
@@ -96,7 +96,7 @@ def show(checked: Checked) -> None:
     """Prints the summary and the remarks, the worst first."""
     if checked.summary:
         print(checked.summary)
-        if checked.summary.classes.several:
+        if checked.summary.classes.is_multilabel:
             show_known(checked.summary)
     for weight in ("fault", "warning", "note"):
         for remark in checked.remarks:
@@ -108,7 +108,7 @@ def show_known(summary: DataSummary) -> None:
     """Prints the images of each finding by split."""
     title = f"{summary.unit.capitalize()}s with a finding / without it / where it is unknown"
     table = Table("finding", *summary.splits, "patients with it", title=title)
-    for finding in summary.classes.shown:
+    for finding in summary.classes.output_names:
         counts = (" / ".join(f"{count:,}" for count in known) for known in summary.known(finding).values())
         table.add_row(finding, *counts, f"{summary.patients_of.get(finding, 0):,}" if summary.patients else "unknown")
     wide_console().print(table)
@@ -127,8 +127,8 @@ def estimate(images: Images, base: BaseModel | None, training: TrainSettings, **
         min_steps = training.min_steps(model.recipe)
         training = training.complete(model.recipe)
         few_records = _some(learning.records, 2 * max(training.batch_size, BATCHES[device.type]))
-        if model.classes.several:
-            model = replace(model, classes=Classes(model.classes, several=False))
+        if model.classes.is_multilabel:
+            model = replace(model, classes=Classes(model.classes, is_multilabel=False))
         # A step takes as long with any labels. With these, two classes have enough images to be trained.
         few_records = [replace(record, labels=(model.classes[at % 2],)) for at, record in enumerate(few_records)]
         few = Images(few_records, model.classes).decoded(model.input, max_corrupt=1)
@@ -145,7 +145,7 @@ def estimate(images: Images, base: BaseModel | None, training: TrainSettings, **
     disk = room(model.layout.size, pictures, model.input.size, tuned=model.tuned_layout.size)
     disk += room_for_frozen(model, pictures)
     return (
-        f"{duration(seconds)} for {passes:.0f} epochs of {model.architecture} at {model.input.size} pixels "
+        f"{format_duration(seconds)} for {passes:.0f} epochs of {model.architecture} at {model.input.size} pixels "
         f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk"
     )
 

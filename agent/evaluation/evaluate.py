@@ -31,7 +31,7 @@ from datavector.release.predict import Model
 from datavector.release.prevalence import Frequencies
 from datavector.training.activation_cache import seen_by_all
 from datavector.training.device import choose_device
-from datavector.utils.console import counted, progress, say, wide_console
+from datavector.utils.console import format_count, print_line, progress, wide_console
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 
@@ -46,14 +46,14 @@ def evaluate(
         every: takes all images, as none has taught a model. False takes the test part, if there is one.
         ca: as for `Model.open`.
     """
-    data, model = settings.demand_data(), Model.open(release, ca)
+    data, model = settings.require_data(), Model.open(release, ca)
     classes = model.classes
     everybody = Images.read(data.path, replace(data.table(classes), by=by))
     chosen, notes = _chosen(everybody, settings, every=every)
     if by and not any(record.traits for record in chosen.records):
         raise UsageError(f"{data.path} has no columns to give figures by", remedy="give a table, or leave out --by")
     for note in notes:
-        say(note)
+        print_line(note)
     with progress("reading images") as show:
         images = chosen.decoded(model.input, max_corrupt=data.max_corrupt, progress=show)
     if not len(images):
@@ -93,9 +93,9 @@ def _chosen(images: Images, settings: AgentSettings, *, every: bool) -> tuple[Im
     parts, unit = split(images, settings), images.classes.unit
     if every:
         taught = len(images.part("train", "val"))
-        return images, [f"{counted(taught, unit)} of these are for training, as the data say."] if taught else []
+        return images, [f"{format_count(taught, unit)} of these are for training, as the data say."] if taught else []
     if test := parts.part("test"):
-        say(f"{len(test)} of {len(images)} {unit}s never teach a model, and count (--all takes every {unit})")
+        print_line(f"{len(test)} of {len(images)} {unit}s never teach a model, and count (--all takes every {unit})")
         whole = Taught.read(State(settings.state)).whole
         return test, [] if whole else ["Some of them may have taught an older vector of this hospital."]
     if (held_out := parts.part("val")) and State(settings.state).training.is_dir():
@@ -112,7 +112,7 @@ def _ask(model: Model, images: Decoded) -> tuple[FloatArray, NDArray[np.bool_] |
     answers, decided_by, begin = [], list[NDArray[np.int64]](), 0
     with progress("asking the release") as show:
         for number, record in enumerate(images.records, start=1):
-            if model.classes.of_cases:
+            if model.classes.is_case_level:
                 answers.append(model.answer(Images([record]).case(model.input).images))
                 decided_by.append(begin + answers[-1][SHARES].argmax(axis=0))
                 begin += len(record.pictures)

@@ -36,13 +36,13 @@ from datavector.data import Decoded
 from datavector.evaluation.classification import in_percent
 from datavector.evaluation.patient_counts import Counts, People, count_answers, count_groups, softmax, without_answer
 from datavector.evaluation.roc import Estimate, auroc, count_able, mean_auroc
-from datavector.labels import Classes, Labels, count_images, known, only
+from datavector.labels import Classes, Labels, count_images, keep_classes, known_labels
 from datavector.merge.apply_vector import write_tuned
 from datavector.release.evaluation import evaluate_site
 from datavector.release.prevalence import Frequencies
 from datavector.templates import data_address, render
-from datavector.training.inference import ask
-from datavector.utils.console import counted, listed
+from datavector.training.inference import run_inference
+from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import called
 
@@ -127,11 +127,11 @@ class Comparison:
     @property
     def kinds(self) -> tuple[str, str]:
         """The words for one class and for several."""
-        return ("finding", "findings") if self.classes.several else ("class", "classes")
+        return ("finding", "findings") if self.classes.is_multilabel else ("class", "classes")
 
     def over(self, classes: int) -> str:
         """Over how many classes a figure is a mean, such as "3 of 5"."""
-        return f"{classes} of {len(self.classes.shown)}"
+        return f"{classes} of {len(self.classes.output_names)}"
 
     @cached_property
     def probable(self) -> Probable:
@@ -143,10 +143,10 @@ class Comparison:
         """The number of patients of each class whom the release recognised, in sentences, the worst first."""
         there, said = [each for each in self.by_class() if each.patients], list[str]()
         for each in sorted(there, key=lambda each: each.recognised / each.patients):
-            text = f"Of {counted(each.patients, 'patient')} with {each.label} {_were(each.recognised)} recognised"
+            text = f"Of {format_count(each.patients, 'patient')} with {each.label} {_were(each.recognised)} recognised"
             if each.refused:
                 text += f", and {each.refused} got no answer"
-            if self.classes.several:
+            if self.classes.is_multilabel:
                 text += f", and of {each.others} without it {_were(each.mistaken)} taken to have it"
             said.append(f"{text}.")
         return said
@@ -154,15 +154,15 @@ class Comparison:
     def remarks(self) -> list[str]:
         """Sentences on all patients together."""
         found, said = self.by_class(), []
-        if not self.classes.several:
+        if not self.classes.is_multilabel:
             right, patients = sum(each.recognised for each in found), sum(each.patients for each in found)
             commonest = max(found, key=lambda each: each.patients)
-            said.append(f"Of all {counted(patients, 'patient')} {_were(right)} recognised.")
+            said.append(f"Of all {format_count(patients, 'patient')} {_were(right)} recognised.")
             said.append(f"Always naming {commonest.label} would be right for {commonest.patients}.")
         if absent := [each.label for each in found if not each.patients]:
-            said.append(f"Nobody here has {listed(absent)}.")
+            said.append(f"Nobody here has {format_list(absent)}.")
         if self.unfamiliar is not None:
-            images, number = counted(len(self.images), self.classes.unit), int(self.unfamiliar.sum())
+            images, number = format_count(len(self.images), self.classes.unit), int(self.unfamiliar.sum())
             said.append(f"The release takes {number or 'none'} of {images} to be unlike all that it knows.")
         if not any(self.patients):
             said.append(f"Nothing tells patients apart, so each {self.classes.unit} counts as one.")
@@ -171,7 +171,7 @@ class Comparison:
     def by_class(self) -> list[OfClass]:
         """Each class, or finding, in the order of `classes`."""
         counts = {name: self._count(name, fewest=0) for name in self.rivals}  # findings that all have, too
-        confusion, places, untaught = counts[RELEASE].confusion, self.classes.places, self.untaught()
+        confusion, places, untaught = counts[RELEASE].confusion, self.classes.output_slice, self.untaught()
         right = np.diag(confusion)
         answers = zip(right[places].tolist(), (confusion.sum(axis=0) - right)[places].tolist(), strict=True)
         found = []
@@ -214,15 +214,15 @@ class Comparison:
 
     def untaught(self) -> list[str]:
         """The classes, or findings, that the hospital's own model was not taught."""
-        taught = self._taught()[self.classes.places]
-        return [label for label, there in zip(self.classes.shown, taught, strict=True) if not there]
+        taught = self._taught()[self.classes.output_slice]
+        return [label for label, there in zip(self.classes.output_names, taught, strict=True) if not there]
 
     def groups(self) -> list[tuple[str, int, Estimate | None, int]]:
         """For each group its patients, the release's mean AUROC, and over how many classes."""
         traits = [record.traits for record in self.images.records]
         logits = self.logits[RELEASE]
         found = {
-            group: scores[self.classes.places]
+            group: scores[self.classes.output_slice]
             for group, scores in count_groups(self.images.labels, logits, self.patients, traits, fewest=1).items()
         }
         return [
@@ -241,19 +241,21 @@ class Comparison:
             return None
         shared = self._shared()
         people = People.find(shared.images.labels, self.patients)
-        given = (people.mean(softmax(shared.logits[name], self.classes.rivals)) for name in (RELEASE, OWN))
-        release, own = (most_probable(people.labels, each, self.classes.rivals)[0] == people.labels for each in given)
+        given = (people.mean(softmax(shared.logits[name], self.classes.softmax_size)) for name in (RELEASE, OWN))
+        release, own = (
+            most_probable(people.labels, each, self.classes.softmax_size)[0] == people.labels for each in given
+        )
         there = people.tellable(len(self.classes), 1)
         if there.sum() < 2:  # one class alone; or of every finding, all patients have it, or none
             return 0.0, 1.0
         chosen = there[people.labels]
-        return difference((release.astype(float) - own)[chosen], people.labels[chosen], self.classes.rivals)
+        return difference((release.astype(float) - own)[chosen], people.labels[chosen], self.classes.softmax_size)
 
     def answers(self) -> list[tuple[str, str, str]]:
         """The two questions about a release, each with the kind of its box, and the answer."""
         refused = self._count(RELEASE, fewest=0).refused
-        number = 0 if refused is None else count_images(refused, self.classes.rivals)
-        left = f" The release gives no answer about {counted(number, 'other patient')}." if number else ""
+        number = 0 if refused is None else count_images(refused, self.classes.softmax_size)
+        left = f" The release gives no answer about {format_count(number, 'other patient')}." if number else ""
         worst = f"{next(iter(self.recognised()), '')} {self.sentence()}".strip()
         kind = judge(self.gain()).replace("good", "plain")  # better than another model may still overlook many
         return [
@@ -267,8 +269,8 @@ class Comparison:
             return ""
         said = f"{compare(found, 'balanced accuracy')}."
         if untaught := self.untaught():
-            others = counted(len(self.classes.shown) - len(untaught), *self.kinds)
-            said += f" Your own model was never taught {listed(untaught)}, or by too few patients, and so"
+            others = format_count(len(self.classes.output_names) - len(untaught), *self.kinds)
+            said += f" Your own model was never taught {format_list(untaught)}, or by too few patients, and so"
             said += f" both are compared on the other {others}."
         return said
 
@@ -304,9 +306,9 @@ class Comparison:
 
     def _wrong(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
         """The release's wrong answers: for each its image, label, answer and probability."""
-        images, labels = known(self.images.labels)
-        probabilities = softmax(self.logits[RELEASE], self.classes.rivals)
-        answers, sure = most_probable(labels, probabilities[images], self.classes.rivals)
+        images, labels = known_labels(self.images.labels)
+        probabilities = softmax(self.logits[RELEASE], self.classes.softmax_size)
+        answers, sure = most_probable(labels, probabilities[images], self.classes.softmax_size)
         wrong = answers != labels
         return images[wrong], labels[wrong], answers[wrong], sure[wrong]
 
@@ -320,9 +322,9 @@ class Comparison:
 
         Who gets no answer is left out.
         """
-        rivals, people = self.classes.rivals, People.find(self._labels, self.patients)
+        rivals, people = self.classes.softmax_size, People.find(self._labels, self.patients)
         probabilities = people.mean(softmax(self.logits[RELEASE], rivals))
-        for number in range(len(self.classes))[self.classes.places]:
+        for number in range(len(self.classes))[self.classes.output_slice]:
             known = people.labels // rivals == number // rivals
             yield self.classes[number], people.labels[known] == number, probabilities[known, number]
 
@@ -340,7 +342,7 @@ class Comparison:
 
     def _shared(self) -> Comparison:
         """Release and own model on the classes that both know: no other patients, and no other answers."""
-        labels = torch.from_numpy(only(self._labels, self._taught()))
+        labels = torch.from_numpy(keep_classes(self._labels, self._taught()))
         logits = {name: self._as_taught(self.logits[name]) for name in (RELEASE, OWN)}
         return replace(self, images=replace(self.images, labels=labels), logits=logits)
 
@@ -368,7 +370,7 @@ def ask_others(
         found, network = {}, build(base)
         for name, weights in files.items():
             load_file(network, base, weights)
-            found[name] = ask(network, base, images, sizes=sizes, device=device).logits.numpy()
+            found[name] = run_inference(network, base, images, sizes=sizes, device=device).logits.numpy()
         return found
     finally:
         own.unlink(missing_ok=True)

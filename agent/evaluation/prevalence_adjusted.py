@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import People, softmax
-from datavector.labels import Classes, Labels, competing
+from datavector.labels import Classes, Labels, competing_classes
 from datavector.release.prevalence import Frequencies
 
 RELEASE, OWN, BASE = "the release", "your own model", "the base model"
@@ -60,10 +60,12 @@ class Probable:
             taught: for each class whether the hospital's own model was taught it.
         """
         people, told = People.find(labels, patients), np.log(frequencies.weights(classes, besides=labels))
-        compared = (taught | (not classes.several))[people.labels]
+        compared = (taught | (not classes.is_multilabel))[people.labels]
 
         def right(given: FloatArray) -> NDArray[np.bool_]:
-            answers, _ = most_probable(people.labels, people.mean(softmax(given, classes.rivals)), classes.rivals)
+            answers, _ = most_probable(
+                people.labels, people.mean(softmax(given, classes.softmax_size)), classes.softmax_size
+            )
             return np.asarray(answers == people.labels)
 
         found = {name: np.stack([right(given), right(given + told)]) for name, given in logits.items()}
@@ -84,12 +86,12 @@ class Probable:
         if not self.compared.any():
             return 0.0, 1.0
         release, own = (self.right[name][1, self.compared] for name in (RELEASE, OWN))
-        return difference(release.astype(float) - own, self.labels[self.compared] // self.classes.rivals, 1)
+        return difference(release.astype(float) - own, self.labels[self.compared] // self.classes.softmax_size, 1)
 
     def sentence(self) -> str:
         """The answer to the question what a patient here probably has, in words."""
         told, gain = {name: number for name, _, number in self.rows()}, self.gain()
-        kind, unit = ("finding", "answers about findings") if self.classes.several else ("class", "patients")
+        kind, unit = ("finding", "answers about findings") if self.classes.is_multilabel else ("class", "patients")
         right = f"is right about {told[RELEASE]} of {self.compared.sum()} {unit}"
         if gain is None:
             return f"Told how common each {kind} is here, the release {right}."
@@ -98,10 +100,10 @@ class Probable:
 
 
 def most_probable(
-    labels: NDArray[np.int64], probabilities: NDArray[np.float64], rivals: int
+    labels: NDArray[np.int64], probabilities: NDArray[np.float64], softmax_size: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     """The most probable class of those that compete for each label, and its probability."""
-    classes = competing(labels, rivals)
+    classes = competing_classes(labels, softmax_size)
     given = np.take_along_axis(probabilities, classes, axis=1)
     return classes[np.arange(len(labels)), given.argmax(axis=1)], given.max(axis=1)
 

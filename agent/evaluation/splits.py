@@ -21,7 +21,7 @@ def split(images: Images, settings: AgentSettings) -> Images:
 
     One that began to train before there were test parts gets none: with it, it would train again.
     """
-    data, state = settings.demand_data(), State(settings.state)
+    data, state = settings.require_data(), State(settings.state)
     if only_tries(settings):
         return replace(images, records=[replace(each, split="test") for each in images.records])
     has_test_part = state.test_part.is_file() or not state.training.is_dir()

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
 from agent.state_folder import State
 from datavector.data import Record
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import write_json
 
 END = 1 << 14  # bytes at the end of a file by which a picture is known again
@@ -53,7 +53,7 @@ class Taught(BaseModel):
         except FileNotFoundError:
             return EMPTY
         except ValidationError:
-            say(f"{state.taught} cannot be read and is made anew")
+            print_line(f"{state.taught} cannot be read and is made anew")
             return EMPTY.model_copy(update={"whole": False})
 
     @field_serializer("images", "unrevoked")

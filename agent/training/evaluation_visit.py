@@ -41,11 +41,11 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.head.linear import features_by_label, labels_apart, solved_apart
 from datavector.head.ridge import FeatureSums, sum_values
-from datavector.labels import Classes, Labels, count_images, encode, forget, only
+from datavector.labels import Classes, Labels, count_images, drop_labels, encode_labels, keep_classes
 from datavector.release.ood import Familiar
 from datavector.release.prevalence import Frequencies
 from datavector.training.activation_cache import seen_by_all
-from datavector.training.inference import Answers, ask
+from datavector.training.inference import Answers, run_inference
 from datavector.wire.evaluation_visits import put_trial, to_sums_message
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
@@ -113,7 +113,7 @@ class Visitor:
         if report.HasField("validation"):
             return said
         fewest = self.settings.smallest_class
-        several = self.base.classes.several
+        several = self.base.classes.is_multilabel
         lacking = f"finding is known to be there in {fewest} and not to be in {fewest}" if several else ""
         return f"{said}; no figures are told, as no {lacking or f'class has {fewest}'} patients held out"
 
@@ -123,14 +123,14 @@ class Visitor:
         network = build(self.base)
         try:
             if self.vector:  # who has none sends no sums
-                demand_near(self.base, self.vector, weights, self.settings.largest_distance)
+                require_near(self.base, self.vector, weights, self.settings.largest_distance)
             load_file(network, self.base, weights)
         finally:
             weights.unlink()
         report, held_out = VisitReport(version=begun.version), self.load_images(self.held_out)
         if len(held_out):
             seen = seen_by_all(self.base, held_out.images, weights.parent, self.device)
-            answers = ask(network, self.base, seen, sizes=held_out.sizes, device=self.device)
+            answers = run_inference(network, self.base, seen, sizes=held_out.sizes, device=self.device)
             logits = answers.logits.numpy()
             unfamiliar = self._unfamiliar(answers, held_out, familiar) if familiar else None
             if trial := self._trial(held_out, logits, unfamiliar):
@@ -138,7 +138,7 @@ class Visitor:
             others = ask_others(self.base, self.vector, seen, held_out.sizes, weights.parent, self.device)
             models = {RELEASE: logits, **others}
             classes, told = self.base.classes, answers.of_pictures.numpy()
-            places = decisive(told, held_out.sizes, several=classes.several) if classes.of_cases else None
+            places = decisive(told, held_out.sizes, several=classes.is_multilabel) if classes.is_case_level else None
             Comparison(
                 begun.version,
                 classes,
@@ -151,7 +151,9 @@ class Visitor:
             ).write(self.page)
         if len(directions) and self.vector:
             training = self.load_images("train")
-            sums = self._sums(ask(network, self.base, training.images, device=self.device), training, directions)
+            sums = self._sums(
+                run_inference(network, self.base, training.images, device=self.device), training, directions
+            )
             if sums is not None:
                 report.sums.CopyFrom(to_sums_message(sums))
         return report
@@ -159,7 +161,7 @@ class Visitor:
     def _unfamiliar(self, answers: Answers, images: Decoded, familiar: Familiar) -> NDArray[np.bool_]:
         """For each image, or case, whether clients must not use the release's answer."""
         far = familiar.distances(answers.features.numpy()) >= 1
-        return unfamiliar_cases(far, answers.of_pictures.numpy(), images.sizes, several=self.base.classes.several)
+        return unfamiliar_cases(far, answers.of_pictures.numpy(), images.sizes, several=self.base.classes.is_multilabel)
 
     def _trial(self, images: Decoded, logits: FloatArray, unfamiliar: NDArray[np.bool_] | None) -> Trial | None:
         """The counted answers; None if every class has too few patients to tell of.
@@ -190,7 +192,7 @@ class Visitor:
         """
 
         def number(records: Sequence[Record]) -> int:
-            labels = encode([record.labels for record in records], self.base.classes)
+            labels = encode_labels([record.labels for record in records], self.base.classes)
             return count_patients(labels, [record.group for record in records])
 
         taught = number([record for record in self.records if record.split != self.held_out])
@@ -199,7 +201,7 @@ class Visitor:
         counted, fewest = counts.patients + refused, self.settings.smallest_class
         if counts.several:
             people = People.find(labels, patients)
-            there, left = forget(labels, people.tellable(len(self.base.classes), fewest))
+            there, left = drop_labels(labels, people.tellable(len(self.base.classes), fewest))
             counted = count_patients(left, [name for name, told in zip(patients, there, strict=True) if told])
         taught, left_out = (-(-each // fewest) * fewest for each in (taught, held_out - counted))
         return Flow(taught, counted + left_out, left_out)
@@ -266,17 +268,17 @@ def sum_answers(
     """
     labels, patients = images.labels.numpy(), [record.group for record in images.records]
     if solved_apart(classes):
-        labels, told = labels_apart(only(labels, told), classes), np.repeat(told, 2)
+        labels, told = labels_apart(keep_classes(labels, told), classes), np.repeat(told, 2)
     there, labels = summable(labels, patients, told, fewest)
     kept, sizes = there, images.sizes
-    if classes.of_cases:
+    if classes.is_case_level:
         kept, sizes = np.repeat(there, sizes), np.array(sizes)[there].tolist()
     features, logits = answers.features.numpy()[kept] @ directions.T, answers.of_pictures.numpy()[kept]
     values = features_by_label(features, labels, sizes, logits, classes)
     return int(there.sum()), sum_values(*values, len(told))
 
 
-def demand_near(base: BaseModel, vector: Path, weights: Path, most: float) -> None:
+def require_near(base: BaseModel, vector: Path, weights: Path, most: float) -> None:
     """Checks that weights are not much farther from the base model than those of this hospital's own training.
 
     Weights that are made to copy images out are far from any that training gives. BatchNorm statistics and other

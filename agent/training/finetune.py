@@ -22,7 +22,7 @@ from datavector.data import Decoded, Images, about_unreadable, compare
 from datavector.errors import DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import People
 from datavector.labels import count_labels
-from datavector.utils.console import counted, progress, say
+from datavector.utils.console import format_count, print_line, progress
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
@@ -50,7 +50,7 @@ def contribute(agent: Agent, ready: Ready) -> VectorInfo:
     state, info = agent.state, train_vector(agent, ready)
     delivery, memory = deliver(agent, info, state.vector), Taught.read(state)
     if delivery is None and memory.delivered not in ("", info.sha256):
-        say("the newer vector was trained otherwise, so this hospital trains again, with the next seed")
+        print_line("the newer vector was trained otherwise, so this hospital trains again, with the next seed")
         memory.model_copy(update={"seed": memory.seed + 1}).write(state)
         info = train_vector(agent, ready)
         delivery, memory = deliver(agent, info, state.vector), Taught.read(state)
@@ -95,7 +95,7 @@ def train_vector(agent: Agent, ready: Ready) -> VectorInfo:
         memory = memory.model_copy(update={"delivered": before.sha256, "whole": memory.whole and same})
     if not state.ledger.standing():
         memory = memory.withdrawn()
-    folder = agent.settings.demand_data().folder
+    folder = agent.settings.require_data().folder
     memory.learned(ready.images.part("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info
@@ -112,7 +112,7 @@ def _wait_for_hours(agent: Agent, base: str) -> None:
 
     while must_wait(agent, "training"):
         give_back_memory()
-        agent.state.ledger.demand_consent(base)
+        agent.state.ledger.require_consent(base)
         if agent.stop.wait(MINUTE):
             raise Interrupted("stopped while waiting for the hours of training", remedy="start it again to go on")
 
@@ -133,11 +133,11 @@ def fine_tune(agent: Agent, ready: Ready, folder: Path, vector: Path, **changes:
     _compare(agent, base, [training, validation])
 
     def show(report: EpochReport) -> None:
-        ledger.demand_consent(base.digest)  # a withdrawal ends the training after this epoch
+        ledger.require_consent(base.digest)  # a withdrawal ends the training after this epoch
         metrics.epoch.set(report.epoch)
         metrics.loss.set(report.train_loss)
         metrics.validation.set(report.val_balanced_accuracy)
-        say(
+        print_line(
             f"epoch {report.epoch} of {report.epochs}: loss {report.train_loss:.3f}, "
             f"validation loss {report.val_loss:.3f}, "
             f"balanced accuracy {report.val_balanced_accuracy:.1%}, {report.images_per_second:.0f} images/s"
@@ -155,8 +155,8 @@ def fine_tune(agent: Agent, ready: Ready, folder: Path, vector: Path, **changes:
             stop=Until(agent.stop, settings.hours),
         )
     sha256 = write_vector(vector, base, result.tensors(base))
-    taught, size = counted(result.images, base.classes.unit), vector.stat().st_size
-    say(f"trained on {taught}, kept epoch {result.epoch}; vector of {size:,} bytes")
+    taught, size = format_count(result.images, base.classes.unit), vector.stat().st_size
+    print_line(f"trained on {taught}, kept epoch {result.epoch}; vector of {size:,} bytes")
     return training, sha256
 
 
@@ -170,11 +170,11 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
             uploads.labels(type(error).__name__).inc()
             if not isinstance(error, Replaced):
                 raise
-            say(f"not sent: {error}")
+            print_line(f"not sent: {error}")
             return None
     uploads.labels("committed" if delivery.sent else "repeated").inc()
     agent.metrics.sent_bytes.inc(delivery.sent)
-    say(f"{delivery} (sequence {info.sequence}, SHA-256 {info.sha256[:16]}...)")
+    print_line(f"{delivery} (sequence {info.sequence}, SHA-256 {info.sha256[:16]}...)")
     return delivery
 
 
@@ -190,7 +190,7 @@ def _counts_to_tell(training: Decoded, base: BaseModel, smallest: int) -> tuple[
     labels, classes = training.labels.numpy(), len(base.classes)
     counts = count_labels(labels, classes)
     told = People.find(labels, [record.group for record in training.records]).tellable(classes, smallest)
-    if base.classes.several:
+    if base.classes.is_multilabel:
         return len(labels), np.where(told, counts, 0).tolist()
     few = counts[~told & (counts > 0)]
     return int(counts.sum() - (few[0] if len(few) == 1 else 0)), np.where(told, counts, 0).tolist()
@@ -204,7 +204,7 @@ def load_images(agent: Agent, ready: Ready, splits: Sequence[str]) -> list[Decod
     Raises:
         Interrupted: the agent shall stop.
     """
-    base, cache, allowed = ready.base, agent.state.images, agent.settings.demand_data().max_corrupt
+    base, cache, allowed = ready.base, agent.state.images, agent.settings.require_data().max_corrupt
     ready.images.clean(base.input, cache)
     sets: list[Decoded] = []
     for split in splits:
@@ -217,20 +217,20 @@ def load_images(agent: Agent, ready: Ready, splits: Sequence[str]) -> list[Decod
                 progress=partial(advance, agent, show),
             )
         for remark in about_unreadable(part.apart().records, images.corrupt, allowed, base.classes):
-            say(f"left out: {remark}")
+            print_line(f"left out: {remark}")
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
         sets.append(images)
-    ready.images.demand_few([each for images in sets for each in images.corrupt], allowed)
+    ready.images.require_few([each for images in sets for each in images.corrupt], allowed)
     return sets
 
 
 def _compare(agent: Agent, base: BaseModel, sets: Sequence[Decoded]) -> None:
     """Prints what is wrong or unusual about the decoded images, as `datavector check` does. Training goes on."""
-    allowed = agent.settings.demand_data().max_corrupt
+    allowed = agent.settings.require_data().max_corrupt
     with progress("comparing images") as show:
         remarks = compare(sets, base.classes, base.input, allowed=allowed, progress=partial(advance, agent, show))
     for remark in remarks:
-        say(f"images: {remark}")
+        print_line(f"images: {remark}")
 
 
 def advance(agent: Agent, show: Callable[[int, int], None], done: int, total: int) -> None:

@@ -16,7 +16,7 @@ from agent.settings import AgentSettings, VisitSettings
 from agent.state_folder import AGENT, State, read_stored
 from agent.training.time_window import are_now
 from agent.transport.client import Client
-from agent.transport.connection import demand_hospital
+from agent.transport.connection import require_hospital
 from agent.transport.disclosure_ledger import Ledger, What
 from agent.transport.privacy_budget import Budget, spent
 from datavector.artifacts.base_model import BaseModel
@@ -35,7 +35,7 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import days_until, read_credentials
 from datavector.training.disk_usage import FROZEN, RESULT, room, room_for_frozen
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import claim_folder, disk_full_at
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
@@ -102,7 +102,7 @@ def certificate(settings: AgentSettings) -> str:
     """Checks that the certificate is valid, signed by the authority, and this hospital's (any's if none is named)."""
     tls = settings.tls
     found = read_credentials(tls.certificate, tls.key, tls.ca)
-    demand_hospital(found.report, settings.hospital)
+    require_hospital(found.report, settings.hospital)
     days = days_until(found.ends)
     soon = f"; renew {found.ending} soon" * (days < RENEW_DAYS)
     return f"speaks for {found.report.hospital}, valid for {days} days{soon}"
@@ -124,7 +124,7 @@ def device(settings: AgentSettings) -> str:
     others = [name for number, name in enumerate(names) if number not in cards]
     count = count_processes(settings.training, chosen)
     more = f"; {len(cards) - count} more left free" * (count < len(cards))
-    return f"{count} x {names[0]}, {threads}{more}{'; left out: ' + listed(others) if others else ''}"
+    return f"{count} x {names[0]}, {threads}{more}{'; left out: ' + format_list(others) if others else ''}"
 
 
 def state(settings: AgentSettings) -> str:
@@ -149,7 +149,7 @@ def state(settings: AgentSettings) -> str:
 
 def consent(ledger: Ledger, base_digest: str) -> str:
     """Checks that the hospital has not withdrawn, or has rejoined since. Tells which vectors it has sent."""
-    ledger.demand_consent(base_digest)
+    ledger.require_consent(base_digest)
     sent = sorted({said.get("generation", 0) for said in ledger.announced(base_digest)})
     return f"stands; vectors were sent of generation {', '.join(map(str, sent))}" if sent else "stands"
 
@@ -179,7 +179,7 @@ def guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo) -> st
             f"visits.guarantee is {budget.auroc:g}, and what left before already tells with an AUROC of {told:.3f}",
             remedy="nothing can be taken back from who has it: set visits.guarantee higher, or stop the agent",
         )
-    said = f"AUROC {budget.auroc:g}, {budget.left(entries)} of {counted(budget.most_looks, 'look')} left"
+    said = f"AUROC {budget.auroc:g}, {budget.left(entries)} of {format_count(budget.most_looks, 'look')} left"
     if policy.last_sequence and not any(entry.what in (What.ANNOUNCEMENT, What.VECTOR) for entry in entries):
         return f"{said}; it does not cover vectors that the site had, and that this ledger does not know"
     return said
@@ -190,7 +190,9 @@ def about(settings: AgentSettings) -> str:
     stated = read_about(settings.about).stated() if settings.about else {}
     missing = [name for name in OF_HOSPITAL if name not in stated]
     return (
-        f"{settings.about}; not stated: {listed(missing) or 'nothing'}" if stated else "nobody says what the images are"
+        f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
+        if stated
+        else "nobody says what the images are"
     )
 
 
@@ -241,8 +243,8 @@ def aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInfo, str
 def base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
     """The policy's base model, and a sentence about it."""
     base, where = find_base(State(settings.state), client, policy)
-    kind = "findings" if base.classes.several else "classes"
-    said = f"{base.architecture}, {len(base.classes.shown)} {kind}, {base.digest[:19]}, {where}"
+    kind = "findings" if base.classes.is_multilabel else "classes"
+    said = f"{base.architecture}, {len(base.classes.output_names)} {kind}, {base.digest[:19]}, {where}"
     if base.origin.caution:
         said = f"{said}; warning: {base.origin.caution}"
     return base, f"{said}; weights of {base.origin}" if base.origin.source else said
@@ -256,21 +258,21 @@ def data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
     """
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
-    given, state = settings.demand_data(), State(settings.state)
+    given, state = settings.require_data(), State(settings.state)
     images = Images.read(given.path, replace(given.table(base.classes), alone=settings.visits.as_guest))
     notes = [*images.notes]
     if settings.visits.as_guest:
-        _demand_room(state, base, images)
-        patients = counted(len({record.group for record in images.records}), "patient")
-        return images, " ".join((f"{counted(len(images), base.classes.unit)} of {patients}.", *notes))
+        _require_room(state, base, images)
+        patients = format_count(len({record.group for record in images.records}), "patient")
+        return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
     if not (only_tries(settings) or state.training.is_dir()):
         state.test_part.touch()
     images = split(images, settings)
     if only_tries(settings):
-        images.demand_known()
-        return images, f"{counted(len(images), base.classes.unit)} to try releases on"
+        images.require_known()
+        return images, f"{format_count(len(images), base.classes.unit)} to try releases on"
     if settings.training.enabled and not given.fewer:
-        _demand_as_many(state, base, images)
+        _require_as_many(state, base, images)
     if state.ledger.standing() and Taught.read(state).lacks(images.records, given.folder):
         notes.append(
             "Images that have taught are gone. `datavector uses` says which models still contain what they taught. If "
@@ -284,18 +286,18 @@ def data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
     if not (state.training / RESULT).is_file():
         there = sum(file.stat().st_size for file in state.training.glob(FROZEN.format("*")))
         more += max(0, room_for_frozen(base, pictures) - there)
-    _demand_room(state, base, images, more)
+    _require_room(state, base, images, more)
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 
 
-def _demand_room(state: State, base: BaseModel, images: Images, more: int = 0) -> None:
+def _require_room(state: State, base: BaseModel, images: Images, more: int = 0) -> None:
     """Raises DiskFull if the state folder has no room for the decoded images, and so many bytes more."""
     needed, freed = images.room(base.input, state.images)
     if shutil.disk_usage(state.root).free + freed < needed + more:
         raise DiskFull(state.root, needed=needed + more)
 
 
-def _demand_as_many(state: State, base: BaseModel, images: Images) -> None:
+def _require_as_many(state: State, base: BaseModel, images: Images) -> None:
     """Raises DataError if a class, or a fifth of the images, is gone since the last vector, unless that is withdrawn.
 
     The vector of what is left would replace a better one, which the site then erases for good.
@@ -312,8 +314,8 @@ def _demand_as_many(state: State, base: BaseModel, images: Images) -> None:
     gone = [label for label, count in zip(base.classes, last.class_counts, strict=False) if count and not now[label]]
     if gone or len(training) < MOST_OF * last.sample_count:
         raise DataError(
-            f"{counted(last.sample_count, base.classes.unit)} taught this hospital's last vector, and now there are "
-            f"{len(training)}{f', none of {listed(gone)}' if gone else ''}",
+            f"{format_count(last.sample_count, base.classes.unit)} taught this hospital's last vector, and now there are "
+            f"{len(training)}{f', none of {format_list(gone)}' if gone else ''}",
             remedy="see whether the drive is there, with all its folders, then start again; if the images are meant to "
             "be gone, set data.fewer = true",
         )

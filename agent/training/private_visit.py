@@ -25,9 +25,9 @@ from datavector.data import Decoded
 from datavector.errors import ProtocolError
 from datavector.head.linear import apart, features_by_label, labels_apart
 from datavector.head.private_statistics import Frame, GuestSums, sum_as_guest
-from datavector.labels import known
-from datavector.training.inference import ask
-from datavector.utils.console import counted, progress
+from datavector.labels import known_labels
+from datavector.training.inference import run_inference
+from datavector.utils.console import format_count, progress
 from datavector.wire.private_visits import from_frame_message, to_guest_message
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
@@ -70,7 +70,7 @@ class Guest:
         if not self.budget.left(entries):
             return (
                 f"{begun.version} is not looked at, and nothing leaves: too little is left of the guarantee "
-                f"(visits.guarantee = {self.budget.auroc:g}, for {counted(self.budget.most_looks, 'look')})"
+                f"(visits.guarantee = {self.budget.auroc:g}, for {format_count(self.budget.most_looks, 'look')})"
             )
         if noise_of([*self.ledger.of_late(What.VISIT), *self.ledger.of_late(What.LOOK)]):
             return f"{begun.version} is looked at later: a guest looks once a day"
@@ -90,7 +90,7 @@ class Guest:
             report.guest.CopyFrom(to_guest_message(self._sum(begun, folder / "weights.safetensors")))
         said = self.client.complete_visit(report, self.base).said
         left = self.budget.left(self.ledger.entries())
-        return f"{said}; the guarantee suffices for {left} of {counted(self.budget.most_looks, 'look')} more"
+        return f"{said}; the guarantee suffices for {left} of {format_count(self.budget.most_looks, 'look')} more"
 
     def _sent(self, begun: BeginVisitReply) -> VisitReport | None:
         """The report on a release that the ledger has already, unless it was withdrawn."""
@@ -131,7 +131,7 @@ class Guest:
         for first in range(0, len(parts), AT_ONCE):
             self.advance(show, first, len(parts))
             for part in parts[first : first + AT_ONCE]:
-                answers = ask(network, self.base, part, device=self.device, batch=len(part))
+                answers = run_inference(network, self.base, part, device=self.device, batch=len(part))
                 yield answers.features.numpy() @ directions.T, answers.of_pictures.numpy()
 
 
@@ -147,5 +147,5 @@ def sum_images(
     """
     classes, labels = apart(base.classes), labels_apart(images.labels.numpy(), base.classes)
     rows, truth = features_by_label(features, labels, images.sizes, logits, base.classes)
-    patients = [images.records[record].group for record in known(labels)[0]]
-    return sum_as_guest(rows, truth, patients, frame, len(classes), classes.rivals, distance)
+    patients = [images.records[record].group for record in known_labels(labels)[0]]
+    return sum_as_guest(rows, truth, patients, frame, len(classes), classes.softmax_size, distance)

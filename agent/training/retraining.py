@@ -25,7 +25,7 @@ from datavector.errors import (
     TryAgain,
     Unreachable,
 )
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
 
 PASSING = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # errors after which another try may succeed
@@ -59,7 +59,7 @@ def train_on(agent: Agent, ready: Ready, network: Network | None, announced: Vec
         return f"training {how} comes later: {most}, also within 24 hours"
     if must_wait(agent, f"training {how}"):
         return ""
-    say(f"training {how}, for generation {network.generation}")
+    print_line(f"training {how}, for generation {network.generation}")
     try:
         _train(agent, ready, network, announced, folder)
     except (AlreadyWithdrawn, Interrupted) as error:
@@ -70,18 +70,18 @@ def train_on(agent: Agent, ready: Ready, network: Network | None, announced: Vec
         return f"training {how} is tried again: {error}"
     except DataVectorError as error:  # another try would end in the same way
         agent.refused.add(how)
-        say(f"not trained {how}: {error}")
+        print_line(f"not trained {how}: {error}")
     shutil.rmtree(folder)
     return ""
 
 
 def _train(agent: Agent, ready: Ready, network: Network, announced: VectorInfo, folder: Path) -> None:
-    from agent.training.evaluation_visit import demand_near
+    from agent.training.evaluation_visit import require_near
 
     files, start = State(folder), folder / "start.safetensors"
     if network.version:
         agent.client.fetch(network.weights, start, visit=network.version)
-        demand_near(ready.base, agent.state.vector, start, agent.settings.visits.largest_distance)
+        require_near(ready.base, agent.state.vector, start, agent.settings.visits.largest_distance)
     # Two policies may have the same network, and each needs a vector of its own. The aggregator takes no vector twice,
     # so the seeds differ.
     seed = agent.settings.training.seed ^ int(folder.name[:7], 16)

@@ -22,7 +22,7 @@ from agent.transport.connection import CertificateFiles, Connection, ConnectionO
 from agent.transport.disclosure_ledger import EntryState, Ledger, Sending, What
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, NotFound, OtherVersion, ProtocolError
-from datavector.utils.console import Progress, say
+from datavector.utils.console import Progress, print_line
 from datavector.utils.fs import atomic_write, disk_full_at, fsync, sha256_file
 from datavector.wire.upload_chunks import CHUNK
 from datavector.wire.v1.exchange_pb2 import (
@@ -138,7 +138,7 @@ class Client(Connection):
                     remedy="run it again; if it persists, the aggregator's copy is altered",
                 )
             # A power cut may leave zeros in what had arrived.
-            say(f"what an earlier start had fetched of {info.name} is damaged; fetching it from its begin")
+            print_line(f"what an earlier start had fetched of {info.name} is damaged; fetching it from its begin")
         partial.replace(target)
         fsync(target.parent)
         return target
@@ -193,7 +193,7 @@ class Client(Connection):
             preview: only asks what that would revoke. With a site that is too old to tell, this fails, and nothing is
                 withdrawn.
         """
-        sent = self._demand_ledger(What.WITHDRAWAL).vectors()
+        sent = self._require_ledger(What.WITHDRAWAL).vectors()
         request = WithdrawRequest(base_digest=base_digest, reason=reason, sent=_messages(sent), preview=preview)
         what, method = (What.PREVIEW, "PreviewWithdrawal") if preview else (What.WITHDRAWAL, "Withdraw")
         return self._withdraw(what, method, request)
@@ -206,7 +206,7 @@ class Client(Connection):
         Raises:
             OtherVersion: the site is older, and would take back later vectors, too. Nothing was withdrawn.
         """
-        if withdrawn := self._demand_ledger(What.WITHDRAWAL).vectors(withdrawn=True):
+        if withdrawn := self._require_ledger(What.WITHDRAWAL).vectors(withdrawn=True):
             self._withdraw(What.AGAIN, "RepeatWithdrawal", WithdrawRequest(sent=_messages(withdrawn), only_sent=True))
         return bool(withdrawn)
 
@@ -224,13 +224,13 @@ class Client(Connection):
             try:
                 return self.unary(method, request, WithdrawReply)
             except OtherVersion:
-                self._demand_fields_read()
+                self._require_fields_read()
                 return self.unary("Withdraw", request, WithdrawReply)
 
         with self._sending(what, request, base=request.base_digest):
             return self.patiently(attempt)
 
-    def _demand_fields_read(self) -> None:
+    def _require_fields_read(self) -> None:
         """Raises OtherVersion unless the site reads all fields of Withdraw.
 
         A site that does so answers BeginVisit with the seconds until the next call. In older sites, BeginVisit is
@@ -299,7 +299,7 @@ class Client(Connection):
         version: str = "",
     ) -> AbstractContextManager[Sending]:
         """The ledger's lines around a message or a file that is sent. The ledger keeps the whole message."""
-        ledger, said = self._demand_ledger(what), None
+        ledger, said = self._require_ledger(what), None
         if message is not None:
             content, said = message.SerializeToString(deterministic=True), MessageToDict(message)
             bytes, sha256 = len(content), hashlib.sha256(content).hexdigest()
@@ -308,7 +308,7 @@ class Client(Connection):
             what, to=to, bytes=bytes, sha256=sha256, base=base, version=version, said=said, arrives=self.arrives
         )
 
-    def _demand_ledger(self, what: str) -> Ledger:
+    def _require_ledger(self, what: str) -> Ledger:
         if self.ledger is None:
             raise ProtocolError(f"no ledger is there to record the {what}", remedy="give the agent a state folder")
         return self.ledger

@@ -36,9 +36,9 @@ from datavector.pki.certificate import (
     READER,
     Bearer,
     CertificateReport,
-    demand_current,
     minute,
     read_credentials,
+    require_current,
 )
 from datavector.pki.reload import Renewable
 from datavector.utils.fs import MEMORY
@@ -131,7 +131,7 @@ class Connection:
         self.files = files
         self._expected = hospital
         self._reading = reading
-        self._renewable = Renewable(files.certificate, files.key, files.ca, self._demand_own)
+        self._renewable = Renewable(files.certificate, files.key, files.ca, self._require_own)
         self.hospital = self._expected = self.report.hospital or ""
         self._on_waiting = on_waiting or (lambda _: None)
         self._on_return = on_return or (lambda _: None)
@@ -234,7 +234,7 @@ class Connection:
         while True:
             self._answered = False
             if sending is not None:
-                sending.demand_consent()
+                sending.require_consent()
             try:
                 return attempt()
             except (Unreachable, TryAgain) as error:
@@ -307,9 +307,9 @@ class Connection:
             self._disconnect()
             self._server = ""
 
-    def _demand_own(self, report: CertificateReport) -> None:
+    def _require_own(self, report: CertificateReport) -> None:
         if not (self._reading and report.identity.role == READER):
-            demand_hospital(report, self._expected)
+            require_hospital(report, self._expected)
 
     def _disconnect(self) -> None:
         """Drops the channel, so that the next call dials at once, without the channel's own pause."""
@@ -355,7 +355,7 @@ class Connection:
                 raise _misnamed_server(self.address, host) from error
             if error.verify_code in OTHER_TIME:
                 with suppress(OSError, ValueError, Unreachable):
-                    self._demand_current_server()
+                    self._require_current_server()
             raise _foreign_server(self.address, error.verify_message) from error
         except OSError as error:
             tls_reason = error.reason if isinstance(error, ssl.SSLError) else None
@@ -365,7 +365,7 @@ class Connection:
                 raise self._unreachable(NO_TLS, remedy="ask whoever runs the network, or set a smaller MTU") from error
             raise self._unreachable(tls_reason or error.strerror or str(error)) from error
 
-    def _demand_current_server(self) -> None:
+    def _require_current_server(self) -> None:
         """Raises CertificateError if the server's certificate is not valid now. Python does not tell its dates."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -377,7 +377,7 @@ class Connection:
         ):
             shown = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
         name = f"the certificate of the server at {self.address}"
-        demand_current(shown, name, datetime.now(UTC), renewal="tell the aggregation site")
+        require_current(shown, name, datetime.now(UTC), renewal="tell the aggregation site")
 
     def _refusal(self, details: str) -> CertificateError | None:
         """The error for a TLS library's text, if that says that the server refuses the hospital's certificate."""
@@ -410,7 +410,7 @@ class Connection:
         return context
 
 
-def demand_hospital(report: CertificateReport, expected: str | None) -> None:
+def require_hospital(report: CertificateReport, expected: str | None) -> None:
     """Checks that a certificate is a hospital's. If a hospital is expected, it must be that one's.
 
     Raises:

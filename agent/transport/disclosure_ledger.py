@@ -109,7 +109,7 @@ class Ledger:
             DiskFull: the line cannot be written. Nothing may be sent then.
         """
         if what not in WITHDRAWALS:
-            self.demand_consent(base)
+            self.require_consent(base)
         sending = Sending(self, Entry(_now(), "sending", what, bytes, sha256, to, base, version, said))
         self.append(sending.entry)
         try:
@@ -134,7 +134,7 @@ class Ledger:
         decided = (entry for entry in entries[since:] if entry.what == What.WITHDRAWAL and entry.state == "decided")
         return not any(entry.base in ("", about.base) for entry in decided)
 
-    def demand_consent(self, base: str) -> None:
+    def require_consent(self, base: str) -> None:
         """Checks that the hospital takes part with a base model.
 
         Args:
@@ -283,13 +283,13 @@ class Sending:
         """True while more may leave. A withdrawal ends a sending, however far it is."""
         return self._ledger.withdrawal(self.entry.base) is None
 
-    def demand_consent(self) -> None:
+    def require_consent(self) -> None:
         """Checks that more may leave.
 
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn since the sending began.
         """
-        self._ledger.demand_consent(self.entry.base)
+        self._ledger.require_consent(self.entry.base)
 
     def measured(self, *, bytes: int, sha256: str) -> None:
         self.entry = replace(self.entry, bytes=bytes, sha256=sha256)

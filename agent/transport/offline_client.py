@@ -16,7 +16,7 @@ from agent.transport.disclosure_ledger import EntryState, Ledger, Sending, What
 from agent.transport.offline_spool import QUESTIONS, Letterbox
 from datavector.errors import AlreadyWithdrawn, DataVectorError, NotReady, TryAgain, UsageError
 from datavector.pki.certificate import AGGREGATOR, Bearer
-from datavector.utils.console import Progress, say
+from datavector.utils.console import Progress, print_line
 from datavector.wire.offline_bundles import subject_of
 from datavector.wire.upload_chunks import read_request
 from datavector.wire.v1.exchange_pb2 import (
@@ -86,7 +86,7 @@ class Post(Client):
         except DataVectorError as failure:
             if isinstance(error, NotReady) or (error is None and self._needs_letter):
                 raise
-            say(f"warning: {failure}")
+            print_line(f"warning: {failure}")
 
     def unary(self, method: str, request: Any, _reply: type[Result]) -> Result:
         if method in QUESTIONS:
@@ -142,7 +142,7 @@ class Post(Client):
 
     def patiently(self, attempt: Callable[[], Result], sending: Sending | None = None) -> Result:
         if sending is not None:
-            sending.demand_consent()
+            sending.require_consent()
         return attempt()
 
     def server_identity(self) -> str:

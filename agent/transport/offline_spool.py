@@ -47,7 +47,7 @@ from datavector.pki.sealed_bundle import (
     unpack_key,
     write_letter,
 )
-from datavector.utils.console import listed, say
+from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import atomic_write, disk_full_at, fsync, locked, sha256_file, write_json
 from datavector.wire.error_status import read_refusal
 from datavector.wire.offline_bundles import files_named, subject_of
@@ -215,7 +215,7 @@ class Letterbox:
         with locked(self._root / "lock"):
             self._take_newest()
         if last := self._known().taken:
-            say(f"the aggregation site wrote last on {minute(datetime.fromtimestamp(last, UTC))}")
+            print_line(f"the aggregation site wrote last on {minute(datetime.fromtimestamp(last, UTC))}")
 
     def _take_newest(self) -> None:
         stem = f"to-{self._hospital.name}"
@@ -228,10 +228,10 @@ class Letterbox:
         ]
         unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path) == stem}
         for path, error in unreadable.items():
-            say(f"{path.name} is not taken: {error}")
+            print_line(f"{path.name} is not taken: {error}")
         taken = self._known().taken
         if taken and not letters and not unreadable:
-            say(f"{self._letters / stem}.letter is not there: is this the right stick?")
+            print_line(f"{self._letters / stem}.letter is not there: is this the right stick?")
         for letter in letters:
             if letter.number == taken:
                 return
@@ -239,7 +239,7 @@ class Letterbox:
                 self._take(letter.path)
                 return
             except (DataVectorError, OSError) as error:  # another copy, or an earlier letter, may do
-                say(f"{letter.path.name} is not taken: {error}")
+                print_line(f"{letter.path.name} is not taken: {error}")
 
     def _take(self, path: Path) -> None:
         arrived, coming, known = self._root / "arrived", self._root / "coming", self._known()
@@ -290,14 +290,14 @@ class Letterbox:
     def _hear(self, part: Part) -> None:
         """Takes note of an answer."""
         if not part.method:  # about the letter as a whole
-            say(str(read_refusal(part.refusal)))
+            print_line(str(read_refusal(part.refusal)))
             return
         refusal = read_refusal(part.refusal) if part.HasField("refusal") else None
         may_pass = isinstance(refusal, PASSING)
         if not _SHA256.fullmatch(part.call) or part.method not in (*QUESTIONS, *CALLS):
             return
         if part.method not in ("BeginUpload", "PreviewWithdrawal", *QUESTIONS) or may_pass:
-            say(f"the aggregation site on {CALLS.get(part.method, 'a question')}: {refusal or _in_words(part)}")
+            print_line(f"the aggregation site on {CALLS.get(part.method, 'a question')}: {refusal or _in_words(part)}")
         if may_pass:
             return
         if part.method in QUESTIONS:
@@ -355,10 +355,10 @@ class Letterbox:
             finally:
                 leaving.unlink()
         size, methods = f"{path.stat().st_size:,} bytes", {each.name.partition("-")[0] for each in calls}
-        if news := listed([CALLS[method] for method in CALLS if method in methods - {"BeginUpload"}]):
-            say(f"carry {path} to the aggregation site: {size}, {news}")
+        if news := format_list([CALLS[method] for method in CALLS if method in methods - {"BeginUpload"}]):
+            print_line(f"carry {path} to the aggregation site: {size}, {news}")
         else:
-            say(f"{path} has nothing new: {size}; carry it to hear from the aggregation site")
+            print_line(f"{path} has nothing new: {size}; carry it to hear from the aggregation site")
 
     def _calls(self) -> Iterator[Path]:
         """The calls without an answer, as far as this hospital still consents to them. Damaged ones are removed."""
@@ -421,7 +421,7 @@ def _in_words(part: Part) -> str:
     if part.method == "CompleteVisit":
         return VisitReply.FromString(part.message).said
     reply = WithdrawReply.FromString(part.message)
-    return f"withdrawn: {listed(reply.vectors) or 'nothing'}; revoked: {listed(reply.revoked_versions) or 'nothing'}"
+    return f"withdrawn: {format_list(reply.vectors) or 'nothing'}; revoked: {format_list(reply.revoked_versions) or 'nothing'}"
 
 
 def _write(path: Path, message: Message) -> None:

@@ -76,7 +76,7 @@ def upload(client: Client, path: Path, info: VectorInfo, *, on_progress: Progres
         try:
             return client.send_upload(_messages(path, info, begun.offset, sending, on_chunk))
         except TryAgain:
-            sending.demand_consent()  # a withdrawal ends the stream early, which is not tried again
+            sending.require_consent()  # a withdrawal ends the stream early, which is not tried again
             raise
 
     with client.sending_vector(info) as sending:

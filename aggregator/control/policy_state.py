@@ -295,7 +295,7 @@ class World:
             **start,
             "body": body,
             **sums,
-            **({"class_counts": self._class_counts(inputs)} if self.base.classes.several else {}),
+            **({"class_counts": self._class_counts(inputs)} if self.base.classes.is_multilabel else {}),
         }
         return self._version(VersionSpec.model_validate(spec))
 

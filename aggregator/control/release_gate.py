@@ -12,7 +12,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.patient_counts import Counts
 from datavector.evaluation.roc import FEWEST, Scores, at_threshold, auroc, operating_points
 from datavector.release.evaluation import pool_scores
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 
 Tried = Mapping[str, Counts]
 """The counts of a version by hospital."""
@@ -28,7 +28,7 @@ def silences(version: ModelVersion, served: ModelVersion | None, alarming: Colle
     if served is None or served.name not in alarming or version.name in alarming:
         return ""
     tried = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
-    trial = f"trials on more patients ({counted(tried, 'hospital')} tried it)" if tried else "a hospital to try it"
+    trial = f"trials on more patients ({format_count(tried, 'hospital')} tried it)" if tried else "a hospital to try it"
     return f"it waits for {trial}, as it has no thresholds until then, and clients would get no alarms"
 
 

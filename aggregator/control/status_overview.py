@@ -14,7 +14,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import SERVED, ModelVersion, Score, served_by_policy
 from aggregator.store.inbox import View
 from datavector.serving.status_overview import Hospital, Overview, Reason, Version, in_words
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 
 
 def summarise(view: View, worlds: Mapping[str, World], now: datetime) -> Overview:
@@ -92,7 +92,7 @@ def _part(version: ModelVersion, hospital: str, unit: str) -> str:
     """What a version has of a hospital, such as "100 images, 2 trainings"."""
     own = [entry for entry in version.spec.inputs if entry.hospital == hospital]
     newest = max(own, key=lambda entry: entry.generation)
-    return f"{counted(newest.sample_count, unit)}, {counted(len(own), 'training')}"
+    return f"{format_count(newest.sample_count, unit)}, {format_count(len(own), 'training')}"
 
 
 def _notes(vectors: Sequence[DataVector], served: Collection[ModelVersion]) -> Iterator[str]:
@@ -101,7 +101,7 @@ def _notes(vectors: Sequence[DataVector], served: Collection[ModelVersion]) -> I
         return
     newest = max(vectors, key=lambda vector: vector.arrived_at)
     if withdrawn := [vector for vector in vectors if not vector.granted]:
-        yield f"{counted(len(withdrawn), 'training')} withdrawn"
+        yield f"{format_count(len(withdrawn), 'training')} withdrawn"
     if newest.granted and newest.quarantine:
         yield f"its newest training, {newest.name}, waits for a person: {newest.quarantine}"
     elif newest.granted and not any(newest.name in version.vectors for version in served):
@@ -124,5 +124,5 @@ def _reached(version: ModelVersion) -> str:
     evaluation, score = version.status.evaluation, _score(version)
     if not evaluation or not score:
         return ""
-    where = counted(len(evaluation.hospitals), "hospital") if evaluation.all else "the site alone"
+    where = format_count(len(evaluation.hospitals), "hospital") if evaluation.all else "the site alone"
     return f"{score_in_words(score)} at {where}"

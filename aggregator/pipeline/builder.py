@@ -164,7 +164,7 @@ class Making:
             "method": {"name": spec.method.name, "parameters": spec.method.parameters},
             "cohort": cohort,
         }
-        if self.base.classes.several:
+        if self.base.classes.is_multilabel:
             taught = spec.class_counts or {}
             lineage["taught"] = {
                 name: np.reshape(counts, (-1, 2)).tolist() for name, counts in taught.items() if counts

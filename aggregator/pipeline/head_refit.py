@@ -92,9 +92,9 @@ def solve(
     layer, report = merged.solve_from_site()
     own, classes = merged.site, apart(base.classes)
     if directions is None:
-        count = count_directions(images, len(classes) - len(classes) // classes.rivals)
+        count = count_directions(images, len(classes) - len(classes) // classes.softmax_size)
         heads = [head.weight for head in trained_heads(base, vectors)]
-        directions = choose_directions(layer.weight, heads, count, classes.rivals)
+        directions = choose_directions(layer.weight, heads, count, classes.softmax_size)
         if own and len(directions):
             directions = add_directions(directions, own.teaching.features, images)
     frame = guests.frame
@@ -103,10 +103,12 @@ def solve(
     site = own.held_out.answers(layer) if own else None
     if visits:
         better, told = merged.solve_from_visits(layer, report, directions, visits, guests)
-        better = own.teaching.level(better) if own and classes.of_cases else better
+        better = own.teaching.level(better) if own and classes.is_case_level else better
         after = own.held_out.answers(better) if own else None
         loss = balanced_accuracy(site.confusion) - balanced_accuracy(after.confusion) if site and after else 0.0
-        if site and loss > 2 * spread(site.confusion, base.classes.rivals)[1]:  # chance and other cameras explain less
+        if (
+            site and loss > 2 * spread(site.confusion, base.classes.softmax_size)[1]
+        ):  # chance and other cameras explain less
             note = f"hospitals' sums are left out: they cost {loss:.0%} of balanced accuracy on the site's images"
             report = report.model_copy(update={"note": note})
         else:
@@ -146,11 +148,11 @@ class MergedNetwork:
         report = HeadReport(kind="merged", note="the site has no labelled images of several classes")
         if site is None:
             return layer, report
-        for _ in range(PASSES if classes.of_cases else 1):
-            if solvable(sums := site.teaching.sum(layer), apart(classes).rivals):
+        for _ in range(PASSES if classes.is_case_level else 1):
+            if solvable(sums := site.teaching.sum(layer), apart(classes).softmax_size):
                 layer = self.layer.solved(sums, strength=FIRST_STRENGTH, kept=self.kept)
                 report = HeadReport(kind="site", images=len(site.teaching.labels))
-        if classes.of_cases:
+        if classes.is_case_level:
             layer, before = site.teaching.level(layer), site.teaching.level(self.layer)
             if site.teaching.reached(before) > site.teaching.reached(layer):
                 return before, HeadReport(kind="merged", note="it does better on the site's cases than a solved one")
@@ -183,14 +185,14 @@ class MergedNetwork:
         honest = {name: sums for name, sums in visits.items() if name not in contradicting}
         enough = len(honest) >= FEWEST_VISITS
         if site and enough and guests.frame:
-            weighed, noise = weigh_guests(guests, add_sums([*honest.values(), *own]), classes.rivals)
+            weighed, noise = weigh_guests(guests, add_sums([*honest.values(), *own]), classes.softmax_size)
             contradicting |= contradicting_site(small.weight, *seen, weighed, classes, noise)
             weighed = {name: sums for name, sums in weighed.items() if name not in contradicting}
         note = "; ".join(f"the sums of {name} are left out: {reason}" for name, reason in contradicting.items())
-        places = weigh_sums([*honest.values(), *weighed.values(), *own], classes.rivals) if enough else []
-        if not places or not solvable(pooled := add_sums(places), classes.rivals):
+        places = weigh_sums([*honest.values(), *weighed.values(), *own], classes.softmax_size) if enough else []
+        if not places or not solvable(pooled := add_sums(places), classes.softmax_size):
             return first, report.model_copy(update={"note": note or "hospitals' sums are of one class only"})
-        strength = OF_CASES_STRENGTH if classes.of_cases else self.recipe.head_ridge
+        strength = OF_CASES_STRENGTH if classes.is_case_level else self.recipe.head_ridge
         layer = small.solved(pooled, strength=strength, kept=self.kept).turned(directions)
         # The site's part is the last one, and has no name.
         shares = [round(float(each.counts.sum() / pooled.counts.sum()), 3) for each in places]
@@ -198,7 +200,7 @@ class MergedNetwork:
             kind="hospitals",
             hospitals=dict(zip(honest, shares, strict=False)),
             guests=dict(zip(weighed, shares[len(honest) :], strict=False)),
-            images=sum(count_images(sums.counts, classes.rivals) for sums in honest.values()),
+            images=sum(count_images(sums.counts, classes.softmax_size) for sums in honest.values()),
             note=note,
         )
         return layer, found

@@ -54,7 +54,7 @@ class SiteImages:
 
     def level(self, layer: Layer) -> Layer:
         """The layer as `datavector.head.linear.level` corrects it for cases."""
-        return layer.shifted(level(self._logits(layer), self.labels, self.classes.rivals))
+        return layer.shifted(level(self._logits(layer), self.labels, self.classes.softmax_size))
 
     def by_label(self, layer: Layer, directions: FloatArray | None = None) -> tuple[FloatArray, NDArray[np.int64]]:
         """The features for each known label, in some directions, and its class."""
@@ -67,7 +67,7 @@ class SiteImages:
         return sum_values(*self.by_label(layer, directions), len(layer.bias))
 
     def _logits(self, layer: Layer) -> FloatArray:
-        return join_logits(layer.logits(self.features), self.sizes.tolist(), several=self.classes.several)
+        return join_logits(layer.logits(self.features), self.sizes.tolist(), several=self.classes.is_multilabel)
 
 
 class Site(NamedTuple):

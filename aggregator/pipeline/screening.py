@@ -111,7 +111,9 @@ def contradicting_site(
     """
     images = np.bincount(labels)
     judged = np.flatnonzero(images >= FEWEST_OF_CLASS).tolist()
-    compared = [pair for pair in permutations(judged, 2) if pair[0] // classes.rivals == pair[1] // classes.rivals]
+    compared = [
+        pair for pair in permutations(judged, 2) if pair[0] // classes.softmax_size == pair[1] // classes.softmax_size
+    ]
     found = {}
     for name, sums in sorted(visits.items()):
         ways, noise = [], doubts.get(name, np.zeros(len(classes)))
@@ -119,7 +121,7 @@ def contradicting_site(
             direction = weight[own] - weight[other]
             ours, theirs = (features[labels == each].mean(axis=0) @ direction for each in (own, other))
             # What counts of cases without a class are slices that hardly differ from those of cases with it.
-            least_way = np.std(features @ direction) if classes.of_cases else 0.0
+            least_way = np.std(features @ direction) if classes.is_case_level else 0.0
             if sums.counts[own] and ours > theirs + least_way:
                 both = sums.counts[other] >= FEWEST_OF_CLASS if sampling_error else sums.counts[other] > 0
                 begin = sums.sums[other] / sums.counts[other] @ direction if both else theirs

@@ -201,14 +201,14 @@ class CallGate:
         peer = _report(session["x509_pem_cert"][0])
         if peer.identity.trust_domain == self._trust_domain:
             contact.caller = {peer.identity.role: peer.identity.name}
-        self.demand_welcome(peer)
+        self.require_welcome(peer)
         if peer.hospital is None and contact.method not in READING:
             raise only_reads()
         if peer.hospital:
             self._admitted(peer.hospital)
         return peer
 
-    def demand_welcome(self, peer: CertificateReport) -> None:
+    def require_welcome(self, peer: CertificateReport) -> None:
         """Raises CertificateError or Denied if nobody with this certificate is let in now."""
         if peer.identity.trust_domain != self._trust_domain:
             raise CertificateError(

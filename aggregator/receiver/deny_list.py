@@ -43,7 +43,7 @@ class DenyList:
         certificate = {f"{SERIAL}{peer.serial}", peer.fingerprint, peer.thumbprint}
         return bool(self.entries & {peer.identity.name, *certificate})
 
-    def demand_clear(self) -> None:
+    def require_clear(self) -> None:
         """Raises ConfigError if the list is there, but cannot be read or has an unclear line.
 
         An unclear line could let in somebody whom it means.

@@ -11,7 +11,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.head.linear import counts_apart
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.wire.evaluation_visits import from_sums_message, get_trial
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
@@ -71,7 +71,7 @@ class Visits:
             self._store.save_trial(version.name, hospital, trial)
             self._metrics.visits.labels("counts").inc()
             unit = "image" if trial.counts.scores is None else "patient"
-            said.append(f"its counts on {counted(trial.counts.patients, unit)} are in the evaluation")
+            said.append(f"its counts on {format_count(trial.counts.patients, unit)} are in the evaluation")
         if trial is None:
             self._done.add((version.name, hospital))
         self._wake()

@@ -11,7 +11,7 @@ from typing import Any
 from aggregator.receiver.service import Receiver
 from aggregator.settings import ClusterReceiverSettings
 from aggregator.store.files import Store, alone
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import remove_leftovers
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
@@ -48,18 +48,18 @@ async def serve(receiver: Receiver, metrics_port: int, *beside: Coroutine[Any, A
     await asyncio.gather(*running, return_exceptions=True)
     for task in ended:
         task.result()
-    say("stopped; starting again goes on from here")
+    print_line("stopped; starting again goes on from here")
 
 
 async def _listen(receiver: Receiver) -> None:
     """Listens once the files that the receiver needs are there, and keeps the metrics of objects current."""
     if missing := receiver.missing():
-        say(f"waiting for {missing} (in a cluster the operator writes it)")
+        print_line(f"waiting for {missing} (in a cluster the operator writes it)")
     while receiver.missing():
         receiver.count()  # tells meanwhile what is wrong with the deny list
         await asyncio.sleep(VIEW_SECONDS)
     address = await receiver.start()
-    say(f"listening on {address} (mutual TLS 1.3, trust domain {receiver.settings.tls.trust_domain})")
+    print_line(f"listening on {address} (mutual TLS 1.3, trust domain {receiver.settings.tls.trust_domain})")
     while True:
         receiver.count()
         await asyncio.sleep(COUNT_SECONDS)

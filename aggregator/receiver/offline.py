@@ -149,7 +149,7 @@ class PostOffice:
         if letter.number:
             carry_out = self._carry_out
         else:
-            self._gate.demand_welcome(read_report(letter.certificate))
+            self._gate.require_welcome(read_report(letter.certificate))
             carry_out = self._look_up
         parts = map(Part.FromString, letter.parts(key)) if letter.opens_with(key) else _first()
         written_at = letter.number if letter.opens_with(key) else 0  # the hospital has not asked what FIRST asks

@@ -125,7 +125,7 @@ class Receiver:
         """
         tls, listen = self.settings.tls, self.settings.listen
         if self._gate.deny_list:
-            self._gate.deny_list.demand_clear()
+            self._gate.deny_list.require_clear()
         keys = ServerKeys(tls)
         self.metrics.certificate_expiry.set_function(keys.expiry)
         self._bases = {base.digest: base for base in await asyncio.to_thread(self.store.bases)}
@@ -220,7 +220,7 @@ class Receiver:
         return DescribeReply(hospital=call.hospital, policies=policies)
 
     async def _describe_release(self, request: DescribeReleaseRequest, _: Call) -> DescribeReleaseReply:
-        self._demand_no_hold()
+        self._require_no_hold()
         policy = request.policy or self._only_policy()
         versions = self._versions(policy)
         version = (newest_ready if request.newest else newest_served)(versions)
@@ -253,7 +253,7 @@ class Receiver:
             file.seek(request.offset)
             while block := await asyncio.to_thread(file.read, CHUNK):
                 if version := request.visit or request.release:
-                    self._demand_ready(version)  # a withdrawal ends the download in the middle
+                    self._require_ready(version)  # a withdrawal ends the download in the middle
                 await call.write(Chunk(data=block))
                 self.metrics.fetched_bytes.inc(len(block))
 
@@ -264,7 +264,7 @@ class Receiver:
                 base = await self._base(request.base_digest)
                 files = {name: base.path / name for name in FILES}
             case "visit":
-                weights = self.store.weights(self._demand_ready(request.visit).name)
+                weights = self.store.weights(self._require_ready(request.visit).name)
                 files = {weights.name: weights}
             case "release":
                 files = self._release_files(request.release)
@@ -278,16 +278,16 @@ class Receiver:
         return path
 
     def _release_files(self, name: str) -> dict[str, Path]:
-        folder = self.store.release(self._demand_ready(name).name)
+        folder = self.store.release(self._require_ready(name).name)
         paths = sorted(path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("."))
         return {path.relative_to(folder).as_posix(): path for path in paths}
 
-    def _demand_no_hold(self) -> None:
+    def _require_no_hold(self) -> None:
         if self.store.is_on_hold():
             raise NotReady(ON_HOLD, remedy="try again later")
 
-    def _demand_ready(self, name: str) -> ModelVersion:
-        self._demand_no_hold()
+    def _require_ready(self, name: str) -> ModelVersion:
+        self._require_no_hold()
         version = self.records.by_name(ModelVersion).get(name)
         if version is None or version.status.phase is not Phase.READY:
             raise NotReady(f"{name!r} is no Ready version", remedy="ask for the newest: datavector release fetch")
@@ -437,7 +437,7 @@ class Receiver:
         )
 
     async def _complete_visit(self, report: VisitReport, call: Call) -> VisitReply:
-        version = self._demand_ready(report.version)
+        version = self._require_ready(report.version)
         base = await self._base(version.spec.base_model_ref)
         visits = self._guests if report.HasField("guest") else self._visits
         said = visits.complete(call.hospital, version, base, report)

@@ -22,7 +22,7 @@ class ServerKeys:
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        self._files = Renewable(tls.certificate, tls.key, tls.ca, self._demand_own)
+        self._files = Renewable(tls.certificate, tls.key, tls.ca, self._require_own)
         self._served = self._files.current
 
     def expiry(self) -> float:
@@ -60,7 +60,7 @@ class ServerKeys:
                 minute(self._files.current.ends),
             )
 
-    def _demand_own(self, report: CertificateReport) -> None:
+    def _require_own(self, report: CertificateReport) -> None:
         certificate, trust_domain = self._tls.certificate, self._tls.trust_domain
         if report.identity.role != AGGREGATOR:
             raise CertificateError(

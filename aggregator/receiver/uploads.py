@@ -62,7 +62,7 @@ def announced(hospital: str, base: BaseModel, info: VectorInfo, start: ModelVers
     # Old agents do not tell the images of each class.
     sound = sound and len(info.class_counts) in (0, len(base.classes))
     told = np.array(info.class_counts, dtype=np.float64)
-    sound = sound and count_images(told, base.classes.rivals) <= info.sample_count
+    sound = sound and count_images(told, base.classes.softmax_size) <= info.sample_count
     # A vector that only keeps another hospital company is of no further generation.
     own = start.spec.generation if start else 0
     sound = sound and info.generation in ((own or 1, own + 1) if start else (0,))

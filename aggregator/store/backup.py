@@ -47,7 +47,7 @@ from aggregator.store.files import CAME_BACK, MARK, PRIVATE, RESTORED, RESTORING
 from aggregator.store.inbox import VIEW
 from aggregator.store.mount_check import require_mounted
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
-from datavector.utils.console import counted, listed, progress, say
+from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
 
 THREADS = 8  # files in transfer at once
@@ -160,7 +160,7 @@ class Backup:
             )
         note = _note(root)
         if note.get("place") == target and note["copied"] > previous.name:
-            say(
+            print_line(
                 f"warning: {target} lacks the copy of {shown(note['copied'])} that was made there; is it the same disk?"
             )
         return previous
@@ -171,7 +171,7 @@ class Backup:
             if not (root / path).exists():
                 if not self._fetch(root, path, file):
                     (root / path).touch(0o600)  # the name alone keeps the vector withdrawn
-                say(f"{root} had lost the withdrawal {Path(path).stem}, and has it back from {self._place.name}")
+                print_line(f"{root} had lost the withdrawal {Path(path).stem}, and has it back from {self._place.name}")
 
     def _write_copy(self, root: Path, previous: Copy, now: datetime) -> Copy:
         """Upload what the target lacks, then the manifest."""
@@ -231,7 +231,7 @@ class Backup:
         try:
             return self.read(name)
         except Damaged as error:
-            say(f"{error.message}, and is removed")
+            print_line(f"{error.message}, and is removed")
             self._place.remove(f"copies/{name}.json")
             self._dropped.append(name)
             return None
@@ -304,7 +304,7 @@ class Backup:
                 for block in self._place.blocks(f"files/{sha256}"):
                     digest.update(block)
             if digest.hexdigest() != sha256:
-                say(f"files/{sha256} at {self._place.name} is damaged, and is removed")
+                print_line(f"files/{sha256} at {self._place.name} is damaged, and is removed")
                 self._place.remove(f"files/{sha256}")
 
         _in_threads("verifying", check, sorted(content_sizes(self._place)))
@@ -319,14 +319,14 @@ class Backup:
             if file.sha256 not in present
         ]
         if lost:
-            paths = listed(sorted({path for _, path in lost}))
+            paths = format_list(sorted({path for _, path in lost}))
             raise ArtifactError(
                 f"the new copy is complete, but copies from {shown(lost[0][0])} to {shown(lost[-1][0])} (UTC) have "
                 f"lost files that the store no longer has: {paths}",
                 remedy=f"check the disk of {self._place.name}; this error ends when those copies expire",
             )
         if self._dropped:
-            times = listed([shown(name) for name in sorted(self._dropped)])
+            times = format_list([shown(name) for name in sorted(self._dropped)])
             raise ArtifactError(
                 f"copies with a damaged manifest are removed: {times} (UTC)",
                 remedy=f"check the disk of {self._place.name}, and verify again",
@@ -347,7 +347,7 @@ class Backup:
             NotFound: there is no such copy, or it has lost the objects.
         """
         if not unused:
-            _demand_empty(root)
+            _require_empty(root)
         chosen, newest = self._choose(at)
         files = {path: file for path, file in chosen.files.items() if not is_below(path, LASTING)}
         files |= {path: file for path, file in newest.files.items() if is_below(path, LASTING)}
@@ -357,7 +357,7 @@ class Backup:
                 (root / RESTORING).touch()
                 for path in (root / MARK, *root.glob(f"{REGISTRY}*")):
                     path.unlink()
-            _demand_empty(root)  # another restore may have ended meanwhile
+            _require_empty(root)  # another restore may have ended meanwhile
             lost = self._fill(root, files)
             self._note_copy(root, newest, tidied=None)
             (root / CAME_BACK).touch()
@@ -388,7 +388,7 @@ class Backup:
             try:
                 return self.read(name)
             except Damaged as error:
-                say(f"warning: {error.message}, and is skipped")
+                print_line(f"warning: {error.message}, and is skipped")
         return self.read(names[0])
 
     def _fill(self, root: Path, files: Mapping[str, File]) -> list[str]:
@@ -508,7 +508,7 @@ def _identity(root: Path) -> str:
     return str(note["store"])
 
 
-def _demand_empty(root: Path) -> None:
+def _require_empty(root: Path) -> None:
     """Raise UsageError unless a folder is empty or absent, or has only what an interrupted restore has left."""
     names = [
         path.name for path in root.glob("*") if path.name not in ("lost+found", "copying") and not is_empty_folder(path)
@@ -538,7 +538,7 @@ def save(place: str, root: Path, *, keep_days: float, verify: bool = False, new_
         require_mounted(target, _known_folders(root).get(target.name))
     copy = Backup(place, made=True).save(root, keep=timedelta(days=keep_days), verify=verify)
     size = sum(file.size for file in copy.files.values())
-    saved = f"{root} is saved as of {shown(copy.name)} (UTC): {counted(len(copy.files), 'file')} of {size:,} bytes"
+    saved = f"{root} is saved as of {shown(copy.name)} (UTC): {format_count(len(copy.files), 'file')} of {size:,} bytes"
     return f"{saved}; all copies are verified" if verify else saved
 
 
@@ -558,7 +558,7 @@ def restore(place: str, root: Path, *, at: datetime | None, if_empty: bool) -> s
             except TargetError as error:
                 if not (root / MARK).exists():
                     raise
-                say(f"warning: {error.message}")
+                print_line(f"warning: {error.message}")
         return f"{root} has a store already, and nothing is restored"
     try:
         return _restored(root, *Backup(place).restore(root, at=at))
@@ -585,8 +585,8 @@ def _unused_store(root: Path) -> Iterator[bool]:
 
 def _restored(root: Path, copy: Copy, lost: list[str]) -> str:
     for path in lost:
-        say(f"lost: {path}")
-    losses = f", but for {counted(len(lost), 'file')} that the copy has lost" if lost else ""
+        print_line(f"lost: {path}")
+    losses = f", but for {format_count(len(lost), 'file')} that the copy has lost" if lost else ""
     return (
         f"{root} is as it was at {shown(copy.name)} (UTC){losses}. It has the withdrawals up to the last backup; "
         "hospitals' agents repeat later ones when they connect"

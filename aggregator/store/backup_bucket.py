@@ -22,7 +22,7 @@ from obstore.store import ObjectStore, from_url
 
 from aggregator.store.backup_target import Gone, TargetError
 from datavector.errors import ConfigError
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import BLOCK
 
 # A timeout covers a whole request, so the bytes in flight decide how slow a link may be. With one large file at a
@@ -59,7 +59,7 @@ class Bucket:
                 if takes_ca_bundle():
                     options["root_certificate"] = certificates
                 else:
-                    say(
+                    print_line(
                         f"warning: AWS_CA_BUNDLE is ignored: it needs obstore 0.11.1 or newer, and this is "
                         f"{obstore.__version__}; for a private CA upgrade obstore, or set SSL_CERT_FILE"
                     )

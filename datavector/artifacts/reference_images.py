@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import REFERENCE, BaseModel
 from datavector.errors import BaseModelError
-from datavector.labels import known
+from datavector.labels import known_labels
 from datavector.utils.fs import atomic_write
 
 FEWEST_IMAGES = 20  # with fewer, no base model is taught
@@ -52,7 +52,7 @@ class Reference:
 def save_reference(path: Path, reference: Reference) -> None:
     """Writes the images beside the base model in the folder `path`. If there are too many, some are drawn."""
     drawn = np.random.default_rng(0).permutation(len(reference.labels))
-    images, labels = known(reference.labels[drawn])
+    images, labels = known_labels(reference.labels[drawn])
     kinds = 2 * labels + reference.held_out[drawn][images]
     place = np.full(len(drawn), len(drawn))  # the first one among the images of its kinds
     for kind in np.unique(kinds):

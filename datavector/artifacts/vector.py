@@ -70,7 +70,7 @@ class VectorScanner:
                 remedy="send a vector of the base model that the aggregator merges; a different architecture, "
                 "class list or software version gives another header",
             )
-        self._demand_finite(memoryview(chunk)[len(in_header) :])
+        self._require_finite(memoryview(chunk)[len(in_header) :])
         self._digest.update(chunk)
 
     def finish(self, *, size: int, sha256: str) -> None:
@@ -86,7 +86,7 @@ class VectorScanner:
                 remedy="the bytes changed on the way or on disk: send the vector again from its start",
             )
 
-    def _demand_finite(self, payload: memoryview) -> None:
+    def _require_finite(self, payload: memoryview) -> None:
         if self._carry:
             payload = memoryview(self._carry + bytes(payload))
         whole = len(payload) - len(payload) % FLOAT.itemsize

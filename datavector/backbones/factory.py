@@ -90,7 +90,7 @@ def create_base(
         seed: of the new head, and of random weights.
         seeing: how images are seen, as in `datavector.artifacts.base_model.Input`.
     """
-    _demand_known(architecture)
+    _require_known(architecture)
     input_ = replace(_native_input(architecture, size), **seeing)
     trained, recipe = _choose_recipe(architecture, Classes(classes), input_, blocks)
     network = _instantiate(architecture, len(classes), input_.size, seed, layer_scale=not recipe.is_basic)
@@ -125,12 +125,12 @@ def _choose_recipe(
         if blocks is not None:
             raise UsageError(f"{architecture} is trained as a whole", remedy="leave the number of blocks out")
         return (), Recipe()
-    if blocks is None and not classes.several and not classes.of_cases:
+    if blocks is None and not classes.is_multilabel and not classes.is_case_level:
         return dinov2.all_blocks(shape), full_fine_tuning(any_orientation=input_.mirror == "both")
     blocks = BLOCKS if blocks is None else blocks
     if not 1 <= blocks <= shape.blocks:
         raise UsageError(f"{blocks} blocks", remedy=f"{architecture} has {shape.blocks}: train 1 or more of them")
-    return dinov2.last_blocks(shape, blocks), LAST_BLOCKS_MULTI_IMAGE if classes.of_cases else LAST_BLOCKS
+    return dinov2.last_blocks(shape, blocks), LAST_BLOCKS_MULTI_IMAGE if classes.is_case_level else LAST_BLOCKS
 
 
 def build(base: BaseModel) -> nn.Module:
@@ -139,7 +139,7 @@ def build(base: BaseModel) -> nn.Module:
     It maps normalised images, float (N, 3, size, size), to logits (N, classes).
     """
     try:
-        _demand_known(base.architecture)
+        _require_known(base.architecture)
         layer_scale = bool(scaled_layers(base.layout.by_name))
         network = _instantiate(
             base.architecture, len(base.classes), base.input.size, base.head_seed, layer_scale=layer_scale
@@ -221,7 +221,7 @@ def batchnorm_modules(network: nn.Module) -> dict[str, _BatchNorm]:
     }
 
 
-def _demand_known(architecture: str) -> None:
+def _require_known(architecture: str) -> None:
     known = architectures()
     if architecture not in known:
         nearest = difflib.get_close_matches(architecture, known, n=1, cutoff=0)[0]

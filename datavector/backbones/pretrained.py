@@ -11,7 +11,7 @@ from typing import Any
 
 from datavector.artifacts.base_model import Origin
 from datavector.errors import BaseModelError, DataVectorError, needs_extra
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.fs import disk_full_at
 
 LITE0 = "efficientnet_lite0"
@@ -109,7 +109,7 @@ def _download(page: str, revision: str) -> Path:
         from huggingface_hub import constants, snapshot_download
         from huggingface_hub.errors import RepositoryNotFoundError, RevisionNotFoundError
         from huggingface_hub.utils.tqdm import disable_progress_bars
-    say(f"takes the weights of huggingface.co/{page}")
+    print_line(f"takes the weights of huggingface.co/{page}")
     if not sys.stderr.isatty():
         disable_progress_bars()
     try:

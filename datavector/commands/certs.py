@@ -31,11 +31,11 @@ def certs_init(
 
     The aggregator's certificate is also valid for localhost, and with --server-name for site-receiver.datavector.svc.
     """
-    from datavector.pki.authority import demand_server_names, init_authority, issue_aggregator, issue_releases
+    from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, require_server_names
     from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
 
     names = _joined([*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES], server_name)
-    demand_server_names(names)  # before anything is written: an authority is made only once
+    require_server_names(names)  # before anything is written: an authority is made only once
     init_authority(output, trust_domain=trust_domain)
     typer.echo(f"{output / 'ca.crt'}: authority of {trust_domain}")
     typer.echo(f"{issue_aggregator(output, server_names=names)}: the aggregator's certificate")
@@ -81,14 +81,14 @@ def certs_sign(
     """
     from datavector.pki.authority import server_names, sign_request
     from datavector.pki.helm_values import AgentValues, default_address
-    from datavector.pki.signing_request import demand_fingerprint
+    from datavector.pki.signing_request import require_fingerprint
     from datavector.utils.fs import atomic_write, sha256_file
 
     aggregator = authority / "aggregator.crt"
     names = server_names(aggregator) if aggregator.is_file() else []
     values = AgentValues(hospital, address or default_address(names), image, policy)
     if fingerprint is not None:
-        demand_fingerprint(request, fingerprint)
+        require_fingerprint(request, fingerprint)
     certificate = sign_request(authority, request, hospital, days=days)
     typer.echo(f"{certificate}: speaks for {hospital}, valid for {days} days")
     typer.echo(f"the request's fingerprint: {sha256_file(request)}")

@@ -13,7 +13,7 @@ from datavector.errors import ConfigError, needs_extra
 from datavector.merge import find, method_names
 from datavector.merge.checkpoints import merge_files
 from datavector.merge.vector_set import DoubleArray, cosines
-from datavector.utils.console import progress, say, wide_console
+from datavector.utils.console import print_line, progress, wide_console
 
 
 def merge_command(
@@ -24,9 +24,9 @@ def merge_command(
         statistics = merge_files(
             base, models, method, parse_parameters(parameters), output, samples=samples, progress=show
         )
-    say(f"{output}: {method} of {len(models)} models, {output.stat().st_size:,} bytes")
+    print_line(f"{output}: {method} of {len(models)} models, {output.stat().st_size:,} bytes")
     if statistics:
-        say("its BatchNorm statistics are the base's: measure them again on your data before use")
+        print_line("its BatchNorm statistics are the base's: measure them again on your data before use")
 
 
 def usual_method(base: Path) -> str:

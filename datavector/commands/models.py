@@ -121,7 +121,7 @@ def base_create(
         size=size,
         blocks=blocks,
         table=Table(
-            classes=Classes(several=labels == "several", pictures=pictures),
+            classes=Classes(is_multilabel=labels == "several", pictures=pictures),
             uncertain=uncertain,
             blank=blank,
             columns=assigned(column, "--column"),
@@ -136,7 +136,7 @@ def base_create(
         mirror=mirror,
     )
     mebibytes, vector = base.layout.size / 2**20, base.vector_layout.size / 2**20
-    kind = f"{len(base.classes.shown)} {'findings' if base.classes.several else 'classes'}"
+    kind = f"{len(base.classes.output_names)} {'findings' if base.classes.is_multilabel else 'classes'}"
     typer.echo(
         f"{output}: {base.name}, {kind}, {base.layout.elements:,} values, {mebibytes:.1f} MiB; "
         f"a hospital's vector has {vector:.1f} MiB"

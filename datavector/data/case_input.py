@@ -15,7 +15,7 @@ from datavector.data.decode import read_pictures
 from datavector.data.io.resize import reduced, see, unsee
 from datavector.data.records import Picture
 from datavector.errors import UnreadableData
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 
 
 class Case(NamedTuple):
@@ -53,6 +53,6 @@ def see_case(found: Sequence[Picture], left_out: Sequence[str], input: Input) ->
     if not seen:
         raise errors[0]
     if errors:
-        left_out = [*left_out, f"{counted(len(errors), 'picture')} left out, the first because {errors[0]}."]
+        left_out = [*left_out, f"{format_count(len(errors), 'picture')} left out, the first because {errors[0]}."]
     squares = np.stack(seen)
     return Case(np.stack(values) if values else unsee(squares, input), squares, pictures, left_out)

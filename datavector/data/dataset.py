@@ -21,9 +21,9 @@ from datavector.data.index.dicom_headers import forget_headers
 from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_alone
 from datavector.data.io.resize import ENOUGH
-from datavector.data.records import Picture, Record, Table, assign_splits, classes_of, count_classes, demand_known
+from datavector.data.records import Picture, Record, Table, assign_splits, classes_of, count_classes, require_known
 from datavector.errors import DataError, UnreadableData
-from datavector.labels import ANY, Classes, encode
+from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import Progress
 from datavector.utils.fs import can_be_read
 
@@ -46,7 +46,7 @@ class Images:
     """
 
     records: Sequence[Record]
-    classes: Classes = ANY
+    classes: Classes = UNNAMED_CLASSES
     source: Path | None = None
     notes: Sequence[str] = ()
 
@@ -103,9 +103,9 @@ class Images:
         """The number of images of each class. One with several labels counts for each that is known."""
         return count_classes(self.records)
 
-    def demand_known(self) -> None:
+    def require_known(self) -> None:
         """Raises DataError if a label is not among the classes."""
-        demand_known(self.records, self.classes)
+        require_known(self.records, self.classes)
 
     def summary(self) -> DataSummary:
         """Their numbers, and what is unusual about their list. No image is opened."""
@@ -126,7 +126,7 @@ class Images:
 
     def apart(self) -> Images:
         """Each picture for itself, whether labels are of pictures or of cases."""
-        if not self.classes.of_cases:
+        if not self.classes.is_case_level:
             return self
         records = [picture for record in self.records for picture in record.apart()]
         return replace(self, records=records, classes=Classes(self.classes, pictures=1))
@@ -174,17 +174,17 @@ class Images:
 
         from datavector.data.decoded_cache import decode_all
 
-        self.demand_known()
+        self.require_known()
         pictures = self.pictures
         images, failed = decode_all(pictures, input, cache, progress)
         corrupt = tuple((pictures[index][0], reason) for index, reason in failed)
-        self.demand_few(corrupt, max_corrupt)
+        self.require_few(corrupt, max_corrupt)
         records = tuple(_without(self.records, {index for index, _ in failed}))
-        labels = encode([record.labels for record in records], self.classes)
-        sizes = tuple(len(record.pictures) for record in records) if self.classes.of_cases else ()
+        labels = encode_labels([record.labels for record in records], self.classes)
+        sizes = tuple(len(record.pictures) for record in records) if self.classes.is_case_level else ()
         return Decoded(images, torch.from_numpy(labels), records, corrupt, sizes)
 
-    def demand_few(self, corrupt: Sequence[tuple[Path, str]], max_corrupt: float) -> None:
+    def require_few(self, corrupt: Sequence[tuple[Path, str]], max_corrupt: float) -> None:
         """Raises DataError if more than a share `max_corrupt` of the pictures cannot be decoded."""
         count = len(self.pictures)
         if len(corrupt) > max_corrupt * count:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.errors import UnreadableData
-from datavector.utils.console import listed
+from datavector.utils.console import format_list
 from datavector.utils.names import called
 
 
@@ -99,7 +99,7 @@ def refuse_lines(where: str, problems: Mapping[Problem, Sequence[int]]) -> None:
     """
     if problems:
         told = (
-            f"line{'s' * (len({*found}) > 1)} {listed(list(map(str, dict.fromkeys(found))))}: {problem.what}"
+            f"line{'s' * (len({*found}) > 1)} {format_list(list(map(str, dict.fromkeys(found))))}: {problem.what}"
             for problem, found in problems.items()
         )
         raise UnreadableData(f"{where}, {'; '.join(told)}", remedy="; ".join(problem.remedy for problem in problems))

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, Literal
 
 from datavector.errors import DataError, UsageError
-from datavector.labels import ANY, JOINED, WITHOUT, Classes, pairs
-from datavector.utils.console import counted, listed
+from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes, multilabel_classes
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import may_tell, resembles
 
 TABLES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
@@ -78,7 +78,7 @@ class Record:
     @property
     def label(self) -> str:
         """The labels as tables have them."""
-        return JOINED.join(self.labels)
+        return LABEL_SEPARATOR.join(self.labels)
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class Table:
     columns: Mapping[str, str] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     root: Path | None = None
-    classes: Classes = ANY
+    classes: Classes = UNNAMED_CLASSES
     only: Mapping[str, str] = field(default_factory=dict)
     uncertain: Answer = ""
     blank: Answer = ""
@@ -118,7 +118,7 @@ class Table:
     @property
     def findings(self) -> Sequence[str]:
         """The base model's findings, if it has several labels an image, and is known."""
-        return self.classes.shown if self.classes.several else ()
+        return self.classes.output_names if self.classes.is_multilabel else ()
 
 
 def assign_splits(
@@ -128,7 +128,7 @@ def assign_splits(
     seed: int,
     test: float = 0,
     taught: Callable[[Record], bool] = lambda _: False,
-    classes: Classes = ANY,
+    classes: Classes = UNNAMED_CLASSES,
 ) -> list[Record]:
     """Gives every record a split: "train", "val" or "test". Returns them sorted.
 
@@ -152,7 +152,9 @@ def assign_splits(
         records = [_in_split(record, "test" if record in tested else record.split) for record in records]
     candidates = sorted(record for record in records if record.split in ("", "train"))
     decided = any(record.split == "val" for record in records)
-    chosen = set() if decided or validation == 0 else _choose(candidates, validation, seed, several=classes.several)
+    chosen = (
+        set() if decided or validation == 0 else _choose(candidates, validation, seed, several=classes.is_multilabel)
+    )
     return sorted(_in_split(record, "val" if record in chosen else record.split or "train") for record in records)
 
 
@@ -166,7 +168,7 @@ def count_classes(records: Iterable[Record]) -> Counter[str]:
     return Counter(label for record in records for label in record.labels)
 
 
-def classes_of(records: Iterable[Record], like: Classes = ANY) -> Classes:
+def classes_of(records: Iterable[Record], like: Classes = UNNAMED_CLASSES) -> Classes:
     """The classes that records name, sorted.
 
     Args:
@@ -174,12 +176,14 @@ def classes_of(records: Iterable[Record], like: Classes = ANY) -> Classes:
             are of the same pictures or cases.
     """
     labels = count_classes(records)
-    if like.several:
-        return pairs(sorted({label.removeprefix(WITHOUT) for label in labels}), pictures=like.pictures)
+    if like.is_multilabel:
+        return multilabel_classes(
+            sorted({label.removeprefix(NEGATIVE_PREFIX) for label in labels}), pictures=like.pictures
+        )
     return Classes(sorted(labels), pictures=like.pictures)
 
 
-def demand_known(records: Iterable[Record], classes: Sequence[str]) -> None:
+def require_known(records: Iterable[Record], classes: Sequence[str]) -> None:
     """Raises DataError if a label is not among the base model's `classes`."""
     unknown = count_classes(records)
     for label in classes:
@@ -189,19 +193,19 @@ def demand_known(records: Iterable[Record], classes: Sequence[str]) -> None:
     names, example, advice, unit = sorted(unknown), repr(min(unknown)), "", Classes(classes).unit
     if len(names) > MOST_LABELS or not any(resembles(name, each) for name in names for each in classes):
         advice = "if they are patients, write a table with a line for each, below the names patient,label; else "
-    joined = sum(JOINED in name for name in names)
+    joined = sum(LABEL_SEPARATOR in name for name in names)
     told = [name for name in names if may_tell(name, classes)] if len(names) <= MOST_LABELS else []
     if not told:
-        names, example = [f"for {counted(len(names), 'label')}"], "LABEL"
+        names, example = [f"for {format_count(len(names), 'label')}"], "LABEL"
     else:
-        more = [f"{counted(len(names) - len(told), 'other label')}"] if len(told) < len(names) else []
+        more = [f"{format_count(len(names) - len(told), 'other label')}"] if len(told) < len(names) else []
         names, example = [*map(repr, told), *more], repr(told[0])
     if joined:
         one = "a case" if unit == "case" else "an image"
-        names[-1] += f", of which {joined} join several findings with {JOINED}, while {one} has one label"
+        names[-1] += f", of which {joined} join several findings with {LABEL_SEPARATOR}, while {one} has one label"
         advice = "leave out all that are no class: '*' = '' below [data.labels]; or "
     raise DataError(
-        f"the model has no class {listed(names, MOST_LABELS)} ({unknown.total()} {unit}s); "
+        f"the model has no class {format_list(names, MOST_LABELS)} ({unknown.total()} {unit}s); "
         f"its classes are {', '.join(classes)}",
         remedy=f"{advice}say which class is meant, in a TOML file given with --config: [data.labels], and below that "
         f"a line for each, such as {example} = 'CLASS', where '' leaves the {unit}s out; a new class needs a new base "

@@ -134,18 +134,18 @@ def _variance(right: Weighed, images: Weighed) -> NDArray[np.float64]:
     return np.asarray(shares * (1 - shares) / np.maximum(images, 1))
 
 
-def by_rivals(confusion: Weighed, rivals: int) -> Weighed:
+def by_rivals(confusion: Weighed, softmax_size: int) -> Weighed:
     """The patients by class and answer, a table for each group of rivals: shape (groups, rivals, rivals)."""
-    groups = np.arange(len(confusion)).reshape(-1, rivals)
+    groups = np.arange(len(confusion)).reshape(-1, softmax_size)
     return confusion[groups[:, :, None], groups[:, None, :]]
 
 
-def spread(confusion: Weighed, rivals: int) -> tuple[float, float]:
+def spread(confusion: Weighed, softmax_size: int) -> tuple[float, float]:
     """The intervals that `margins` returns. With several labels they are means over the findings.
 
     The same patients are behind every finding, so errors need not cancel.
     """
-    tables = [each for each in by_rivals(confusion, rivals) if each.any()]
+    tables = [each for each in by_rivals(confusion, softmax_size) if each.any()]
     overall, balanced = np.mean([margins(each) for each in tables or [confusion]], axis=0).tolist()
     return overall, balanced
 

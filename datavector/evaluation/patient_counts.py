@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.classification import Confusion, capped, confusion_matrix, reliability
 from datavector.evaluation.roc import Scores, count_scores
-from datavector.labels import UNKNOWN, Classes, Labels, competing, count_images, forget, known
+from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
 MOST_GROUPS = 16  # of which a hospital tells
 WHOLE = 200  # patients of a hospital that always count; else a small second hospital would take most of them away
@@ -76,12 +76,12 @@ class Counts:
     @property
     def classes(self) -> Classes:
         """The classes, without their names."""
-        return Classes([""] * len(self.confusion), several=self.several)
+        return Classes([""] * len(self.confusion), is_multilabel=self.several)
 
     @property
     def rivals(self) -> int:
         """As in `datavector.labels`."""
-        return self.classes.rivals
+        return self.classes.softmax_size
 
     @property
     def patients(self) -> int:
@@ -147,7 +147,7 @@ class People:
             labels: as `datavector.labels.Labels`.
             patients: of each image, "" for an unknown one; empty if none is known.
         """
-        images, truth = known(labels)
+        images, truth = known_labels(labels)
         seen = dict[object, int]()
         names = [patients[image] for image in images] if patients else [""] * len(truth)
         keys = [(name, label) if name else place for place, (name, label) in enumerate(zip(names, truth, strict=True))]
@@ -188,10 +188,10 @@ def summable(
     seen, labels = dict[object, int](), labels.copy()
     who = np.array([seen.setdefault(name or place, len(seen)) for place, name in enumerate(patients)], dtype=np.int64)
     while True:
-        there, left = forget(labels, told & People.find(labels, patients).tellable(len(told), fewest))
+        there, left = drop_labels(labels, told & People.find(labels, patients).tellable(len(told), fewest))
         if labels.ndim == 1:
             return there, left
-        images, truth = known(left)
+        images, truth = known_labels(left)
         member = np.zeros((len(told), len(left)))
         member[truth, images] = 1
         leverage = (np.linalg.pinv(member @ member.T) @ member * member).sum(axis=0)
@@ -202,10 +202,10 @@ def summable(
         labels[heavy] = UNKNOWN
 
 
-def softmax(logits: ArrayLike, rivals: int) -> NDArray[np.float64]:
+def softmax(logits: ArrayLike, softmax_size: int) -> NDArray[np.float64]:
     """The probabilities of logits, both of shape (images, classes). Those of rivals add up to 1."""
     given = np.asarray(logits, dtype=np.float64)
-    odds = given.reshape(-1, rivals)
+    odds = given.reshape(-1, softmax_size)
     odds = np.exp(odds - odds.max(axis=1, keepdims=True))
     return np.asarray(odds / odds.sum(axis=1, keepdims=True)).reshape(given.shape)
 
@@ -233,7 +233,7 @@ def count_answers(
     probabilities = people.mean(softmax(logits, rivals))
     chosen = told[people.labels]
     truth, given = people.labels[chosen], probabilities[chosen]
-    place = competing(truth, rivals)
+    place = competing_classes(truth, rivals)
     theirs, right = np.take_along_axis(given, place, axis=1), truth % rivals
     answers = place[np.arange(len(truth)), theirs.argmax(axis=1)]
     refused = None

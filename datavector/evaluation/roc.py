@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from datavector.labels import competing
+from datavector.labels import competing_classes
 
 Scores = NDArray[np.int64] | NDArray[np.float64]
 
@@ -49,19 +49,19 @@ class Point(NamedTuple):
     specificity: Estimate
 
 
-def count_scores(labels: ArrayLike, probabilities: ArrayLike, rivals: int) -> NDArray[np.int64]:
+def count_scores(labels: ArrayLike, probabilities: ArrayLike, softmax_size: int) -> NDArray[np.int64]:
     """The patients without and with each class, by score.
 
     Args:
         labels: integers, shape (patients,).
         probabilities: shape (patients, classes).
-        rivals: as in `datavector.labels`. Those without a class are those with one of its rivals.
+        softmax_size: as in `datavector.labels`. Those without a class are those with one of its rivals.
     Returns:
         int64, shape (classes, 2, BINS).
     """
     truth, given = np.asarray(labels, dtype=np.int64), np.asarray(probabilities, dtype=np.float64)
     found = np.zeros((given.shape[1], 2, BINS), dtype=np.int64)
-    place = competing(truth, rivals)
+    place = competing_classes(truth, softmax_size)
     scores = np.searchsorted(EDGES, np.take_along_axis(given, place, axis=1), "right")
     np.add.at(found, (place, (truth[:, None] == place).astype(np.int64), scores), 1)
     return found

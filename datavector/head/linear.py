@@ -19,14 +19,14 @@ from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.case_pooling import Sizes, shares
 from datavector.evaluation.patient_counts import softmax
 from datavector.head.ridge import FeatureSums, solve_heads
-from datavector.labels import UNKNOWN, Classes, Labels, competing, known
+from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, known_labels
 
 LEVELLED = 100  # steps of `level`: the surer the answers of a layer are, the more it takes
 
 
 def solved_apart(classes: Classes) -> bool:
     """True if each class is solved as a finding, though a case has only one."""
-    return classes.of_cases and not classes.several
+    return classes.is_case_level and not classes.is_multilabel
 
 
 def apart(classes: Classes) -> Classes:
@@ -34,7 +34,7 @@ def apart(classes: Classes) -> Classes:
     if not solved_apart(classes):
         return classes
     names = (each for label in classes for each in (f"others than {label}", label))
-    return Classes(names, several=True, pictures=classes.pictures)
+    return Classes(names, is_multilabel=True, pictures=classes.pictures)
 
 
 def labels_apart(labels: Labels, classes: Classes) -> Labels:
@@ -109,7 +109,7 @@ class Layer:
 
     def solved(self, sums: FeatureSums, *, strength: float, kept: float = 0.0) -> Layer:
         """The layer that sums of features determine, drawn to this one: `solve_heads` has the arguments."""
-        rivals = apart(self.classes).rivals
+        rivals = apart(self.classes).softmax_size
         weight, bias = solve_heads(sums, self.weight, self.bias, rivals, strength=strength, kept=kept)
         return replace(self, weight=weight, bias=bias)
 
@@ -125,11 +125,11 @@ def features_by_label(
         logits: of all images, shape (images, classes). They only count where labels are of cases.
         classes: the base model's.
     """
-    samples, truth = known(labels)
-    if not classes.of_cases:
+    samples, truth = known_labels(labels)
+    if not classes.is_case_level:
         return features[samples], truth
-    parts, ends = shares(logits, sizes, several=classes.several), np.cumsum(sizes)
-    parts = parts[:, classes.places]
+    parts, ends = shares(logits, sizes, several=classes.is_multilabel), np.cumsum(sizes)
+    parts = parts[:, classes.output_slice]
     found = np.zeros((len(truth), features.shape[1]), dtype=features.dtype)
     for row, (case, label) in enumerate(zip(samples.tolist(), truth.tolist(), strict=True)):
         own = slice(ends[case] - sizes[case], ends[case])
@@ -137,7 +137,7 @@ def features_by_label(
     return found, truth
 
 
-def level(logits: FloatArray, labels: Labels, rivals: int) -> FloatArray:
+def level(logits: FloatArray, labels: Labels, softmax_size: int) -> FloatArray:
     """The numbers to add to the logits of cases, so that each class is expected as often as it is there.
 
     A soft maximum over few pictures that decide is lower than one over many that are alike. So a layer that was solved
@@ -148,14 +148,16 @@ def level(logits: FloatArray, labels: Labels, rivals: int) -> FloatArray:
     Returns:
         float32, shape (classes,).
     """
-    cases, truth = known(labels)
-    places, counts = competing(truth, rivals), np.bincount(truth, minlength=logits.shape[1])
+    cases, truth = known_labels(labels)
+    places, counts = competing_classes(truth, softmax_size), np.bincount(truth, minlength=logits.shape[1])
     given = np.take_along_axis(logits.astype(np.float64)[cases], places, axis=1)
-    several = (counts.reshape(-1, rivals) > 0).sum(axis=1) > 1  # else there is nothing to weigh against each other
-    there = (counts > 0) & np.repeat(several, rivals)
+    several = (counts.reshape(-1, softmax_size) > 0).sum(
+        axis=1
+    ) > 1  # else there is nothing to weigh against each other
+    there = (counts > 0) & np.repeat(several, softmax_size)
     shift = np.zeros(logits.shape[1])
     for _ in range(LEVELLED):
         expected = np.zeros(len(shift))
-        np.add.at(expected, places, softmax(given + shift[places], rivals) / counts[truth][:, None])
+        np.add.at(expected, places, softmax(given + shift[places], softmax_size) / counts[truth][:, None])
         shift[there] -= np.log(expected[there])
     return shift.astype(np.float32)

@@ -66,9 +66,9 @@ class GuestSums:
     sums: NDArray[np.int64]
     noise: int
 
-    def scaled(self, rivals: int) -> tuple[DoubleArray, DoubleArray, tuple[float, float]]:
+    def scaled(self, softmax_size: int) -> tuple[DoubleArray, DoubleArray, tuple[float, float]]:
         """The patients of each class, the sums of their features in lengths of the frame, and the noise in both."""
-        unit = np.sqrt(len(self.counts) / rivals) / STEPS  # a patient's length is divided among its labels
+        unit = np.sqrt(len(self.counts) / softmax_size) / STEPS  # a patient's length is divided among its labels
         noise = float(self.noise * unit / COUNTED), float(self.noise * unit / TOLD)
         return self.counts * unit / COUNTED, self.sums * unit / TOLD, noise
 
@@ -92,7 +92,7 @@ def sum_as_guest(
     patients: Sequence[str],
     frame: Frame,
     classes: int,
-    rivals: int,
+    softmax_size: int,
     distance: float,
 ) -> GuestSums:
     """Sums features by class and patient, however many images a patient has.
@@ -100,7 +100,7 @@ def sum_as_guest(
     Args:
         features: in the directions of the visit: a row for each known label.
         labels, patients: the class and the patient of each row.
-        classes, rivals: the number of classes, and of those that compete for a label.
+        classes, softmax_size: the number of classes, and of those that compete for a label.
         distance: the most that the sums may tell, as `sum_with_noise` takes it.
     """
     of_patient = defaultdict[str, list[int]](list)
@@ -114,7 +114,7 @@ def sum_as_guest(
         """
         own, told = labels[rows], (features[rows, : len(frame.centre)] - frame.centre) / frame.length
         told /= np.maximum(np.linalg.norm(told, axis=1, keepdims=True), 1)
-        share = 1 / np.bincount(own // rivals)[own // rivals] / np.sqrt(classes / rivals)
+        share = 1 / np.bincount(own // softmax_size)[own // softmax_size] / np.sqrt(classes / softmax_size)
         by_class = np.zeros((classes, 1 + len(frame.centre)))
         np.add.at(by_class, own, share[:, None] * np.insert(TOLD * told, 0, COUNTED, axis=1))
         return by_class.ravel()
@@ -125,7 +125,7 @@ def sum_as_guest(
 
 
 def weigh_guests(
-    guests: Guests, others: FeatureSums, rivals: int
+    guests: Guests, others: FeatureSums, softmax_size: int
 ) -> tuple[dict[str, FeatureSums], dict[str, DoubleArray]]:
     """The sums of guests like those of hospitals without noise, and the noise in each class's mean, by hospital.
 
@@ -134,11 +134,13 @@ def weigh_guests(
     """
     assert guests.frame  # noqa: S101  else there are no sums
     frame = guests.frame
-    weighed = {name: weigh_guest(sums, frame, others, rivals) for name, sums in guests.sums.items()}
+    weighed = {name: weigh_guest(sums, frame, others, softmax_size) for name, sums in guests.sums.items()}
     return {name: sums for name, (sums, _) in weighed.items()}, {name: noise for name, (_, noise) in weighed.items()}
 
 
-def weigh_guest(guest: GuestSums, frame: Frame, others: FeatureSums, rivals: int) -> tuple[FeatureSums, DoubleArray]:
+def weigh_guest(
+    guest: GuestSums, frame: Frame, others: FeatureSums, softmax_size: int
+) -> tuple[FeatureSums, DoubleArray]:
     """A guest's sums as those of fewer images without noise: so many as tell as much of their mean.
 
     The mean of n patients has the variance v/n in each direction, and with noise of a standard deviation s in their sum
@@ -150,7 +152,7 @@ def weigh_guest(guest: GuestSums, frame: Frame, others: FeatureSums, rivals: int
     Returns:
         The sums, and the standard deviation of the noise in each class's mean: shape (classes,).
     """
-    patients, features, (_, noise) = guest.scaled(rivals)
+    patients, features, (_, noise) = guest.scaled(softmax_size)
     patients, noise, told = np.maximum(patients, 0) * (others.counts > 0), noise * frame.length, len(frame.centre)
     means = others.sums / np.maximum(others.counts, 1)[:, None]
     within = (others.second - (means.T * others.counts) @ means) / others.counts.sum()

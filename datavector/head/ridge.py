@@ -21,7 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ArtifactError, DataVectorError, WrongLayout
 from datavector.evaluation.classification import capped
-from datavector.labels import known
+from datavector.labels import known_labels
 from datavector.merge.vector_set import DoubleArray
 
 IMAGES_PER_DIRECTION = 8  # a place has at least so many; docs/privacy.md says what fewer would reveal
@@ -63,7 +63,7 @@ def sum_features(features: ArrayLike, labels: ArrayLike, classes: int) -> Featur
         features: shape (images, features).
         labels: as `datavector.labels.Labels`.
     """
-    images, truth = known(labels)
+    images, truth = known_labels(labels)
     return sum_values(np.asarray(features)[images], truth, classes)
 
 
@@ -75,15 +75,15 @@ def sum_values(features: ArrayLike, labels: NDArray[np.int64], classes: int) -> 
     return FeatureSums(np.bincount(labels, minlength=classes).astype(np.float64), sums, values.T @ values)
 
 
-def weigh_sums(places: Sequence[FeatureSums], rivals: int) -> list[FeatureSums]:
+def weigh_sums(places: Sequence[FeatureSums], softmax_size: int) -> list[FeatureSums]:
     """Scales the sums of places so that none weighs more than all the others, however many images it has.
 
     Each group of rivals (`datavector.labels`) is weighed alone, as few places may know it.
     """
     if not places or len({each.sums.shape for each in places}) > 1:
         raise DataVectorError("there are no sums of features, or of different models", remedy="pool those of one model")
-    images = np.array([each.counts.reshape(-1, rivals).sum(axis=1) for each in places])
-    weights = np.repeat(capped(images) / np.maximum(images, 1), rivals, axis=1)
+    images = np.array([each.counts.reshape(-1, softmax_size).sum(axis=1) for each in places])
+    weights = np.repeat(capped(images) / np.maximum(images, 1), softmax_size, axis=1)
     return [_weighed(each, own) for each, own in zip(places, weights, strict=True)]
 
 
@@ -101,7 +101,7 @@ def add_sums(places: Sequence[FeatureSums]) -> FeatureSums:
     return FeatureSums(*(np.asarray(sum(getattr(each, kind) for each in places)) for kind in kinds))
 
 
-def choose_directions(head: FloatArray, hospitals: Sequence[FloatArray], count: int, rivals: int) -> FloatArray:
+def choose_directions(head: FloatArray, hospitals: Sequence[FloatArray], count: int, softmax_size: int) -> FloatArray:
     """The directions in which hospitals sum features: those that tell classes apart.
 
     The directions of the site's head come first, then the strongest that the hospitals' own heads add.
@@ -110,12 +110,12 @@ def choose_directions(head: FloatArray, hospitals: Sequence[FloatArray], count: 
         head: float32, shape (classes, features).
         hospitals: the weights of their own heads, of the same shape.
         count: the largest number of directions.
-        rivals: as in `datavector.labels`.
+        softmax_size: as in `datavector.labels`.
     Returns:
         float32, shape (directions, features): orthonormal rows.
     """
-    found = _orthonormal(_centred(head, rivals))
-    others = np.concatenate([_centred(each, rivals) for each in hospitals])
+    found = _orthonormal(_centred(head, softmax_size))
+    others = np.concatenate([_centred(each, softmax_size) for each in hospitals])
     found = np.concatenate([found, _orthonormal(others - others @ found.T @ found)])
     return found[:count].astype(FLOAT)
 
@@ -152,9 +152,9 @@ def count_directions(images: Sequence[int], ways: int) -> int:
     return most if most >= ways else 0
 
 
-def _centred(weight: FloatArray, rivals: int) -> DoubleArray:
+def _centred(weight: FloatArray, softmax_size: int) -> DoubleArray:
     """The part of a head that tells rivals apart: adding one vector to all their rows changes no answer."""
-    groups = weight.astype(np.float64).reshape(-1, rivals, weight.shape[1])
+    groups = weight.astype(np.float64).reshape(-1, softmax_size, weight.shape[1])
     centred: DoubleArray = (groups - groups.mean(axis=1, keepdims=True)).reshape(weight.shape)
     return centred
 
@@ -166,13 +166,13 @@ def _orthonormal(rows: DoubleArray) -> DoubleArray:
     return kept
 
 
-def solvable(given: FeatureSums, rivals: int) -> bool:
+def solvable(given: FeatureSums, softmax_size: int) -> bool:
     """True if there are images of two rivals, so that there is anything to tell apart."""
-    return bool((given.counts > 0).reshape(-1, rivals).sum(axis=1).max() >= 2)
+    return bool((given.counts > 0).reshape(-1, softmax_size).sum(axis=1).max() >= 2)
 
 
 def solve_heads(
-    given: FeatureSums, weight: FloatArray, bias: FloatArray, rivals: int, *, strength: float, kept: float = 0.0
+    given: FeatureSums, weight: FloatArray, bias: FloatArray, softmax_size: int, *, strength: float, kept: float = 0.0
 ) -> tuple[FloatArray, FloatArray]:
     """`solve_head` for each group of rivals, as if it were a model of its own.
 
@@ -183,11 +183,11 @@ def solve_heads(
     means = given.sums / np.maximum(counts, 1)
     within = (given.second - means.T @ (counts * means)) / max(counts.sum(), 1)
     weight, bias = weight.copy(), bias.copy()
-    for first in range(0, len(counts), rivals):
-        own = slice(first, first + rivals)
+    for first in range(0, len(counts), softmax_size):
+        own = slice(first, first + softmax_size)
         second = counts[own].sum() * within + means[own].T @ (counts[own] * means[own])
         sums = FeatureSums(given.counts[own], given.sums[own], second)
-        if solvable(sums, rivals):
+        if solvable(sums, softmax_size):
             weight[own], bias[own] = solve_head(sums, weight[own], bias[own], strength=strength, kept=kept)
     return weight, bias
 

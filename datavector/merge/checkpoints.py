@@ -196,7 +196,7 @@ def _opened(base: Path, models: Sequence[Path], samples: Sequence[int] = ()) -> 
         pretrained = _open(base, files)
         tuned = [_open(path, files) for path in models]
         for each in tuned:
-            _demand_same(pretrained, each)
+            _require_same(pretrained, each)
         changes = tuple(Change(each, pretrained) for each in tuned)
         yield pretrained, Cohort(pretrained.merged, changes, tuple(samples), tuple(map(str, range(len(tuned)))))
 
@@ -230,7 +230,7 @@ def _converted(path: Path, files: ExitStack) -> Path:
     return target
 
 
-def _demand_same(base: Checkpoint, tuned: Checkpoint) -> None:
+def _require_same(base: Checkpoint, tuned: Checkpoint) -> None:
     wanted = {spec.name: spec.shape for spec in base.merged}
     found = {spec.name: spec.shape for spec in tuned.merged}
     odd = sorted(name for name in wanted.keys() | found.keys() if wanted.get(name) != found.get(name))

@@ -33,7 +33,7 @@ from datavector.pacs.store_statuses import OUT_OF_RESOURCES, SUCCESS, Outcome, R
 from datavector.pacs.study_spool import LONGEST_SECONDS, Studies
 from datavector.pacs.tls import tls_context
 from datavector.pacs.transfer_syntaxes import choose_syntax, is_storage
-from datavector.utils.console import listed, say
+from datavector.utils.console import format_list, print_line
 
 UNKNOWN_CALLER, UNKNOWN_CALLED = (0x01, 0x01, 0x03), (0x01, 0x01, 0x07)  # refused for good, for the title
 SECONDS = 60.0  # without a word from the other side
@@ -62,7 +62,7 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
         try:
             studies.keep(event.dataset_path, event.assoc)
         except OSError as error:
-            say(f"a file from {event.assoc.requestor.ae_title} is not taken: {error.strerror}")
+            print_line(f"a file from {event.assoc.requestor.ae_title} is not taken: {error.strerror}")
             return OUT_OF_RESOURCES
         return SUCCESS
 
@@ -75,15 +75,17 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
         title, address = asking.primitive.calling_ae_title.strip(), asking.address  # type: ignore[union-attr]
         called = asking.primitive.called_ae_title.strip()  # type: ignore[union-attr]
         if not _is_at(address, settings.senders.get(title)):
-            say(f"refused: {title!r} at {address} is not among archive.senders")
+            print_line(f"refused: {title!r} at {address} is not among archive.senders")
             event.assoc.acse.send_reject(*UNKNOWN_CALLER)
             event.assoc.kill()
         elif called != settings.title:
-            say(f"refused: {title!r} calls this node {called!r}, and not {settings.title!r}")
+            print_line(f"refused: {title!r} calls this node {called!r}, and not {settings.title!r}")
             event.assoc.acse.send_reject(*UNKNOWN_CALLED)
             event.assoc.kill()
         elif rejected := _negotiate(event.assoc):
-            say(f"{title!r} offers {listed(rejected)} only in transfer syntaxes that cannot be decoded here: rejected")
+            print_line(
+                f"{title!r} offers {format_list(rejected)} only in transfer syntaxes that cannot be decoded here: rejected"
+            )
 
     def note_release(event: evt.Event) -> None:
         if isinstance(event.pdu, A_RELEASE_RQ):
@@ -91,10 +93,12 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
 
     def report_other_protocol(event: evt.Event) -> None:
         if (event.current_state, event.fsm_event) == NOT_DICOM:
-            say(f"refused: {event.assoc.requestor.address} does not speak plain DICOM; if it uses TLS, set archive.tls")
+            print_line(
+                f"refused: {event.assoc.requestor.address} does not speak plain DICOM; if it uses TLS, set archive.tls"
+            )
 
     def report_tls(address: str, cause: str) -> None:
-        say(f"refused: TLS with {address} failed ({cause}); each side needs TLS, and must trust the other's CA")
+        print_line(f"refused: TLS with {address} failed ({cause}); each side needs TLS, and must trust the other's CA")
 
     tls = tls_context(settings.tls, report_tls, server=True)
     entity = AE(settings.title)

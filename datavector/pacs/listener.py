@@ -27,7 +27,7 @@ from datavector.pacs.study_completeness import (
     start_inventories,
 )
 from datavector.pacs.study_spool import Files, Line, Studies, digest, files_of, numbers_of, open_studies
-from datavector.utils.console import counted, say
+from datavector.utils.console import format_count, print_line
 
 AT_ONCE = 4  # studies
 LOOK_SECONDS = 0.5
@@ -81,7 +81,7 @@ class _Node:
     async def run(self) -> None:
         """Listens, and answers AT_ONCE studies at once."""
         server = listen(self._settings, self._studies)
-        say(f"taking studies for {self._settings.title} on {self._settings.listen}")
+        print_line(f"taking studies for {self._settings.title} on {self._settings.listen}")
         try:
             while True:
                 self._working = {study: task for study, task in self._working.items() if not task.done()}
@@ -110,13 +110,13 @@ class _Node:
             self._settled.pop(study, None)
             self._unconfirmed.pop(study, None)
             if self._again.pop(study, None) and not self._again:
-                say("all studies are answered again")
+                print_line("all studies are answered again")
         except _StillArriving:
             return
         except Exception as error:  # the others go on, whatever this one has
             why = str(error) if isinstance(error, DataVectorError | OSError) else f"{type(error).__name__}: {error}"
             if why not in {each for _, each in self._again.values()}:
-                say(f"a study waits, and is tried again: {why}")
+                print_line(f"a study waits, and is tried again: {why}")
             delay = AGAIN_SECONDS
             if isinstance(error, _NotStoredYet):
                 retries = self._retries.get(study, 0)
@@ -134,11 +134,13 @@ class _Node:
         present = {file.stem for file in primary}
         lacks_series = bool(series and images and not earlier)  # the answer then says so
         if not primary and not lacks_series:
-            say("files without a study's own images, such as localizers, screen captures or reports, get no answer")
+            print_line(
+                "files without a study's own images, such as localizers, screen captures or reports, get no answer"
+            )
             return
         has_earlier = earlier <= {file.stem for file in files}  # one of them may count as a localizer by now
         if not has_earlier or not await asyncio.to_thread(inventory.covers_requests, study, images):
-            say(
+            print_line(
                 "a part of an answered study has come, and gets no score: send the whole study again; "
                 f"if images were deleted from it, remove {inventory.path} first"
             )
@@ -157,7 +159,7 @@ class _Node:
         """Send the model's answer, or "no answer" for the reason `refusal`, unless the archive has it already."""
         results = self._studies.results
         version = self._models.version_of(self._settings.model)
-        await self._demand_valid(version)
+        await self._require_valid(version)
         request = request_digest(study, images)
         line = await asyncio.to_thread(results.find, request, version)
         if not _has_page(line):
@@ -167,7 +169,7 @@ class _Node:
                 request = digest([request, *defects])
             line = await asyncio.to_thread(results.find, request, answered.version)
         if _has_page(line):
-            say(f"a study has come again, and {version} has answered before")
+            print_line(f"a study has come again, and {version} has answered before")
             return
         if await asyncio.to_thread(files_of, study) != files:
             raise _StillArriving
@@ -178,24 +180,24 @@ class _Node:
         # What was on its way when this program ended may have arrived, and says when it was asked for.
         resumed = line if line and line.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
-        size = counted(len(images), "picture")
+        size = format_count(len(images), "picture")
         partial = _why_partial(answered, images)
         try:
             result = await asyncio.to_thread(write_result, answered.asked, answered.input, now, request, partial)
         except DataError as error:
-            say(f"a study of {size} gets no answer: {error}")
+            print_line(f"a study of {size} gets no answer: {error}")
             return
         objects, study_uid = [numbers_of(dataset) for dataset in result], str(result.page.StudyInstanceUID)
         line = Line(now.isoformat(timespec="seconds"), answered.version, study_uid, request, objects, "sending")
         if not resumed:
             await asyncio.to_thread(results.add, line)  # what may be in the archive can be found, whatever ends this
-        await self._demand_valid(answered.version)  # who revokes it now finds the line
+        await self._require_valid(answered.version)  # who revokes it now finds the line
         line = await asyncio.to_thread(self._deliver, study, result, line, retry=datetime.now(UTC) - now < RETRY_FOR)
         await asyncio.to_thread(results.add, line)
         if error_text := answered.asked[0].said.get("error"):
-            say(f"a study of {size} gets no score: {error_text}")
+            print_line(f"a study of {size} gets no score: {error_text}")
         elif line.state == "sent":
-            say(f"{answered.version} has answered about a study of {size}")
+            print_line(f"{answered.version} has answered about a study of {size}")
 
     async def _ask(self, study: Path, images: Headers, version: str) -> Answered:
         try:
@@ -224,7 +226,7 @@ class _Node:
                 continue
             settled[dataset.SOPInstanceUID] = response
             if response.outcome is not Outcome.STORED:
-                say(f"{title} does not take the {name} ({response.reason}), which is given up; see its log")
+                print_line(f"{title} does not take the {name} ({response.reason}), which is given up; see its log")
         if pending:
             raise _NotStoredYet(f"{title} cannot store {' and '.join(pending)} now", remedy="see its log")
         stored = {uid for uid, response in settled.items() if response.outcome is Outcome.STORED}
@@ -237,7 +239,7 @@ class _Node:
             objects=objects, state="unconfirmed" if result.page.SOPInstanceUID in unconfirmed else "sent"
         )
 
-    async def _demand_valid(self, version: str) -> None:
+    async def _require_valid(self, version: str) -> None:
         """Raises TryAgain if a version no longer counts."""
         if await asyncio.to_thread(self._studies.results.is_revoked, version):
             raise TryAgain(f"the answers of {version} were revoked", remedy="give `datavector serve` another release")
@@ -271,6 +273,6 @@ def _why_partial(answered: Answered, images: Headers) -> str:
     if "error" in answered.asked[0].said:
         return ""
     if answered.unreadable:
-        return f"{counted(answered.unreadable, 'image')} could not be read."
+        return f"{format_count(answered.unreadable, 'image')} could not be read."
     used = {file for asked in answered.asked for file, _ in asked.pictures}
     return "the instance numbers have gaps, so images may be missing." if has_gaps(images, used) else ""

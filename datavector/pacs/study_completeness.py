@@ -19,7 +19,7 @@ from pydicom import dcmread
 
 from datavector.data import CAPTURES, SCOUTS, SCREENS, VIEWS, Identity, identify, no_pictures
 from datavector.errors import DataError, ReleaseError, UnreadableData
-from datavector.labels import JOINED
+from datavector.labels import LABEL_SEPARATOR
 from datavector.pacs.study_spool import Results, digest
 from datavector.utils.fs import refuse_newer, write_json
 from datavector.utils.names import plain
@@ -102,7 +102,7 @@ def _series_name(description: str) -> str:
 
 
 def _series_names(series: str) -> set[str]:
-    return {_series_name(name) for name in series.split(JOINED) if name.strip()}
+    return {_series_name(name) for name in series.split(LABEL_SEPARATOR) if name.strip()}
 
 
 @dataclass

@@ -24,10 +24,10 @@ from datavector.pki.certificate import (
     TRUST_DOMAIN,
     TRUST_DOMAIN_NAME,
     Bearer,
-    demand_name,
     identity_of,
     load_certificates,
     load_key,
+    require_name,
     uris_of,
     write_key,
 )
@@ -117,7 +117,7 @@ def server_names(certificate: Path) -> list[str]:
     return [*names.get_values_for_type(x509.DNSName), *(str(address) for address in addresses)]
 
 
-def demand_server_names(names: Sequence[str]) -> None:
+def require_server_names(names: Sequence[str]) -> None:
     """Raises UsageError if one of the names is neither a DNS name nor an address."""
     for name in names:
         _server_name(name)
@@ -134,7 +134,7 @@ def issue(
 ) -> Path:
     """Writes a certificate for the key `public`. Without one, makes a new key, and writes it beside the certificate."""
     if role in (HOSPITAL, READER):
-        demand_name(name, role)
+        require_name(name, role)
     authority, authority_key = load_certificates(folder / "ca.crt")[0], load_key(folder / "ca.key")
     identity = Bearer(_authority_domain(folder / "ca.crt", authority), role, name)
     stem = name or role

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from datavector.errors import CertificateError, UsageError
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
 
 TRUST_DOMAIN = "datavector.local"
@@ -116,7 +116,9 @@ class Credentials:
         if (days := days_until(self.ends)) >= WARN_DAYS:
             return ""
         when = (
-            f"ends in {counted(days, 'day')}, on {minute(self.ends)}" if days >= 0 else f"ended on {minute(self.ends)}"
+            f"ends in {format_count(days, 'day')}, on {minute(self.ends)}"
+            if days >= 0
+            else f"ended on {minute(self.ends)}"
         )
         return f"{self.ending} {when}; renew it: new files are taken without a restart"
 
@@ -139,7 +141,7 @@ def read_credentials(certificate: Path, key: Path, ca: Path, *, now: datetime | 
     content = {path: _read(path) for path in (certificate, key, ca)}
     chain, authorities = (_parse_all(content[path], path) for path in (certificate, ca))
     leaf = chain[0]
-    _demand_usable(leaf, certificate, _parse_key(content[key], key), key, now or datetime.now(UTC))
+    _require_usable(leaf, certificate, _parse_key(content[key], key), key, now or datetime.now(UTC))
     issuers = [authority for link in chain for authority in authorities if _issued_by(link, authority)]
     if not issuers:
         raise CertificateError(
@@ -150,7 +152,7 @@ def read_credentials(certificate: Path, key: Path, ca: Path, *, now: datetime | 
     valid = [each for each in issuers if each.not_valid_before_utc <= now < each.not_valid_after_utc]
     # Of an old and a renewed authority the new one counts.
     authority = max(valid or issuers, key=lambda each: each.not_valid_after_utc)
-    demand_current(authority, ca, now, renewal="put the authority's new certificate there")
+    require_current(authority, ca, now, renewal="put the authority's new certificate there")
     links = [(each.not_valid_after_utc, certificate) for each in chain]
     ends, ending = min([*links, (authority.not_valid_after_utc, ca)])
     return Credentials(content[certificate], content[key], content[ca], _report(leaf), ends, ending)
@@ -163,7 +165,7 @@ def load_pair(certificate: Path, key: Path) -> tuple[list[x509.Certificate], ec.
         CertificateError: a file is missing or unreadable, the certificate is not valid now, or the key is another's.
     """
     chain, private = load_certificates(certificate), load_key(key)
-    _demand_usable(chain[0], certificate, private, key, datetime.now(UTC))
+    _require_usable(chain[0], certificate, private, key, datetime.now(UTC))
     return chain, private
 
 
@@ -175,15 +177,15 @@ def expiry(certificate: Path) -> float:
         return math.nan
 
 
-def _demand_usable(
+def _require_usable(
     leaf: x509.Certificate, certificate: Path, private: ec.EllipticCurvePrivateKey, key: Path, now: datetime
 ) -> None:
-    demand_current(leaf, certificate, now, renewal="put a new certificate there, which the aggregation site issues")
+    require_current(leaf, certificate, now, renewal="put a new certificate there, which the aggregation site issues")
     if private.public_key() != leaf.public_key():
         raise CertificateError(f"{key} is not the key of {certificate}", remedy="give the key that belongs to it")
 
 
-def demand_current(leaf: x509.Certificate, name: Path | str, now: datetime, *, renewal: str) -> None:
+def require_current(leaf: x509.Certificate, name: Path | str, now: datetime, *, renewal: str) -> None:
     """Raises CertificateError if a certificate is not valid `now`. The error has all times, as the clock may be wrong.
 
     Args:
@@ -211,7 +213,7 @@ def minute(time: datetime) -> str:
     return f"{time:%Y-%m-%d %H:%M}Z"
 
 
-def demand_name(name: str, role: str = HOSPITAL) -> None:
+def require_name(name: str, role: str = HOSPITAL) -> None:
     """Raises UsageError for a name that a certificate or a file beside `ca.crt` cannot have."""
     if not HOSPITAL_NAME.fullmatch(name) or name in ("ca", AGGREGATOR, RELEASES):
         raise UsageError(

@@ -16,7 +16,7 @@ def is_issued(chain: Sequence[x509.Certificate], authority: x509.Certificate, ti
         chain: the certificate, and any others that may lie between it and the authority. Whose they are proves nothing.
     """
     anything = ExtensionPolicy.permit_all()
-    issuers = anything.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, _demand_authority)
+    issuers = anything.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, _require_authority)
     policy = PolicyBuilder().store(Store([authority])).time(time)
     verifier = policy.extension_policies(ca_policy=issuers, ee_policy=anything).build_client_verifier()
     try:
@@ -26,6 +26,6 @@ def is_issued(chain: Sequence[x509.Certificate], authority: x509.Certificate, ti
     return True
 
 
-def _demand_authority(_policy: Policy, _certificate: x509.Certificate, constraints: x509.BasicConstraints) -> None:
+def _require_authority(_policy: Policy, _certificate: x509.Certificate, constraints: x509.BasicConstraints) -> None:
     if not constraints.ca:
         raise ValueError("it may not issue certificates")

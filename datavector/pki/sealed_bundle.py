@@ -28,11 +28,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from datavector.errors import ArtifactError, CertificateError
 from datavector.pki.certificate import (
     Bearer,
-    demand_current,
     identity_of,
     load_certificates,
     load_key,
     load_pair,
+    require_current,
     write_key,
 )
 from datavector.pki.chain import is_issued
@@ -165,7 +165,7 @@ def read_letter(path: Path, ca: Path) -> Letter:
         letter = Letter(
             path,
             chain[0].public_bytes(Encoding.PEM),
-            _demand_known(chain, ca),
+            _require_known(chain, ca),
             int(head["number"]),
             unpack_key(head["reply_to"]),
             int(head["answers"]),
@@ -184,7 +184,7 @@ def read_as_letter(path: Path, ca: Path) -> Letter:
         CertificateError: no authority knows it now, or its key can open nothing.
     """
     chain = load_certificates(path)
-    bearer, public = _demand_known(chain, ca), chain[0].public_key()
+    bearer, public = _require_known(chain, ca), chain[0].public_key()
     if not isinstance(public, ec.EllipticCurvePublicKey) or not isinstance(public.curve, ec.SECP256R1):
         raise CertificateError(
             "nothing can be sealed for this certificate, as its key is not of the kind P-256",
@@ -279,10 +279,10 @@ def _read(file: BinaryIO, size: int) -> bytes:
     return data
 
 
-def _demand_known(chain: Sequence[x509.Certificate], ca: Path) -> Bearer:
+def _require_known(chain: Sequence[x509.Certificate], ca: Path) -> Bearer:
     """Whose certificate the first one is. An authority must have issued it, itself or through the others."""
     now = datetime.now(UTC)
-    demand_current(chain[0], "the certificate behind this letter", now, renewal="have it written again with a new one")
+    require_current(chain[0], "the certificate behind this letter", now, renewal="have it written again with a new one")
     if not any(is_issued(chain, authority, now) for authority in load_certificates(ca)):
         raise CertificateError(
             f"the letter is signed by {chain[0].issuer.rfc4514_string()!r}, whom {ca.name} does not vouch for",

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from datavector.errors import CertificateError
-from datavector.pki.certificate import demand_name, load_key, write_key
+from datavector.pki.certificate import load_key, require_name, write_key
 from datavector.utils.fs import atomic_write, sha256_file
 
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
@@ -33,7 +33,7 @@ def make_request(folder: Path, hospital: str) -> Path:
     Returns:
         The request's path.
     """
-    demand_name(hospital)
+    require_name(hospital)
     path = folder / f"{hospital}.key"
     if path.exists():
         key = load_key(path)
@@ -47,7 +47,7 @@ def make_request(folder: Path, hospital: str) -> Path:
     return path.with_suffix(".csr")
 
 
-def demand_fingerprint(path: Path, fingerprint: str) -> None:
+def require_fingerprint(path: Path, fingerprint: str) -> None:
     """Raise CertificateError unless a request file has this SHA-256. Case, spaces and colons do not count."""
     expected = "".join(fingerprint.lower().replace(":", " ").split())
     if sha256_file(path) != expected:

@@ -19,7 +19,7 @@ from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import preprocess, soft_maximum
 from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
-from datavector.labels import ANY, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.release import PICTURE_PROBABILITIES, SHARES
 from datavector.release.onnx_graph import PIXELS, WEIGHT_PREFIX
 from datavector.release.onnx_session import onnx_logits, open_model
@@ -40,7 +40,7 @@ class ServedNetwork(nn.Module):
             batch is one case.
     """
 
-    def __init__(self, network: nn.Module, input: Input, classes: Classes = ANY) -> None:
+    def __init__(self, network: nn.Module, input: Input, classes: Classes = UNNAMED_CLASSES) -> None:
         super().__init__()
         self.network = network
         self.input = input
@@ -64,16 +64,16 @@ class ServedNetwork(nn.Module):
             pixels = (pixels * torch.tensor(LUMA).reshape(1, 3, 1, 1)).sum(dim=1, keepdim=True)
         pixels = self._scale(self._make_square(pixels)).expand(-1, 3, -1, -1)
         logits = self.network(preprocess(pixels, self.input))
-        if self.classes.several:
+        if self.classes.is_multilabel:
             logits = logits[:, 1::2] - logits[:, ::2]
-        if not self.classes.of_cases:
+        if not self.classes.is_case_level:
             return logits, self._probabilities(logits), pixels
         case = soft_maximum(logits)
         shares = (SHARPNESS * logits).softmax(dim=0)
         return case, self._probabilities(case), self._probabilities(logits), shares, pixels
 
     def _probabilities(self, logits: Tensor) -> Tensor:
-        return logits.sigmoid() if self.classes.several else logits.softmax(dim=1)
+        return logits.sigmoid() if self.classes.is_multilabel else logits.softmax(dim=1)
 
     def _to_greys(self, values: Tensor) -> Tensor:
         """Measured values, shape (batch, 1, height, width), to 0..255."""
@@ -108,7 +108,7 @@ class ServedNetwork(nn.Module):
 
 def outputs_of(classes: Classes) -> list[str]:
     """The names of a model's outputs, and of the pixels, which stay in the graph."""
-    return ["logits", "probabilities", *([PICTURE_PROBABILITIES, SHARES] if classes.of_cases else []), PIXELS]
+    return ["logits", "probabilities", *([PICTURE_PROBABILITIES, SHARES] if classes.is_case_level else []), PIXELS]
 
 
 def _percentile(ordered: Tensor, percentile: float) -> Tensor:
@@ -155,7 +155,7 @@ def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> P
     with atomic_write(path) as file:
         file.write(ir.to_proto(model).SerializeToString())
     try:
-        _demand_alike(served, path)
+        _require_alike(served, path)
     except BaseException:
         path.unlink()
         raise
@@ -223,7 +223,7 @@ def _refer_to_weights(model: ir.Model, base: BaseModel, weights: Sequence[ir.Val
         model.graph.register_initializer(value)
 
 
-def _demand_alike(served: ServedNetwork, graph: Path) -> None:
+def _require_alike(served: ServedNetwork, graph: Path) -> None:
     probes = draw_probes(served.input)
     expected = torch_logits(served, probes)
     parity = compare(expected, onnx_logits(open_model(graph), probes))

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from datavector.evaluation.roc import share
 from datavector.release.formatting import ALL, shown_points
-from datavector.utils.console import listed
+from datavector.utils.console import format_list
 
 MOST_ROWS = 120  # of hospitals, for all classes together
 MOST_CLASSES = 10  # that a hospital does not tell of, by name
@@ -27,7 +27,7 @@ def flows(classes: Sequence[str], hospitals: Figures) -> list[tuple[str, Mapping
 
 def _untold(classes: Sequence[str], score: Mapping[str, Any]) -> str:
     told = [bool(found and (found["patients"] or found.get("refused"))) for found in score["byClass"]]
-    return listed([label for label, is_told in zip(classes, told, strict=False) if not is_told], MOST_CLASSES)
+    return format_list([label for label, is_told in zip(classes, told, strict=False) if not is_told], MOST_CLASSES)
 
 
 def at_thresholds(classes: Sequence[str], figures: Figures, hospitals: Figures) -> list[tuple[str, Figures]]:

@@ -24,12 +24,12 @@ MAX_BATCH = 32  # images of one shape that Triton puts together
 def triton_config(classes: Classes, input: Input) -> str:
     """`config.pbtxt`; Triton takes the model's name from the folder's. It must not put cases together."""
     outputs = {"logits": "", "probabilities": ""}  # Triton adds the batch itself
-    if classes.of_cases:
+    if classes.is_case_level:
         outputs = {"logits": "1, ", "probabilities": "1, ", PICTURE_PROBABILITIES: "-1, ", SHARES: "-1, "}
     return render(
         Path(__file__).with_name("config.pbtxt"),
-        cases=classes.of_cases,
-        columns=len(classes.shown),
+        cases=classes.is_case_level,
+        columns=len(classes.output_names),
         measured=input.values == "measured",
         outputs=outputs,
         most=MAX_BATCH,

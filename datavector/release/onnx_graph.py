@@ -27,7 +27,7 @@ from datavector.release import UNFAMILIAR
 from datavector.release.onnx_session import open_model
 from datavector.release.ood import Familiar
 from datavector.utils.child_python import python_module
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 
 Seen = NDArray[np.uint8] | NDArray[np.float16]
 
@@ -211,7 +211,7 @@ def _make_graph(base: BaseModel) -> None:
             remedy=f"run `{_command(base)}` where the package torch is (pip install 'datavector[base]'); "
             "docs/upgrading-from-november.md says how in a cluster",
         )
-    say(f"makes {GRAPH} of the older base model {base.name}, once: that takes minutes")
+    print_line(f"makes {GRAPH} of the older base model {base.name}, once: that takes minutes")
     command = [*python_module("datavector"), "base", "graph", str(base.path)]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -21,9 +21,17 @@ from numpy.typing import NDArray
 from datavector.data import Record
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import SMALLEST_CLASS, People
-from datavector.labels import WITHOUT, Classes, Labels, count_images, encode, known, pairs
+from datavector.labels import (
+    NEGATIVE_PREFIX,
+    Classes,
+    Labels,
+    count_images,
+    encode_labels,
+    known_labels,
+    multilabel_classes,
+)
 from datavector.release import PRESENT
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.utils.fs import read_text, refuse_newer, write_json
 from datavector.utils.names import alike
 
@@ -56,7 +64,10 @@ class Frequencies:
     def count(cls, records: Sequence[Record], classes: Classes, place: str, base: str = "") -> Frequencies:
         """The frequencies of labelled images. A patient counts once for each class. Other labels are left out."""
         records = [record for record in records if {*classes}.issuperset(record.labels)]
-        labels, groups = encode([record.labels for record in records], classes), [record.group for record in records]
+        labels, groups = (
+            encode_labels([record.labels for record in records], classes),
+            [record.group for record in records],
+        )
         numbers = np.bincount(People.find(labels, groups).labels, minlength=len(classes))
         return cls(place, dict(zip(classes, numbers.tolist(), strict=True)), base)
 
@@ -67,10 +78,10 @@ class Frequencies:
         gets the total, rounded up to a multiple of `smallest_class`.
         """
         patients = {label: number if number >= smallest_class else 0 for label, number in self.patients.items()}
-        findings = [label for label in patients if f"{WITHOUT}{label}" in patients]
+        findings = [label for label in patients if f"{NEGATIVE_PREFIX}{label}" in patients]
         if 2 * len(findings) == len(patients):
             for finding in findings:
-                rare, common = sorted((finding, f"{WITHOUT}{finding}"), key=self.patients.__getitem__)
+                rare, common = sorted((finding, f"{NEGATIVE_PREFIX}{finding}"), key=self.patients.__getitem__)
                 total = self.patients[rare] + self.patients[common]
                 if patients[common] and not patients[rare]:
                     patients[common] = -(-total // smallest_class) * smallest_class
@@ -158,7 +169,7 @@ class Frequencies:
         """
         numbers = np.array([self.patients[label] for label in classes], dtype=np.float64)
         if besides is not None:
-            images, truth = known(besides)
+            images, truth = known_labels(besides)
             numbers = np.tile(numbers, (len(besides), 1))
             numbers[images, truth] = np.maximum(numbers[images, truth] - 1, 0)
         return np.sqrt(numbers + MORE)
@@ -174,12 +185,12 @@ class Frequencies:
         if answer["unfamiliar"]:
             return {**answer, "here": None}
         labels, given = list(answer["probabilities"]), np.array(list(answer["probabilities"].values()))
-        classes = pairs(labels) if "findings" in answer else Classes(labels)
-        if classes.several:
+        classes = multilabel_classes(labels) if "findings" in answer else Classes(labels)
+        if classes.is_multilabel:
             without, having = self.weights(classes).reshape(-1, 2).T
             shares = (given * having / (given * having + (1 - given) * without)).tolist()
             found = {
-                label: share if self.patients[label] or self.patients[f"{WITHOUT}{label}"] else None
+                label: share if self.patients[label] or self.patients[f"{NEGATIVE_PREFIX}{label}"] else None
                 for label, share in zip(labels, shares, strict=True)
             }
             named: dict[str, Any] = {"findings": [label for label, share in found.items() if (share or 0) >= PRESENT]}
@@ -187,8 +198,8 @@ class Frequencies:
             odds = given * self.weights(classes)
             found = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
             named = {"label": labels[odds.argmax()], "probability": found[labels[odds.argmax()]]}
-        number = count_images(np.array([self.patients[label] for label in classes]), classes.rivals)
-        patients = counted(number, "patient") if number else "too few patients to count"
+        number = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
+        patients = format_count(number, "patient") if number else "too few patients to count"
         return {**answer, "here": {**named, "probabilities": found, "of": f"{self.of} ({patients})"}}
 
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from datavector.evaluation.classification import in_percent
 from datavector.release.formatting import unit
 from datavector.release.prediction_outcomes import Outcome, at_lower_threshold, outcomes, share_found
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import alike
 
 FOUND = 0.8  # of the patients with that class: a model that finds a smaller share is not praised
@@ -47,7 +47,7 @@ def headline(release: Mapping[str, Any]) -> Headline:
         return Headline("bad", f"Nobody knows whether it finds {critical}", told)
     beside = _beside_always(release)
     absent = [each.label for each in known if not each.patients]
-    untried = f"Nobody, or too few to tell, had {listed(absent, 5)}. " if absent else ""
+    untried = f"Nobody, or too few to tell, had {format_list(absent, 5)}. " if absent else ""
     is_found = share_found(chosen) >= FOUND
     kind = "good" if is_external and is_found and not beside and not absent else "warn"
     text = f"{_with_threshold(release, chosen)}{whose} {beside}{untried}{ADVICE}"
@@ -58,7 +58,7 @@ def _whom_it_finds(one: Outcome, *, is_worst: bool) -> str:
     missed = f"and misses {one.missed or 'none'}"
     if one.refused:
         missed = f"misses {one.missed or 'none'}, and gives {one.refused} no answer"
-    told = f"f {counted(one.patients, 'patient')} with {one.label} it finds {one.found or 'none'}"
+    told = f"f {format_count(one.patients, 'patient')} with {one.label} it finds {one.found or 'none'}"
     return f"{'At its worst, o' if is_worst else 'O'}{told}{',' if one.refused else ''} {missed}"
 
 
@@ -82,13 +82,13 @@ def _who_tried(release: Mapping[str, Any], label: str) -> tuple[str, bool]:
     evaluation: Mapping[str, Any] = release["evaluation"]
     hospitals: Mapping[str, Any] = evaluation.get("hospitals") or {}
     if not hospitals:
-        images = counted(evaluation["site"]["images"], f"held-out {unit(release)}")
+        images = format_count(evaluation["site"]["images"], f"held-out {unit(release)}")
         return f"These are {images} of the aggregation site, which merged it. No hospital has tried it yet.", False
     outside = [name for name, score in sorted(hospitals.items()) if score["external"]]
     by_patient = all(each.get("byPatient", True) for each in hospitals.values())  # old agents count images
     of = ("held-out patient", "") if by_patient else ("held-out patient or image", "held-out patients or images")
     patients = evaluation["all"]["images"] + sum(score.get("refused") or 0 for score in hospitals.values())
-    tried = f"It was tried on {counted(patients, *of)} of {listed(sorted(hospitals), 5)}."
+    tried = f"It was tried on {format_count(patients, *of)} of {format_list(sorted(hospitals), 5)}."
     if not outside:
         return f"{tried} Others of their patients taught it, and no hospital outside has tried it.", False
     place = release["classes"].index(label)
@@ -96,7 +96,7 @@ def _who_tried(release: Mapping[str, Any], label: str) -> tuple[str, bool]:
     found = sum(each["recognised"] for each in there if each["patients"])
     patients = sum((each["patients"] or 0) + (each.get("refused") or 0) for each in there)
     its = f" Of {patients} with {label} there it finds {found}." if patients else ""
-    return f"{tried} Nothing of {listed(outside, 5)} is in it.{its}", True
+    return f"{tried} Nothing of {format_list(outside, 5)} is in it.{its}", True
 
 
 def _beside_always(release: Mapping[str, Any]) -> str:

@@ -82,7 +82,7 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         ) from None
     except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
         raise _refused(path, f"cannot be read ({type(error).__name__}: {error})") from error
-    _demand_signer(chain, authorities, path, ca)
+    _require_signer(chain, authorities, path, ca)
     public = chain[0].public_key()
     try:
         if not isinstance(public, ec.EllipticCurvePublicKey):
@@ -97,7 +97,7 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         raise _refused(path, "was altered, or signs something else") from error
 
 
-def _demand_signer(chain: list[x509.Certificate], authorities: list[x509.Certificate], path: Path, ca: Path) -> None:
+def _require_signer(chain: list[x509.Certificate], authorities: list[x509.Certificate], path: Path, ca: Path) -> None:
     """The signer's certificate must be of a trusted authority, and for releases.
 
     Nothing proves when a signature was made. So it still counts after the certificate has expired: the chain is checked

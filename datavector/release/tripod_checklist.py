@@ -16,7 +16,7 @@ from datavector.evaluation.roc import percentages
 from datavector.release.formatting import places, shown_points, unit
 from datavector.release.lineage import figures_by_class, known_findings, origin_of, taught_by, weighed
 from datavector.release.report_summary import headline
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 
 MANY = 25  # classes, hospitals or groups that an item names
 MISSING = "not stated"
@@ -40,7 +40,11 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     about, evaluation, base = release.get("about", {}), release["evaluation"], release["base"]
     hospitals, classes = taught_by(release["inputs"]), release["classes"]
     kind, what = "finding" if release.get("several") else "class", unit(release)
-    yield "1", "Title", f"An image classifier (neural network) for {listed(classes, MANY)}: development and evaluation"
+    yield (
+        "1",
+        "Title",
+        f"An image classifier (neural network) for {format_list(classes, MANY)}: development and evaluation",
+    )
     yield "3a", "Step of care", about.get("care", MISSING)
     yield (
         "3b",
@@ -48,12 +52,18 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
         about.get("purpose") or "Nobody has said it. Do not use the model before somebody has",
     )
     yield "3c", "Known inequalities", about.get("inequalities", MISSING)
-    sources = [f"{each['hospital']} ({counted(each['sampleCount'], f'training {what}')})" for each in hospitals]
+    sources = [f"{each['hospital']} ({format_count(each['sampleCount'], f'training {what}')})" for each in hospitals]
     if own := release.get("siteImages"):
-        sources.append(f"the aggregation site ({counted(own, what)}; whose they are: {about.get('site', MISSING)})")
-    yield "5a", "Sources of data", f"{listed(sources, MANY)}; pretrained weights: {str(origin_of(base)) or MISSING}"
+        sources.append(
+            f"the aggregation site ({format_count(own, what)}; whose they are: {about.get('site', MISSING)})"
+        )
+    yield (
+        "5a",
+        "Sources of data",
+        f"{format_list(sources, MANY)}; pretrained weights: {str(origin_of(base)) or MISSING}",
+    )
     if alone := [each.finding for each in known_findings(release) if each.alone]:
-        yield "5a", "Findings that one hospital alone knows", listed(alone, MANY)
+        yield "5a", "Findings that one hospital alone knows", format_list(alone, MANY)
     yield "5b", "Dates", _said(release, "period")
     yield "6a, 6b", "Setting and eligibility", _said(release, "patients")
     yield "7", "Preparation of the images", f"The model sees {Input.parse(release['input'])}, within its own graph"
@@ -68,7 +78,7 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield "11", "Missing data", _missing(release)
     told = evaluation["hospitals"]
     touched = [name for name, score in told.items() if score.get("untouched") is False]
-    kept = f"; those of {listed(touched, MANY)} had a part in training, too" if touched else ""
+    kept = f"; those of {format_list(touched, MANY)} had a part in training, too" if touched else ""
     yield "12a", "Partition", f"Hospitals try the model on patients who never teach one, chosen once and for good{kept}"
     parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
     method = f"{release['method']['name']} ({parameters or 'defaults'})"
@@ -78,7 +88,7 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     interval = f"{usual}, from four hospitals on; each counts alike" if "rest" in evaluation else older
     yield "12d", "Differences between hospitals", interval
     by_image = [name for name, score in told.items() if score.get("byPatient") is False]
-    whom = f"by patient{f', at {listed(by_image, MANY)} by image' if by_image else ''}"
+    whom = f"by patient{f', at {format_list(by_image, MANY)} by image' if by_image else ''}"
     yield (
         "12e",
         "Measures",
@@ -95,7 +105,7 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield "14", "Fairness", "No correction; figures by sex, age and device are under 23a, where hospitals know them"
     yield "15", "Output", f"A probability for each {kind}. Thresholds: {_thresholds(release)}"
     new = [name for name, score in told.items() if score["external"]]
-    yield "16", "External validation", f"It has learnt nothing at {listed(new, MANY)}" if new else "none yet"
+    yield "16", "External validation", f"It has learnt nothing at {format_list(new, MANY)}" if new else "none yet"
     yield "17", "Ethics approval", _said(release, "ethics")
     yield "18a, 18b", "Funding and conflicts of interest", about.get("funding", MISSING)
     yield "18c, 18d", "Protocol and registration", about.get("protocol", MISSING)
@@ -106,7 +116,7 @@ def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield "23a", f"Performance by {kind}", _by_class(release)
     if groups := evaluation.get("groups"):
         told = [f"{each['value']} ({each['trait']}) {percentages(each['auroc'])}" for each in groups]
-        yield "23a", "AUROC by group of patients", listed(told, MANY)
+        yield "23a", "AUROC by group of patients", format_list(told, MANY)
     yield "23b", "Performance by hospital", _by_place(evaluation)
     yield "25", "In short", ". ".join(headline(release)[1:])
     notices = "The output `unfamiliar` is 1 or more for many of them, but not for all"
@@ -132,7 +142,7 @@ def _sizes(evaluation: Mapping[str, Any]) -> str:
         f"({flow['taught']} had a part in training, {flow['counted']} are in its figures)"
         for name, flow in flows
     ]
-    return f"No size was calculated beforehand{'. Rounded up, ' if told else ''}{listed(told, MANY)}"
+    return f"No size was calculated beforehand{'. Rounded up, ' if told else ''}{format_list(told, MANY)}"
 
 
 def _missing(release: Mapping[str, Any]) -> str:
@@ -147,9 +157,9 @@ def _missing(release: Mapping[str, Any]) -> str:
         texts.append(f"Where such patients are enough together, they count as another diagnosis: {rest['patients']} do")
     if any(out.values()):
         left = [f"{name} {number}" for name, number in out.items() if number]
-        texts.append(f"Held-out patients in no figure, for either reason, rounded up: {listed(left, MANY)}")
+        texts.append(f"Held-out patients in no figure, for either reason, rounded up: {format_list(left, MANY)}")
     if older := [name for name in hospitals if name not in out]:
-        texts.append(f"Not told how many are left out: {listed(older, MANY)}")
+        texts.append(f"Not told how many are left out: {format_list(older, MANY)}")
     return ". ".join(texts)
 
 
@@ -159,7 +169,7 @@ def _said(release: Mapping[str, Any], question: str) -> str:
     answers = {name: score.get("about", {}).get(question, MISSING) for name, score in told.items()}
     if own := release.get("about", {}).get(question):
         answers = {"all": own, **answers}
-    return listed([f"{name}: {answer}" for name, answer in answers.items()], MANY) or MISSING
+    return format_list([f"{name}: {answer}" for name, answer in answers.items()], MANY) or MISSING
 
 
 def _head(head: Mapping[str, Any]) -> str:
@@ -179,11 +189,11 @@ def _thresholds(release: Mapping[str, Any]) -> str:
         for label, each in figures_by_class(release).items()
         for name, point in shown_points(each["points"]).items()
     ]
-    return listed(found, 2 * MANY) or "none yet, as too few patients have tried it"
+    return format_list(found, 2 * MANY) or "none yet, as too few patients have tried it"
 
 
 def _patients(evaluation: Mapping[str, Any]) -> str:
-    return listed([f"{name}: {score['images']}" for name, score in places(evaluation)], MANY) or "none yet"
+    return format_list([f"{name}: {score['images']}" for name, score in places(evaluation)], MANY) or "none yet"
 
 
 def _by_class(release: Mapping[str, Any]) -> str:
@@ -191,7 +201,7 @@ def _by_class(release: Mapping[str, Any]) -> str:
         f"{label}: AUROC {percentages(each['auroc'])}, {each['patients']} patients"
         for label, each in figures_by_class(release).items()
     ]
-    return listed(told, MANY) or "none yet"
+    return format_list(told, MANY) or "none yet"
 
 
 def _by_place(evaluation: Mapping[str, Any]) -> str:
@@ -199,4 +209,4 @@ def _by_place(evaluation: Mapping[str, Any]) -> str:
         f"{name}: {in_percent(score['balancedAccuracy'], score['balancedMargin'])}"
         for name, score in places(evaluation)
     ]
-    return f"Balanced accuracy. {listed(told, MANY)}" if told else "none yet"
+    return f"Balanced accuracy. {format_list(told, MANY)}" if told else "none yet"

@@ -27,7 +27,7 @@ from datavector.serving.v2_protocol import (
     statistics,
     wanted_outputs,
 )
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 
 INFERENCE = "inference.GRPCInferenceService"
 CALLS = (
@@ -70,7 +70,7 @@ async def start_grpc(
     except RuntimeError as error:
         raise UsageError(f"{address} cannot be listened on", remedy="give a free HOST:PORT with --grpc") from error
     await server.start()
-    say(f"gRPC on {address.rpartition(':')[0]}:{port}")
+    print_line(f"gRPC on {address.rpartition(':')[0]}:{port}")
     return server
 
 

@@ -40,7 +40,7 @@ from datavector.serving.v2_protocol import (
     statistics,
     write_answer,
 )
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 
 GZIP_OR_ZLIB = 32  # has zlib find out which of them it is
 SEND = "send an image file, as `curl --data-binary @image.jpg` does"
@@ -96,11 +96,11 @@ class Handlers:
         frame = read_number(request.query_params.get("frame"), "frame is the number of a picture in the file, from 1")
         files, name = await read_files(request, self._largest), request.path_params.get("name", "")
         served = self._models.find(name)
-        if not served.model.classes.of_cases:
+        if not served.model.classes.is_case_level:
             said = await self._models.classify(files[0].content, name, frame)
             if wants_dicom(request):
                 return await in_thread(write_dicom, files[:1], said, served.model.input, frame)
-            others = f"{counted(len(files) - 1, 'file')} left out: this model looks at one picture."
+            others = f"{format_count(len(files) - 1, 'file')} left out: this model looks at one picture."
             return LineResponse({**said, "left_out": [others]} if len(files) > 1 else said)
         if frame:
             raise HTTPException(400, f"{served.name} answers about a whole case; leave the frame out")

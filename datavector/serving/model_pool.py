@@ -28,7 +28,7 @@ from datavector.release.prevalence import Frequencies
 from datavector.serving.memory_budget import DECODED, Memory, how_many_together, in_thread, needed_for
 from datavector.serving.metrics import IMAGES, MODEL_SECONDS
 from datavector.serving.request_files import Sent, as_file, as_files, unpack
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.names import called
 
@@ -136,7 +136,7 @@ class Served:
 
     def _together(self, images: NDArray[Any]) -> int:
         """The number of images that the model may answer at once: those of a case, and no others."""
-        if self.model.classes.of_cases:
+        if self.model.classes.is_case_level:
             return len(images)
         return how_many_together(images.shape[1], images.shape[2], self.model.input)
 
@@ -294,7 +294,7 @@ class Models:
         A model that looks at single pictures is asked about up to MOST_SINGLE, taken evenly.
         """
         served = self.find(settings.model)
-        model, of_cases = served.model, served.model.classes.of_cases
+        model, of_cases = served.model, served.model.classes.is_case_level
         came = len(await in_thread(lambda: [*study.iterdir()]))
         async with self._opening:
             classes = model.classes if of_cases else Classes(model.labels, pictures=MOST_SINGLE)
@@ -317,11 +317,11 @@ class Models:
             asked.append(Asked({**said, "left_out": case.left_out}, case.pictures))
         if not asked:
             raise errors[0]
-        notes = [f"{counted(came, 'file')} had come when the model was asked."]
+        notes = [f"{format_count(came, 'file')} had come when the model was asked."]
         if not of_cases:
             notes += found.notes
         if errors:
-            notes += [f"{counted(len(errors), 'picture')} left out, which cannot be read."]
+            notes += [f"{format_count(len(errors), 'picture')} left out, which cannot be read."]
         last = asked[-1].said
         asked[-1] = asked[-1]._replace(said={**last, "left_out": [*last["left_out"], *notes]})
         decoded = sum(len(answer.pictures) for answer in asked)
@@ -338,7 +338,7 @@ class Models:
     async def ask(self, served: Served, images: NDArray[Any]) -> Outputs:
         """As `Served.ask`. Many or large images wait until there is memory for them."""
         many, height, width = images.shape[:3]
-        model, of_cases = served.model, served.model.classes.of_cases
+        model, of_cases = served.model, served.model.classes.is_case_level
         if of_cases and many > model.pictures:
             raise UsageError(
                 f"a case may have {model.pictures} pictures, and {many} came",
@@ -379,7 +379,9 @@ def _odd(files: Collection[Path]) -> list[str]:
     odd = [path for path in files if not (path.suffix or is_dicom(path))]
     if not odd or len(files) == 1:
         return []
-    return [f"{counted(len(odd), 'file is', 'files are')} no picture that can be read, the first {called(odd[0])}."]
+    return [
+        f"{format_count(len(odd), 'file is', 'files are')} no picture that can be read, the first {called(odd[0])}."
+    ]
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from datavector.release.prevalence import Frequencies
 from datavector.serving.metrics import CONFIRMED, LOOKED
 from datavector.serving.model_pool import Models, Served
 from datavector.serving.status_overview import OVERVIEW, read_usual
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 
 FOLLOW_SECONDS = 0.5
 REFUSED_SECONDS = 30  # until a refused release is read again, unless it is signed anew
@@ -122,9 +122,9 @@ class Folder:
             note = f", but does not say what is probable here: {error}"
         self._held[link] = release, Served(name, release.folder, model, here)
         models.take_over(self._held[link][1])
-        say(f"{model.version} {model.runtime.description}")
+        print_line(f"{model.version} {model.runtime.description}")
         version = model.version  # a callback that held the model would keep it in memory after its end
-        model.runtime.on_fallback = lambda description: say(f"{version} {description}")
+        model.runtime.on_fallback = lambda description: print_line(f"{version} {description}")
         self._say(link, f"{name}: {model.version} answers{note}")
 
     def _end(self, link: str, models: Models, reason: str) -> None:
@@ -164,5 +164,5 @@ class Folder:
 
     def _say(self, link: str, text: str) -> None:
         if self._said.get(link) != text:
-            say(text)
+            print_line(text)
         self._said[link] = text

@@ -32,7 +32,7 @@ from datavector.serving.middleware import ClientConnection
 from datavector.serving.model_pool import Models
 from datavector.serving.release_watcher import FOLLOW_SECONDS, Folder
 from datavector.serving.status_overview import LONGEST_SILENCE
-from datavector.utils.console import say
+from datavector.utils.console import print_line
 from datavector.utils.prometheus import serve_metrics
 
 GRACE_SECONDS = 20  # for requests that are being answered
@@ -93,12 +93,12 @@ def run(
         source.mkdir(parents=True, exist_ok=True)
     give_back_at_once()
     asyncio.run(_serve(source, options, pages, beside, also))
-    say("stopped")
+    print_line("stopped")
 
 
 async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[str], also: Sequence[Also]) -> None:
     _allow_connections()
-    _demand_hosts(options)
+    _require_hosts(options)
     warn_of_others(options)
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _certificate(options)
@@ -117,7 +117,7 @@ async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[
     if server.should_exit:
         return
     if not beside:
-        _demand_word(source, models.confirmed, options.at_most)
+        _require_word(source, models.confirmed, options.at_most)
     rpc = None
     if options.grpc:
         from datavector.serving.grpc_service import start_grpc  # its messages take a second to import
@@ -134,7 +134,7 @@ async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[
                     wrong = ""
                 except CertificateError as error:
                     if str(error) != wrong:
-                        say(f"the certificate before stays in use: {error}")
+                        print_line(f"the certificate before stays in use: {error}")
                     wrong = str(error)
             await asyncio.sleep(FOLLOW_SECONDS)
 
@@ -143,7 +143,7 @@ async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[
         asyncio.create_task(each)
         for each in (follow(), *([_keep(beside)] if beside else []), *(work(models) for work in also))
     ]
-    say(
+    print_line(
         f"listening on {'https' if certificate else 'http'}://{options.listen.rpartition(':')[0]}:{listening.getsockname()[1]}"
     )
     await asyncio.wait([serving, *others], return_when=asyncio.FIRST_COMPLETED)
@@ -197,7 +197,7 @@ def _configuration(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Con
     return found
 
 
-def _demand_word(source: Path, confirmed: datetime | None, at_most: float) -> None:
+def _require_word(source: Path, confirmed: datetime | None, at_most: float) -> None:
     """Warns if nobody seems to keep a folder up to date. With a limit, refuses a release of which nobody ever hears."""
     if confirmed is None and at_most and (source / MODEL).is_file():
         raise UsageError(
@@ -210,7 +210,9 @@ def _demand_word(source: Path, confirmed: datetime | None, at_most: float) -> No
             if confirmed
             else (f"nothing says whether {source} still counts")
         )
-        say(f"warning: {last}; a revoked release goes on answering unless `release fetch --watch` keeps the folder")
+        print_line(
+            f"warning: {last}; a revoked release goes on answering unless `release fetch --watch` keeps the folder"
+        )
 
 
 def _certificate(options: Options) -> Certificate | None:
@@ -221,7 +223,7 @@ def _certificate(options: Options) -> Certificate | None:
     return None
 
 
-def _demand_hosts(options: Options) -> None:
+def _require_hosts(options: Options) -> None:
     """Refuses an address without a host, which would mean all networks."""
     for address in (options.listen, options.grpc):
         if address and not address.rpartition(":")[0]:
@@ -246,9 +248,11 @@ def warn_of_others(options: Options) -> None:
         if not address or is_own(address):
             continue
         if not options.certificate:
-            say(f"warning: images and tokens can be read on their way to {address}; give --certificate and --key")
+            print_line(
+                f"warning: images and tokens can be read on their way to {address}; give --certificate and --key"
+            )
         if not options.tokens:
-            say(f"warning: everybody who reaches {address} may ask the models; give --token FILE")
+            print_line(f"warning: everybody who reaches {address} may ask the models; give --token FILE")
 
 
 def _allow_connections() -> None:
@@ -264,7 +268,7 @@ def _allow_connections() -> None:
             loop.default_exception_handler(context)
         elif loop.time() > said + SAY_AGAIN_SECONDS:
             said = loop.time()
-            say(f"too many connections are open, and new ones wait; allow more than {most} open files")
+            print_line(f"too many connections are open, and new ones wait; allow more than {most} open files")
 
     asyncio.get_running_loop().set_exception_handler(explain)
 

@@ -77,7 +77,7 @@ async def show_decisive(models: Models, served: Served, study: Study, *, where: 
 
 
 async def _ask_where(models: Models, served: Served, case: Case, place: int, best: int) -> Parts:
-    image, of_cases = case.images[place], served.model.classes.of_cases
+    image, of_cases = case.images[place], served.model.classes.is_case_level
     images = np.concatenate([image[None], cover(image)])
     together = served.model.pictures if of_cases else len(images)
     scores = []

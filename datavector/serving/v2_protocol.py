@@ -69,7 +69,7 @@ def describe(name: str, model: Model) -> dict[str, Any]:
 
 def configure(name: str, model: Model) -> dict[str, Any]:
     """A model's configuration, as Triton tells it. Sizes leave the batch out, but those of cases, which have none."""
-    told, of_cases = describe(name, model), model.classes.of_cases
+    told, of_cases = describe(name, model), model.classes.is_case_level
     tensors = {
         kind: [
             {"name": each["name"], "data_type": f"TYPE_{each['datatype']}", "dims": each["shape"][not of_cases :]}
@@ -107,7 +107,7 @@ def statistics(models: Models, name: str = "", version: str = "") -> list[dict[s
 
 def _rows(output: str, model: Model) -> int:
     """The number of an output's rows: 1 for what is said of a case, else -1 for one for each image."""
-    return 1 if model.classes.of_cases and output in OUTPUTS else -1
+    return 1 if model.classes.is_case_level and output in OUTPUTS else -1
 
 
 def _columns(output: str, model: Model) -> Sequence[str]:

@@ -85,7 +85,7 @@ class Web:
     async def _classify(self, files: Sequence[Sent], name: str, frame: int, *, where: bool) -> Mapping[str, Any]:
         """The answer of a model, with the pictures that are `shown`; that about a case with the `shares` of all."""
         served = self._models.find(name)
-        if served.model.classes.of_cases:
+        if served.model.classes.is_case_level:
             if frame:
                 raise HTTPException(400, f"{served.name} looks at all pictures: leave the number of one out.")
             study = await self._models.study(served, files, self._largest)
@@ -122,7 +122,7 @@ class Web:
             overview=overview,
             names=sorted({*overview.reasons, *served, *self._models.ended}),
             served={name: each.version for name, each in served.items()},
-            of_cases=[each.model.classes.of_cases for each in served.values()],
+            of_cases=[each.model.classes.is_case_level for each in served.values()],
             ended=self._models.ended,
             reached={version.name: version.reached for version in overview.versions},
             reports=self._reports(overview),

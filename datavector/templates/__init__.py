@@ -19,7 +19,7 @@ from markupsafe import Markup
 from numpy.typing import NDArray
 from PIL import Image
 
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 
 
 class Script(NamedTuple):
@@ -48,7 +48,7 @@ def render(template: Path, **values: object) -> str:
         lstrip_blocks=True,
         keep_trailing_newline=True,
     )
-    environment.filters |= {"counted": counted, "listed": listed, "percent": percent, "escaped": escaped}
+    environment.filters |= {"counted": format_count, "listed": format_list, "percent": percent, "escaped": escaped}
     return environment.get_template(template.name).render(values)
 
 

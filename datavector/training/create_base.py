@@ -11,11 +11,11 @@ from datavector.artifacts.base_model import BASE_3, BASE_4, BASE_5, BASE_6, BASE
 from datavector.backbones.factory import Network, build, create_base
 from datavector.data import Table, means_nothing
 from datavector.errors import UsageError
-from datavector.labels import JOINED, Classes, pairs
+from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.release.export import OPSET, write_graph
 from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import read_labelled, read_lesson, teach, teaching_settings
-from datavector.utils.console import counted, progress, say
+from datavector.utils.console import format_count, print_line, progress
 from datavector.utils.fs import read_text
 
 
@@ -59,28 +59,32 @@ def _taught(
 ) -> BaseModel:
     with progress("decoding images") as show:
         lesson = read_lesson(images, table, untaught.input, progress=show)
-    taught = counted(len(lesson.teaching), untaught.classes.unit)
-    say(f"teaching the base model with {taught}; {len(lesson.held_out)} are held out")
+    taught = format_count(len(lesson.teaching), untaught.classes.unit)
+    print_line(f"teaching the base model with {taught}; {len(lesson.held_out)} are held out")
 
     with progress("teaching") as show:
         base = teach(untaught, lesson, output, settings=settings, folder=folder / "training", on_step=show)
     found = base.taught["held_out"]
-    say(f"it recognises {found['accuracy']:.1%} of those held out (balanced accuracy {found['balanced_accuracy']:.1%})")
+    print_line(
+        f"it recognises {found['accuracy']:.1%} of those held out (balanced accuracy {found['balanced_accuracy']:.1%})"
+    )
     return base
 
 
 def _classes(file: Path | None, images: Path | None, table: Table) -> Classes:
     """The classes of the file, or else the labels of the images. Checks both before anything is written."""
     classes = Classes(
-        read_classes(file) if file is not None else (), several=table.classes.several, pictures=table.classes.pictures
+        read_classes(file) if file is not None else (),
+        is_multilabel=table.classes.is_multilabel,
+        pictures=table.classes.pictures,
     )
-    if classes and classes.several:
-        if wrong := [each for each in classes if means_nothing(each) or JOINED in each]:
+    if classes and classes.is_multilabel:
+        if wrong := [each for each in classes if means_nothing(each) or LABEL_SEPARATOR in each]:
             raise UsageError(
                 f"{file} names {wrong[0]!r}, which is no finding of its own",
                 remedy="give one finding a line; an image without any needs none",
             )
-        classes = pairs(classes, pictures=classes.pictures)
+        classes = multilabel_classes(classes, pictures=classes.pictures)
     if images is not None:
         labelled = read_labelled(images, replace(table, classes=classes))
         return classes or labelled.present

@@ -19,7 +19,7 @@ from datavector.errors import Interrupted
 from datavector.head.linear import Layer
 from datavector.head.ridge import solvable, sum_features
 from datavector.labels import UNKNOWN, Labels
-from datavector.training.inference import BATCHES, ask
+from datavector.training.inference import BATCHES, run_inference
 from datavector.training.trainer import be_deterministic
 from datavector.utils.console import Progress
 
@@ -62,7 +62,7 @@ def fit_starting_head(
     for done, batch in enumerate(batches, start=1):
         if stop.is_set():
             raise Interrupted("training stopped before its first epoch", remedy="start it again to go on")
-        features.append(ask(network, base, images[batch], device=device).features)
+        features.append(run_inference(network, base, images[batch], device=device).features)
         on_step(done, len(batches))
     head = solve_starting_head(base, torch.cat(features).numpy(), labels[chosen].numpy())
     return {name: torch.from_numpy(tensor) for name, tensor in head.items()}
@@ -81,6 +81,6 @@ def solve_starting_head(base: BaseModel, features: FloatArray, labels: Labels) -
     if base.start is None and not base.taught:  # the base model's head is random
         head = Layer(np.zeros_like(head.weight), np.zeros_like(head.bias), base.classes)
     statistics = sum_features(features, labels, len(base.classes))
-    if solvable(statistics, base.classes.rivals):
+    if solvable(statistics, base.classes.softmax_size):
         head = head.solved(statistics, strength=RIDGE)
     return {name: base.recipe.head_scale * tensor for name, tensor in head.tensors(base).items()}

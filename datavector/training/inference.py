@@ -45,7 +45,7 @@ class Answers:
 
 @in_words()
 @torch.inference_mode()
-def ask(
+def run_inference(
     network: nn.Module,
     base: BaseModel,
     images: torch.Tensor,
@@ -71,7 +71,7 @@ def ask(
         for part in torch.split(images, batch or BATCHES[torch.device(device).type]) if len(images) else ():
             logits.append(network(preprocess(part.to(device), base.input)).float().cpu())
     found = torch.cat(logits)
-    joined = torch.from_numpy(join_logits(found.numpy(), sizes, several=base.classes.several))
+    joined = torch.from_numpy(join_logits(found.numpy(), sizes, several=base.classes.is_multilabel))
     return Answers(joined, torch.cat(features), found)
 
 

@@ -22,13 +22,13 @@ from datavector.backbones.factory import build, load_file
 from datavector.data import Decoded
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
-from datavector.labels import FEWEST_TO_TEACH, known, teaching
+from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, embed
 from datavector.training.device import choose_device, count_processes, give_back_memory, in_words, precision_of
 from datavector.training.disk_usage import FROZEN, RESULT
 from datavector.training.distributed import fit_together
 from datavector.training.head_init import choose_images, fit_starting_head
-from datavector.training.inference import ask, renew_statistics
+from datavector.training.inference import renew_statistics, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
     BEST,
@@ -40,7 +40,7 @@ from datavector.training.trainer import (
     fit,
     write_weights,
 )
-from datavector.utils.console import Progress, say
+from datavector.utils.console import Progress, print_line
 from datavector.utils.fs import sha256_file, write_json
 
 TUNED = "tuned.safetensors"
@@ -78,7 +78,7 @@ def train(
     settings: TrainSettings,
     folder: Path,
     *,
-    fewest: int = FEWEST_TO_TEACH,
+    fewest: int = MIN_TRAINING_IMAGES,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
     on_step: Progress = lambda _done, _all: None,
     stop: threading.Event | None = None,
@@ -100,15 +100,15 @@ def train(
     device = choose_device(settings.device)
     processes = min(count_processes(settings, device), len(train_set) // 2)
     if settings.learning_rate > base.recipe.max_learning_rate:
-        say(
+        print_line(
             f"training.learning_rate is {settings.learning_rate:g}, above the limit of the base model {base.name}: "
             f"training with {base.recipe.max_learning_rate:g}; remove the setting for its {base.recipe.learning_rate:g}"
         )
     min_steps = settings.min_steps(base.recipe)
     settings = settings.complete(base.recipe).model_copy(update={"processes": processes})
-    settings = settings.of_cases() if base.classes.of_cases else settings
+    settings = settings.of_cases() if base.classes.is_case_level else settings
     images = train_set.images
-    labels = torch.from_numpy(teaching(train_set.labels.numpy(), len(base.classes), fewest))
+    labels = torch.from_numpy(mask_rare_classes(train_set.labels.numpy(), len(base.classes), fewest))
     validation = (val_set.images, val_set.labels) if val_set else (images[:0], labels[:0])
     sizes = train_set.sizes, val_set.sizes if val_set else ()
     job = Job(base, images, labels, *validation, settings, folder, *sizes, min_steps=min_steps)
@@ -158,11 +158,11 @@ def _finish(job: Job, key: str, state: TrainingState, device: torch.device) -> T
     renew_statistics(network, job.base, job.images, device=device)
     (job.folder / RESULT).unlink(missing_ok=True)  # of an earlier training, with other weights
     write_weights(job.folder / TUNED, job.base, network)
-    answers = ask(network, job.base, job.val_images, sizes=job.val_sizes, device=device)
+    answers = run_inference(network, job.base, job.val_images, sizes=job.val_sizes, device=device)
     content = {
         "key": key,
         "epoch": state.best,
-        "images": len(np.unique(known(job.labels.numpy())[0])),
+        "images": len(np.unique(known_labels(job.labels.numpy())[0])),
         "validation": answers.confusion(job.val_labels).tolist(),
         "history": state.history,
         "weights_sha256": sha256_file(job.folder / TUNED),
@@ -187,7 +187,7 @@ def _finished(job: Job, key: str) -> TrainResult | None:
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, WrongLayout) as error:
-        say(f"training again, as the last result is damaged ({error})")
+        print_line(f"training again, as the last result is damaged ({error})")
         return None
 
 

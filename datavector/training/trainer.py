@@ -31,10 +31,10 @@ from datavector.backbones.factory import build, export_tensors, preprocess, soft
 from datavector.case_pooling import Sizes
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
-from datavector.labels import UNKNOWN, count_labels, only
+from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import change, draw, seed_from
 from datavector.training.device import in_words, precision_of, send
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import Schedule, learning_rate, parameter_groups
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import Progress
@@ -347,7 +347,7 @@ def _of_cases(logits: torch.Tensor, sizes: Sizes, base: BaseModel) -> torch.Tens
     """The logits of cases from those of their pictures, or the logits as they are if each image has its own label."""
     if not sizes:
         return logits
-    if base.classes.several:  # what counts is the difference between "there" and "not there"
+    if base.classes.is_multilabel:  # what counts is the difference between "there" and "not there"
         logits = logits - logits[:, ::2].repeat_interleave(2, dim=1)
     return torch.cat([soft_maximum(each) for each in torch.split(logits, list(sizes))])
 
@@ -400,10 +400,10 @@ def _validate(
     first, last = (len(job.val_labels) * rank // team.world for rank in (team.rank, team.rank + 1))
     images = job.val_images[sum(sizes[:first]) : sum(sizes[:last])] if sizes else job.val_images[first:last]
     with torch.autocast(team.device.type, precision, enabled=precision is not torch.float32):
-        answers = ask(network, job.base, images, sizes=sizes[first:last], device=team.device)
+        answers = run_inference(network, job.base, images, sizes=sizes[first:last], device=team.device)
     answers = replace(answers, logits=team.join(answers.logits, first, len(job.val_labels)))
     taught = count_labels(job.labels.numpy(), classes) > 0
-    loss = loss_of(answers.logits + log_prior.cpu(), torch.from_numpy(only(job.val_labels.numpy(), taught)))
+    loss = loss_of(answers.logits + log_prior.cpu(), torch.from_numpy(keep_classes(job.val_labels.numpy(), taught)))
     return answers.confusion(job.val_labels), float(loss)
 
 

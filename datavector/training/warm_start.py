@@ -19,8 +19,8 @@ from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
 from datavector.head.linear import Layer, apart, features_by_label, labels_apart
 from datavector.head.ridge import sum_values
-from datavector.labels import FEWEST_TO_TEACH, known
-from datavector.training.inference import ask
+from datavector.labels import MIN_TRAINING_IMAGES, known_labels
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import Progress
@@ -86,16 +86,16 @@ def teach(
     """
     fewest = 1  # a head of random weights knows no class yet, so that each image teaches
     if untaught.trained:
-        untaught, fewest = _with_head(untaught, lesson.teaching, folder / "begun"), FEWEST_TO_TEACH
+        untaught, fewest = _with_head(untaught, lesson.teaching, folder / "begun"), MIN_TRAINING_IMAGES
     network = build(untaught)
     tuned: dict[str, FloatArray] = {}
     if settings is not None:
         result = train(untaught, lesson.teaching, None, settings, folder, fewest=fewest, on_step=on_step, stop=stop)
         load_file(network, untaught, result.weights)
         tuned = result.tensors(untaught)
-    answers = ask(network, untaught, lesson.held_out.images, sizes=lesson.held_out.sizes)
+    answers = run_inference(network, untaught, lesson.held_out.images, sizes=lesson.held_out.sizes)
     confusion = answers.confusion(lesson.held_out.labels)
-    labels = Counter(known(lesson.teaching.labels)[1].tolist())
+    labels = Counter(known_labels(lesson.teaching.labels)[1].tolist())
     taught: dict[str, Any] = {
         "images": {label: labels[index] for index, label in enumerate(untaught.classes)},
         "held_out": {
@@ -127,10 +127,13 @@ def _with_head(untaught: BaseModel, teaching: Decoded, path: Path) -> BaseModel:
     What counts of a case depends on the head before. The first one takes all its pictures to be alike.
     """
     classes, of = untaught.classes, apart(untaught.classes)
-    features, labels = ask(build(untaught), untaught, teaching.images).features.numpy(), teaching.labels.numpy()
+    features, labels = (
+        run_inference(build(untaught), untaught, teaching.images).features.numpy(),
+        teaching.labels.numpy(),
+    )
     zeros: FloatArray = np.zeros((len(of), untaught.features), dtype=np.float32)
     nothing = layer = Layer(zeros, zeros[:, 0], classes)
-    for _ in range(PASSES if of.of_cases else 1):
+    for _ in range(PASSES if of.is_case_level else 1):
         labels_of = labels_apart(labels, classes)
         known = features_by_label(features, labels_of, teaching.sizes, layer.logits(features), classes)
         layer = nothing.solved(sum_values(*known, len(of)), strength=BEGINNING)

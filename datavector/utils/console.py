@@ -22,7 +22,7 @@ Progress = Callable[[int, int], None]
 """Called with the amount done and the total, in any unit."""
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Prints a line. Without a terminal, the line has the form of the log."""
     line = printable(text) if sys.stdout.isatty() else FORMATTER.format_text(printable(text))
     print(f"{line}\n", end="", flush=True)  # in one write, so that threads do not mix their lines
@@ -36,17 +36,17 @@ def wide_console() -> Console:
     return console if console.is_terminal else Console(width=LOG_WIDTH)
 
 
-def listed(names: Sequence[str], most: int = 5) -> str:
+def format_list(names: Sequence[str], limit: int = 5) -> str:
     """The first names, and how many more there are: "north, south and 3 more"."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-def counted(number: int, one: str, many: str = "") -> str:
+def format_count(number: int, singular: str, plural: str = "") -> str:
     """A number with its noun: "1 image", "2,870 images"."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
+    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A rounded time, such as "about 5 min"."""
     if seconds < 90:
         return f"about {max(seconds, 1):.0f} s"
@@ -92,7 +92,7 @@ def live(line: Callable[[], str]) -> Iterator[None]:
 
     def repeat() -> None:
         while not ended.wait(LIVE_SECONDS):
-            say(line())
+            print_line(line())
 
     thread = Thread(target=repeat)
     thread.start()
@@ -117,5 +117,9 @@ class _Lines:
         if now < self._next:
             return
         self._next = now + LINE_SECONDS
-        left = f", {duration((now - started) * (total - done) / (done - before))} left" if before < done < total else ""
-        say(f"{self.label}: {done / max(total, 1):.0%}{left}")
+        left = (
+            f", {format_duration((now - started) * (total - done) / (done - before))} left"
+            if before < done < total
+            else ""
+        )
+        print_line(f"{self.label}: {done / max(total, 1):.0%}{left}")

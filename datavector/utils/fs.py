@@ -72,7 +72,7 @@ def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
     """
     mark = folder / f".datavector-{owner}"
     if mark.is_file():
-        demand_readable(folder, owner)
+        require_readable(folder, owner)
         return
     neutral = {*_NEUTRAL, allowed}
     strange = sorted(path.name for path in folder.glob("*") if path.name not in neutral and not is_empty_folder(path))
@@ -98,7 +98,7 @@ def can_be_read(path: Path) -> bool:
         return False
 
 
-def demand_readable(folder: Path, owner: str) -> None:
+def require_readable(folder: Path, owner: str) -> None:
     """Raises UsageError if a newer DataVector has filled a folder in a way that this software does not know.
 
     An empty mark stands for the format datavector-<owner>/1. Another one is named in the mark, as JSON.

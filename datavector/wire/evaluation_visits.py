@@ -56,14 +56,16 @@ def get_trial(report: VisitReport, classes: Classes) -> Trial:
     Counts of no patient are refused, and so are counts whose numbers do not agree with each other.
     """
     counts = _counts(report.validation, classes)
-    patients, rivals = counts.confusion.sum(axis=1), classes.rivals
+    patients, rivals = counts.confusion.sum(axis=1), classes.softmax_size
     groups = {
-        (each.trait[:CHARACTERS], each.value[:CHARACTERS]): _scores(each.scores, patients, exactly=False, rivals=rivals)
+        (each.trait[:CHARACTERS], each.value[:CHARACTERS]): _scores(
+            each.scores, patients, exactly=False, softmax_size=rivals
+        )
         for each in report.groups[:MOST_GROUPS]
     }
     stated = {name: text[: about.LONGEST] for name, text in report.about.items() if name in about.About.model_fields}
     if report.validation.HasField("rest"):
-        _demand(not classes.several and counts.scores is not None)
+        _demand(not classes.is_multilabel and counts.scores is not None)
         counts = with_rest(counts, _rest(report.validation.rest, patients))
     flow = None
     if report.HasField("patients"):
@@ -84,7 +86,7 @@ def _bins(bins: NDArray[np.float64]) -> dict[str, Any]:
 
 
 def _counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
-    cells, count, rivals = len(message.labels), len(classes), classes.rivals
+    cells, count, rivals = len(message.labels), len(classes), classes.softmax_size
     sound = cells == len(message.predictions) == len(message.images) <= count * count
     sound = sound and max([*message.labels, *message.predictions], default=0) < count
     _demand(sound and 1 <= sum(message.images) + sum(message.refused) <= MOST_IMAGES)
@@ -95,10 +97,10 @@ def _counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
     bins = _reliability(message, int(confusion.sum()))
     _demand(bins[:, 1].sum() == np.trace(confusion))
     patients = confusion.sum(axis=1)
-    scores = _scores(message.scores, patients, exactly=True, rivals=rivals) if message.scores else None
+    scores = _scores(message.scores, patients, exactly=True, softmax_size=rivals) if message.scores else None
     _demand(len(message.refused) in (0, count) and sum(message.refused) <= MOST_IMAGES)
     refused = np.array(message.refused, dtype=np.int64) if message.refused else None
-    return Counts(confusion, bins, scores, classes.several, refused=refused)
+    return Counts(confusion, bins, scores, classes.is_multilabel, refused=refused)
 
 
 def _reliability(message: exchange_pb2.Counts | exchange_pb2.Rest, patients: int) -> NDArray[np.float64]:
@@ -126,13 +128,15 @@ def _rest(message: exchange_pb2.Rest, told: NDArray[np.int64]) -> Rest:
     return Rest(answers, _reliability(message, patients), scores)
 
 
-def _scores(values: Sequence[int], patients: NDArray[np.int64], *, exactly: bool, rivals: int) -> NDArray[np.int64]:
+def _scores(
+    values: Sequence[int], patients: NDArray[np.int64], *, exactly: bool, softmax_size: int
+) -> NDArray[np.int64]:
     """Histograms that agree with the number of patients of each class, or are of no more."""
     _demand(len(values) == len(patients) * 2 * roc.BINS and max(values) <= MOST_IMAGES)
     found = np.array(values, dtype=np.int64).reshape(len(patients), 2, roc.BINS)
     without, having = found.sum(axis=2).T
     agrees = (having == patients).all() if exactly else (having <= patients).all()
-    everybody = np.repeat(having.reshape(-1, rivals).sum(axis=1), rivals)
+    everybody = np.repeat(having.reshape(-1, softmax_size).sum(axis=1), softmax_size)
     _demand(agrees and (without + having == everybody).all())
     return found
 

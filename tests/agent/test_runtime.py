@@ -65,7 +65,7 @@ def test_a_withdrawal_is_asked_about_with_what_it_does_and_no_leaves_everything(
     consent.withdraw(settings, base_digest="", reason="", confirm=lambda what: bool(asked.append(what)))
     assert asked == ["this takes back for ever: nothing is there\nand revokes: no model"]
     assert "nothing was withdrawn" in capsys.readouterr().out
-    State(settings.state).ledger.demand_consent(DIGEST)
+    State(settings.state).ledger.require_consent(DIGEST)
 
 
 def test_a_withdrawal_from_a_folder_with_other_files_is_refused(settings_for):
@@ -98,11 +98,11 @@ def test_a_withdrawal_that_nobody_answers_gives_up_and_says_what_holds_and_what_
     assert caught.value.remedy.startswith("check the address")
     assert "run `datavector withdraw` again" in caught.value.remedy
     with pytest.raises(AlreadyWithdrawn):
-        State(settings.state).ledger.demand_consent(DIGEST)
+        State(settings.state).ledger.require_consent(DIGEST)
 
 
 def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, cut_link, authority, monkeypatch):
-    monkeypatch.setattr(runtime, "say", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(runtime, "print_line", lambda _: os.kill(os.getpid(), signal.SIGTERM))
     with pytest.raises(Interrupted, match=r"NOT been told yet.*; run `datavector withdraw` again"):
         consent.withdraw(settings_for("localhost:1"), base_digest="", reason="")
     link = cut_link("localhost:1")

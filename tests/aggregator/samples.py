@@ -23,14 +23,14 @@ from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, Visit
 from datavector.artifacts.base_model import BaseModel, Input, Origin, Recipe
 from datavector.artifacts.safetensors_io import Layout, TensorSpec
-from datavector.labels import ANY
+from datavector.labels import UNNAMED_CLASSES
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 BASE = BaseModel(
     path=Path("base"),
     name="scans",
     architecture="tiny",
-    classes=ANY,
+    classes=UNNAMED_CLASSES,
     input=Input(size=32, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
     head_seed=0,
     pretrained="",

@@ -6,17 +6,25 @@ import numpy as np
 import pytest
 
 from datavector.evaluation.patient_counts import count_answers, count_groups
-from datavector.labels import UNKNOWN, Classes, count_labels, encode, known, only, pairs
+from datavector.labels import (
+    UNKNOWN,
+    Classes,
+    count_labels,
+    encode_labels,
+    keep_classes,
+    known_labels,
+    multilabel_classes,
+)
 
-CLASSES = pairs(["effusion", "nodule"])
+CLASSES = multilabel_classes(["effusion", "nodule"])
 
 
 def test_a_pair_that_is_not_named_is_not_known() -> None:
-    labels = encode([("effusion", "no nodule"), ("no effusion",), ("nodule",)], CLASSES)
+    labels = encode_labels([("effusion", "no nodule"), ("no effusion",), ("nodule",)], CLASSES)
     assert CLASSES == ("no effusion", "effusion", "no nodule", "nodule")
     assert labels.tolist() == [[1, 0], [0, UNKNOWN], [UNKNOWN, 1]]
-    assert [each.tolist() for each in known(labels)] == [[0, 0, 1, 2], [1, 2, 0, 3]]
-    assert encode([("b",), ("a",)], Classes("ab")).tolist() == [1, 0]
+    assert [each.tolist() for each in known_labels(labels)] == [[0, 0, 1, 2], [1, 2, 0, 3]]
+    assert encode_labels([("b",), ("a",)], Classes("ab")).tolist() == [1, 0]
 
 
 @pytest.fixture
@@ -59,7 +67,7 @@ def test_a_finding_that_few_patients_have_is_not_told_at_all(study) -> None:
 def test_the_labels_of_some_classes_can_be_left_out() -> None:
     one, several = np.array([0, 2, 1, UNKNOWN, 2]), np.array([[1, 0], [0, UNKNOWN], [UNKNOWN, 1]])
     assert count_labels(one, 3).tolist() == [1, 1, 2]
-    assert only(one, np.array([True, False, True])).tolist() == [0, 2, UNKNOWN, UNKNOWN, 2]
+    assert keep_classes(one, np.array([True, False, True])).tolist() == [0, 2, UNKNOWN, UNKNOWN, 2]
     assert count_labels(several, 4).tolist() == [1, 1, 1, 1]
-    left = only(several, np.array([False, True, True, True]))
+    left = keep_classes(several, np.array([False, True, True, True]))
     assert left.tolist() == [[1, 0], [UNKNOWN, UNKNOWN], [UNKNOWN, 1]]

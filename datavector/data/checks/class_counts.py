@@ -7,18 +7,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from datavector.data.checks.confounding import demand_same_kinds
+from datavector.data.checks.confounding import require_same_kinds
 from datavector.data.checks.files import about_files
 from datavector.data.checks.patient_leakage import about_patients
 from datavector.data.checks.remarks import Remark
-from datavector.data.records import Record, classes_of, count_classes, count_pictures, demand_known
+from datavector.data.records import Record, classes_of, count_classes, count_pictures, require_known
 from datavector.errors import DataError
-from datavector.labels import ANY, FEWEST_TO_TEACH, WITHOUT, Classes
-from datavector.utils.console import counted, listed
+from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
+from datavector.utils.console import format_count, format_list
 
 FEW_HELD_OUT = 2  # fewer held-out images of a class, too
 IMBALANCE = 10  # and a largest class with so many times the images of the smallest
-TEACH_NOTHING = f"Fewer than {FEWEST_TO_TEACH} training {{unit}}s of {{names}}: they teach nothing."
+TEACH_NOTHING = f"Fewer than {MIN_TRAINING_IMAGES} training {{unit}}s of {{names}}: they teach nothing."
 NOBODY_CAN_TELL = f"Fewer than {FEW_HELD_OUT} {{unit}}s held out of {{names}}: nobody can tell how well they do."
 
 
@@ -57,18 +57,18 @@ class DataSummary:
 
     def known(self, finding: str) -> dict[str, tuple[int, int, int]]:
         """Images by split, with several labels: those with a finding, without it, and those where it is unknown."""
-        there = {split: (of.get(finding, 0), of.get(WITHOUT + finding, 0)) for split, of in self.counts.items()}
+        there = {split: (of.get(finding, 0), of.get(NEGATIVE_PREFIX + finding, 0)) for split, of in self.counts.items()}
         return {split: (*known, self.splits[split] - sum(known)) for split, known in there.items()}
 
     def __str__(self) -> str:
-        patients = f" of {counted(self.patients, 'patient')}" if self.patients else ""
+        patients = f" of {format_count(self.patients, 'patient')}" if self.patients else ""
         splits = (f"{count:,} {split}" for split, count in self.splits.items())
-        classes = counted(len(self.classes), "class", "classes")
-        if self.classes.several:
-            classes = counted(len(self.classes.shown), "finding")
-        if self.classes.of_cases:
-            patients += f", {counted(self.pictures, 'picture')}"
-        return f"{counted(self.images, self.unit)}{patients}, {classes} ({', '.join(splits)})"
+        classes = format_count(len(self.classes), "class", "classes")
+        if self.classes.is_multilabel:
+            classes = format_count(len(self.classes.output_names), "finding")
+        if self.classes.is_case_level:
+            patients += f", {format_count(self.pictures, 'picture')}"
+        return f"{format_count(self.images, self.unit)}{patients}, {classes} ({', '.join(splits)})"
 
     @property
     def unit(self) -> str:
@@ -76,7 +76,7 @@ class DataSummary:
         return self.classes.unit
 
 
-def summarise(records: Sequence[Record], classes: Classes = ANY, source: Path | None = None) -> DataSummary:
+def summarise(records: Sequence[Record], classes: Classes = UNNAMED_CLASSES, source: Path | None = None) -> DataSummary:
     """Counts images, and finds what is wrong or unusual about their list.
 
     Args:
@@ -89,8 +89,8 @@ def summarise(records: Sequence[Record], classes: Classes = ANY, source: Path | 
         parts[record.split or "train"].append(record)
     present = {split: dict.fromkeys(named, 0) | count_classes(part) for split, part in parts.items() if part}
     patients = len({record.group for record in records if record.group})
-    of = _patients_of(records) if named.several else {}
-    if named.several:
+    of = _patients_of(records) if named.is_multilabel else {}
+    if named.is_multilabel:
         unusual = [*_unusual_findings(present, named), *_torn(records, of, named.unit)]
     else:
         unusual = _unusual(present, named)
@@ -112,7 +112,7 @@ def summarise(records: Sequence[Record], classes: Classes = ANY, source: Path | 
 # --- Faults ---------------------------------------------------------------------------------------------------
 
 
-def _demand_images(records: Sequence[Record], classes: Classes) -> None:
+def _require_images(records: Sequence[Record], classes: Classes) -> None:
     if not _training(records):
         raise DataError(
             f"there is no {classes.unit} to train on",
@@ -120,9 +120,9 @@ def _demand_images(records: Sequence[Record], classes: Classes) -> None:
         )
 
 
-def _demand_two_classes(records: Sequence[Record], classes: Classes) -> None:
+def _require_two_classes(records: Sequence[Record], classes: Classes) -> None:
     training = _training(records)
-    if classes.several:
+    if classes.is_multilabel:
         if training and not any(
             training[one] and training[other] for one, other in zip(classes[::2], classes[1::2], strict=True)
         ):
@@ -143,7 +143,7 @@ def _training(records: Iterable[Record]) -> Counter[str]:
     return count_classes(record for record in records if record.split in ("", "train"))
 
 
-DEMANDS = (demand_known, _demand_images, _demand_two_classes, demand_same_kinds)
+DEMANDS = (require_known, _require_images, _require_two_classes, require_same_kinds)
 
 
 def _faults(records: Sequence[Record], classes: Classes) -> list[DataError]:
@@ -165,7 +165,7 @@ def _unusual(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[
         return []
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
     absent = [label for label in classes if label not in training]
-    few = [f"{label} ({count})" for label, count in training.items() if count < FEWEST_TO_TEACH]
+    few = [f"{label} ({count})" for label, count in training.items() if count < MIN_TRAINING_IMAGES]
     able = len(training) - len(few)
     unseen = [f"{label} ({held_out[label]})" for label in training if held_out and held_out[label] < FEW_HELD_OUT]
     largest, smallest = max(training, key=training.__getitem__), min(training, key=training.__getitem__)
@@ -181,7 +181,7 @@ def _unusual(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[
         ("rare classes", few, TEACH_NOTHING),
         (
             "nothing to teach",
-            [] if able >= 2 else [f"{FEWEST_TO_TEACH}"],
+            [] if able >= 2 else [f"{MIN_TRAINING_IMAGES}"],
             "No two classes have {names} training {unit}s: this hospital teaches nothing.",
         ),
         ("rare classes", unseen, NOBODY_CAN_TELL),
@@ -191,15 +191,15 @@ def _unusual(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[
 
 def _unusual_findings(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
     """Finds what is unusual about several labels an image."""
-    findings = classes.shown
+    findings = classes.output_names
     training = counts.get("train", {})
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
-    both = {finding: (training.get(finding, 0), training.get(WITHOUT + finding, 0)) for finding in findings}
+    both = {finding: (training.get(finding, 0), training.get(NEGATIVE_PREFIX + finding, 0)) for finding in findings}
     unknown = [finding for finding, known in both.items() if not any(known)]
     always = [finding for finding, (there, absent) in both.items() if there and not absent]
     never = [finding for finding, (there, absent) in both.items() if absent and not there]
-    labels = [label for finding in findings for label in (finding, WITHOUT + finding)]
-    few = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < FEWEST_TO_TEACH]
+    labels = [label for finding in findings for label in (finding, NEGATIVE_PREFIX + finding)]
+    few = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < MIN_TRAINING_IMAGES]
     told = [finding for finding, known in both.items() if held_out and all(known)]
     unseen = [f"{finding} ({held_out[finding]})" for finding in told if held_out[finding] < FEW_HELD_OUT]
     return _warnings(
@@ -224,7 +224,9 @@ def _unusual_findings(counts: Mapping[str, Mapping[str, int]], classes: Classes)
 def _warnings(unit: str, *sentences: tuple[str, Sequence[str], str]) -> list[Remark]:
     """A remark for each sentence that names anything: its kind, the names, and the text around them."""
     return [
-        Remark("warning", kind, text.format(unit=unit, names=listed(names))) for kind, names, text in sentences if names
+        Remark("warning", kind, text.format(unit=unit, names=format_list(names)))
+        for kind, names, text in sentences
+        if names
     ]
 
 
@@ -239,7 +241,7 @@ def _patients_of(records: Iterable[Record]) -> dict[str, set[str]]:
 
 def _torn(records: Iterable[Record], patients: Mapping[str, set[str]], unit: str) -> list[Remark]:
     """Finds patients of whom one image, or case, shows a finding and another does not."""
-    torn = {finding: there & patients.get(WITHOUT + finding, set()) for finding, there in patients.items()}
+    torn = {finding: there & patients.get(NEGATIVE_PREFIX + finding, set()) for finding, there in patients.items()}
     torn = {finding: names for finding, names in torn.items() if names}
     if not torn:
         return []
@@ -249,7 +251,7 @@ def _torn(records: Iterable[Record], patients: Mapping[str, set[str]], unit: str
         if record.group in examples:
             examples[record.group].append(record)
     text = (
-        f"{unit.capitalize()}s of {counted(len(examples), 'patient')} contradict each other in {listed(both)}. That "
+        f"{unit.capitalize()}s of {format_count(len(examples), 'patient')} contradict each other in {format_list(both)}. That "
         f"may be right, as findings come and go. If one {unit} shows what another cannot, call the finding unknown "
         "there."
     )

@@ -13,24 +13,28 @@ from numpy.typing import NDArray
 
 from datavector.data.records import SERIES, Record
 from datavector.errors import DataError
-from datavector.labels import FEWEST_TO_TEACH, WITHOUT, Classes
-from datavector.utils.console import listed
+from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, Classes
+from datavector.utils.console import format_list
 
 DISTANCE = 0.3  # share of a class's cases that have other kinds than those of other classes
 DRAWS = 500  # of classes by chance; in none the distance may be as large
 
 
-def demand_same_kinds(records: Sequence[Record], classes: Classes) -> None:
+def require_same_kinds(records: Sequence[Record], classes: Classes) -> None:
     """Raises DataError if kinds of pictures tell a class, and nobody has chosen them."""
     able = [record for record in records if record.shows]
     if len({record.shows for record in able}) < 2:
         return
-    for label in classes.shown:
-        known = [record for record in able if not classes.several or {label, WITHOUT + label} & {*record.labels}]
+    for label in classes.output_names:
+        known = [
+            record
+            for record in able
+            if not classes.is_multilabel or {label, NEGATIVE_PREFIX + label} & {*record.labels}
+        ]
         has = np.array([label in record.labels for record in known], dtype=bool)
         if _tell([record.shows for record in known], has):
             labels = [
-                record.label if not classes.several else label if own else WITHOUT + label
+                record.label if not classes.is_multilabel else label if own else NEGATIVE_PREFIX + label
                 for record, own in zip(known, has, strict=True)
             ]
             raise DataError(
@@ -43,7 +47,7 @@ def demand_same_kinds(records: Sequence[Record], classes: Classes) -> None:
 
 def _tell(kinds: Sequence[str], has: NDArray[np.bool_]) -> bool:
     """True if kinds tell who has a label far better than chance."""
-    if min(has.sum(), (~has).sum()) < FEWEST_TO_TEACH:
+    if min(has.sum(), (~has).sum()) < MIN_TRAINING_IMAGES:
         return False
     kind = np.unique(kinds, return_inverse=True)[1]
 
@@ -60,6 +64,6 @@ def _by_label(records: Sequence[Record], labels: Sequence[str]) -> str:
     for record, label in zip(records, labels, strict=True):
         found[label][record.shows] += 1
     return "; ".join(
-        f"{label} {listed([f'{kind} ({count})' for kind, count in kinds.most_common()], 3)}"
+        f"{label} {format_list([f'{kind} ({count})' for kind, count in kinds.most_common()], 3)}"
         for label, kinds in list(found.items())[:4]
     )

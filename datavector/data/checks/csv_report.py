@@ -25,7 +25,7 @@ from datavector.data.io.dicom import Identity
 from datavector.data.io.formats import PICTURES, extension
 from datavector.data.records import MANIFEST, TABLES, UNSURE, Picture, Record
 from datavector.errors import UsageError
-from datavector.labels import ANY, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import short_id
 
@@ -34,7 +34,7 @@ TABLE_COLUMNS = (
 )  # fmt: skip
 
 
-def demand_free(table: Path) -> None:
+def require_free(table: Path) -> None:
     """Raises UsageError if a table cannot be written: as a file of a spreadsheet program, or over somebody else's."""
     if table.suffix.lower() in TABLES and table.suffix.lower() not in (".csv", ".txt"):
         raise UsageError(
@@ -51,7 +51,7 @@ def demand_free(table: Path) -> None:
             )
 
 
-def write_table(path: Path, checked: Checked, source: Path, classes: Classes = ANY) -> None:
+def write_table(path: Path, checked: Checked, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
     """Writes the table as CSV. Only its owner may read it, because it names files.
 
     If labels are of cases, a column `study` says which of a folder's pictures belong together.
@@ -63,10 +63,10 @@ def write_table(path: Path, checked: Checked, source: Path, classes: Classes = A
     """
     text = io.StringIO()
     writer = csv.DictWriter(
-        text, (*TABLE_COLUMNS[:3], "study", *TABLE_COLUMNS[3:]) if classes.of_cases else TABLE_COLUMNS
+        text, (*TABLE_COLUMNS[:3], "study", *TABLE_COLUMNS[3:]) if classes.is_case_level else TABLE_COLUMNS
     )
     writer.writeheader()
-    if classes.of_cases:
+    if classes.is_case_level:
         writer.writerows(_of_cases(checked, source, classes))
     else:
         writer.writerows(_labelled(checked) if checked.records else _unlabelled(source))

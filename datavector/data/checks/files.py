@@ -14,15 +14,15 @@ from datavector.data.index.patient_ids import Owner, owners_of, patients_of
 from datavector.data.io.dicom import Identity
 from datavector.data.io.formats import PICTURES, extension
 from datavector.data.records import MANIFEST, Record, count_pictures
-from datavector.labels import ANY, Classes
-from datavector.utils.console import counted, listed
+from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import MASK
 
 FEW_PATIENTS, MANY_FOLDERS = 10, 3  # of a class, and in each of them
 PASSED = 0.1  # more unread files than this for each image are worth a warning
 
 
-def about_files(source: Path, records: Sequence[Record], classes: Classes = ANY) -> list[Remark]:
+def about_files(source: Path, records: Sequence[Record], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
     """Finds files that are not read, and pictures beside DICOM files, which may be previews of them.
 
     Args:
@@ -30,7 +30,7 @@ def about_files(source: Path, records: Sequence[Record], classes: Classes = ANY)
     """
     found = []
     if passed := Counter(passed_over(source, classes) if source.is_dir() else {}):
-        kinds = listed([f"{count:,} {end or 'without extension'}" for end, count in passed.most_common()])
+        kinds = format_list([f"{count:,} {end or 'without extension'}" for end, count in passed.most_common()])
         weight: Weight = "warning" if passed.total() > PASSED * count_pictures(records) else "note"
         found.append(Remark(weight, "passed over", f"Files that are not read: {kinds}."))
     found += _about_folders(records) if source.is_dir() and not (source / MANIFEST).is_file() else []
@@ -40,7 +40,7 @@ def about_files(source: Path, records: Sequence[Record], classes: Classes = ANY)
     dicom = len(files) - pictures
     if pictures and dicom:
         text = (
-            f"{counted(dicom, 'DICOM file')} and {counted(pictures, 'other picture')} lie together. If some are "
+            f"{format_count(dicom, 'DICOM file')} and {format_count(pictures, 'other picture')} lie together. If some are "
             "previews or exports of the others, take them out."
         )
         found.append(Remark("warning", "mixed files", text))
@@ -77,7 +77,9 @@ def _about_masks(records: Sequence[Record]) -> list[Remark]:
     ]
     if not masks:
         return []
-    text = f"{counted(len(masks), 'picture is a mask', 'pictures are masks')} of another by its name: take them out."
+    text = (
+        f"{format_count(len(masks), 'picture is a mask', 'pictures are masks')} of another by its name: take them out."
+    )
     return [Remark("warning", "masks", text, tuple(masks))]
 
 
@@ -91,13 +93,13 @@ def about_headers(records: Sequence[Record]) -> list[Remark]:
         return []
     patients, owners = patients_of(headers), owners_of(headers)
     numbers = (
-        counted(len({*patients.values()}), "patient") if patients else "unknown patients",
-        counted(len({header.study for header in headers.values()} - {""}), "study", "studies"),
-        counted(len({header.series for header in headers.values()} - {""}), "series", "series"),
+        format_count(len({*patients.values()}), "patient") if patients else "unknown patients",
+        format_count(len({header.study for header in headers.values()} - {""}), "study", "studies"),
+        format_count(len({header.series for header in headers.values()} - {""}), "series", "series"),
     )
-    text = f"{counted(len(headers), 'DICOM file')} of {numbers[0]}, {numbers[1]} and {numbers[2]}."
+    text = f"{format_count(len(headers), 'DICOM file')} of {numbers[0]}, {numbers[1]} and {numbers[2]}."
     if nobody := len(headers) - len(patients):
-        text += f" The PatientID of {counted(nobody, 'file')} tells nothing: it is missing, or a placeholder."
+        text += f" The PatientID of {format_count(nobody, 'file')} tells nothing: it is missing, or a placeholder."
     return [
         Remark("note", "DICOM", text),
         *_about_owners(records, owners),
@@ -118,20 +120,20 @@ def _about_owners(records: Sequence[Record], owners: Mapping[Path, Owner]) -> li
     torn = in_several_splits(own for own in images.values() if len({record.group for record in own}) > 1)
     if torn:
         text = (
-            f"By their DICOM headers, {counted(len(torn), 'patient has', 'patients have')} images in more than one "
+            f"By their DICOM headers, {format_count(len(torn), 'patient has', 'patients have')} images in more than one "
             "split, which makes results look better than they are: give all images of each the same patient in a table "
             "(`--list` writes one), or put them into one folder."
         )
         found.append(Remark("warning", "torn patients", text, tuple(torn)))
     if several := [names for names in people.values() if len(names) > 1]:
         text = (
-            f"{counted(len(several), 'patient has', 'patients have')} {len(set().union(*several)):,} different IDs in "
+            f"{format_count(len(several), 'patient has', 'patients have')} {len(set().union(*several)):,} different IDs in "
             "DICOM headers. If these are different people, name them in a table with a column patient."
         )
         found.append(Remark("note", "patients", text))
     if studies := {owner.name for owner in owners.values() if not owner.is_patient} & {each.group for each in records}:
         text = (
-            f"Only studies tell the patients of {counted(len(studies), 'study', 'studies')} apart. Who has several may "
+            f"Only studies tell the patients of {format_count(len(studies), 'study', 'studies')} apart. Who has several may "
             "train and validate: name patients in a table with a column patient, or make a folder for each."
         )
         found.append(Remark("warning", "patients", text))
@@ -148,7 +150,7 @@ def _about_spellings(records: Sequence[Record], headers: Mapping[Path, Identity]
     if not torn:
         return []
     text = (
-        f"{counted(len(torn), 'person has', 'people have')} a PatientID that is written in several ways, such as 0012 "
+        f"{format_count(len(torn), 'person has', 'people have')} a PatientID that is written in several ways, such as 0012 "
         "and 12, and images in more than one split, which makes results look better than they are: give all images of "
         "each the same patient in a table (`--list` writes one)."
     )

@@ -22,7 +22,7 @@ from datavector.data.checks.result import Checked, Opened
 from datavector.data.dataset import Images
 from datavector.data.decode import stored_size
 from datavector.data.records import Record, classes_of
-from datavector.labels import ANY, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.templates import data_address, render
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import called
@@ -39,7 +39,7 @@ Thumbnails = Mapping[Record, NDArray[np.uint8]]
 def write_page(path: Path, checked: Checked, input: Input) -> None:
     """Writes the page. Only its owner may read it, because it shows images."""
     records = _pictured(checked)
-    classes = classes_of(records, checked.summary.classes if checked.summary else ANY)
+    classes = classes_of(records, checked.summary.classes if checked.summary else UNNAMED_CLASSES)
     images = Images(records, Classes(classes, pictures=1)).decoded(input, max_corrupt=1)
     pictures = dict(zip(images.records, images.images.numpy(), strict=True))
     sizes = list(map(cache(stored_size), (record.path for record in checked.opened.records))) if checked.opened else []

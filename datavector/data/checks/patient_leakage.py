@@ -11,7 +11,7 @@ from statistics import median
 from datavector.data.checks.remarks import Remark
 from datavector.data.records import Record
 from datavector.labels import Classes
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import key, plain
 
 UNMARKED = 0.05  # a larger share of images without a patient is worth a warning
@@ -51,24 +51,22 @@ def about_patients(records: Sequence[Record], classes: Classes) -> list[Remark]:
         )
         found.append(Remark("warning", "patients", text))
     elif len(unmarked) > UNMARKED * len(records):
-        text = (
-            f"{counted(len(unmarked), f'{unit} has', f'{unit}s have')} no patient. Each counts as a patient of its own."
-        )
+        text = f"{format_count(len(unmarked), f'{unit} has', f'{unit}s have')} no patient. Each counts as a patient of its own."
         found.append(Remark("warning", "patients", text, tuple((record,) for record in unmarked)))
     if torn:
         text = (
-            f"{counted(len(torn), 'patient has', 'patients have')} {unit}s in more than one split, which makes results "
+            f"{format_count(len(torn), 'patient has', 'patients have')} {unit}s in more than one split, which makes results "
             f"look better than they are: give all {unit}s of a patient the same one, or none."
         )
         found.append(Remark("warning", "torn patients", text, tuple(torn)))
     found += _about_namesakes(patients)
     found += _about_numbers(patients, unit)
-    if classes.several:
+    if classes.is_multilabel:
         return [*found, *_about_large(patients, len(records), classes)]
     return [
         *found,
         *(_about_views(patients, unit) or _about_large(patients, len(records), classes)),
-        *([] if classes.of_cases else _about_slices(patients)),
+        *([] if classes.is_case_level else _about_slices(patients)),
     ]
 
 
@@ -90,7 +88,7 @@ def _about_namesakes(patients: Patients) -> list[Remark]:
     if not torn or len(people) == 1:
         return []
     text = (
-        f"{counted(len(torn), 'person seems', 'people seem')} to be several patients, by side, by day or by another "
+        f"{format_count(len(torn), 'person seems', 'people seem')} to be several patients, by side, by day or by another "
         "spelling, of whom some train and others do not. If that is so, results look better than they are: "
         f"{NAME_THEM}."
     )
@@ -116,7 +114,7 @@ def _about_numbers(patients: Patients, unit: str) -> list[Remark]:
     if not shared:
         return []
     text = (
-        f"{counted(len(shared), 'patient has', 'patients have')} {unit}s of several classes, and numbers begin anew in "
+        f"{format_count(len(shared), 'patient has', 'patients have')} {unit}s of several classes, and numbers begin anew in "
         "each class. If these are different people, give each a name of his own: `--list` marks them with a question "
         "mark."
     )
@@ -128,7 +126,7 @@ def _about_views(patients: Patients, unit: str) -> list[Remark]:
     views = sorted(name for name in patients if name.lower() in VIEWS)
     if 2 * len(views) >= len(patients) > 0:
         text = (
-            f"What counts as patients is called {listed(views)}. If each has {unit}s of several people, these train "
+            f"What counts as patients is called {format_list(views)}. If each has {unit}s of several people, these train "
             f"and validate, and results look better than they are: {NAME_THEM}."
         )
         return [Remark("warning", "patients", text)]
@@ -144,7 +142,7 @@ def _about_views(patients: Patients, unit: str) -> list[Remark]:
     if by_chance or by_label or len(labels) < 2 or min(labels.values()) < NAMESAKES:
         return []
     text = (
-        f"{counted(len(again), 'file name belongs', 'file names belong')} to several patients each, with one label. "
+        f"{format_count(len(again), 'file name belongs', 'file names belong')} to several patients each, with one label. "
         "If a name stands for a person, this one may train and validate, and results look better than they are: "
         f"{NAME_THEM}."
     )
@@ -174,7 +172,7 @@ def _about_large(patients: Patients, count: int, classes: Classes) -> list[Remar
     mixed = [
         images
         for images in patients.values()
-        if not classes.several and len({record.labels for record in images}) == len(classes) > 1
+        if not classes.is_multilabel and len({record.labels for record in images}) == len(classes) > 1
     ]
     if len(classes) < 3 and 2 * len(mixed) < len(patients):  # people may have both of two classes
         mixed = []
@@ -184,7 +182,7 @@ def _about_large(patients: Patients, count: int, classes: Classes) -> list[Remar
         return []
     odd = {images[0]: None for images in (*large, *mixed)}
     text = (
-        f"{counted(len(odd), 'patient has', 'patients have')} {', or '.join(whats)}. If that is a view, a day or a "
+        f"{format_count(len(odd), 'patient has', 'patients have')} {', or '.join(whats)}. If that is a view, a day or a "
         f"placeholder instead of a person, {NAME_THEM}."
     )
     return [Remark("warning", "large patients", text, tuple((record,) for record in odd))]

@@ -17,8 +17,8 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remarks import Remark, weigh
 from datavector.data.records import Record
-from datavector.labels import ANY, WITHOUT, Classes
-from datavector.utils.console import Progress, counted
+from datavector.labels import NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
+from datavector.utils.console import Progress, format_count
 from datavector.utils.names import called
 
 GREYS = 32  # bins of the histograms of grey values
@@ -95,7 +95,7 @@ def together(looks: Sequence[Looks]) -> Looks:
 
 
 def about_unreadable(
-    records: Sequence[Record], corrupt: Sequence[tuple[Path, str]], allowed: float, classes: Classes = ANY
+    records: Sequence[Record], corrupt: Sequence[tuple[Path, str]], allowed: float, classes: Classes = UNNAMED_CLASSES
 ) -> list[Remark]:
     """Finds files that cannot be decoded: one remark for each reason, the most frequent first.
 
@@ -106,7 +106,7 @@ def about_unreadable(
         classes: the base model's. If labels are of cases, a file counts once, however many pictures it has.
     """
     weight = weigh(len(corrupt), len(records), allowed)
-    corrupt = list(dict.fromkeys(corrupt)) if classes.of_cases else corrupt
+    corrupt = list(dict.fromkeys(corrupt)) if classes.is_case_level else corrupt
     of = {record.path: record for record in records}
     alike: defaultdict[str, list[tuple[Path, str]]] = defaultdict(list)
     for path, reason in corrupt:
@@ -116,7 +116,7 @@ def about_unreadable(
         Remark(
             weight,
             "unreadable",
-            f"{counted(len(each), 'file')}: each{each[0][1]}." if each[1:] else f"1 file{each[0][1]}.",
+            f"{format_count(len(each), 'file')}: each{each[0][1]}." if each[1:] else f"1 file{each[0][1]}.",
             tuple((of[path],) for path, _ in each),
         )
         for each in sorted(alike.values(), key=len, reverse=True)
@@ -124,7 +124,7 @@ def about_unreadable(
 
 
 def about_pixels(
-    records: Sequence[Record], looks: Looks, input: Input, allowed: float, classes: Classes = ANY
+    records: Sequence[Record], looks: Looks, input: Input, allowed: float, classes: Classes = UNNAMED_CLASSES
 ) -> list[Remark]:
     """Finds what is wrong with decoded images.
 
@@ -138,15 +138,15 @@ def about_pixels(
     found = _about_window(records, looks, input)
     found += _about_constant(records, looks, allowed, classes)
     found += _about_copies(_copies(records, looks, seen, classes), input, records, allowed, classes)
-    if classes.of_cases:  # slices that show no finding look alike, whosever they are
+    if classes.is_case_level:  # slices that show no finding look alike, whosever they are
         return found
-    found += [] if classes.several else _alike_with_other_labels(records, looks, seen, allowed)
+    found += [] if classes.is_multilabel else _alike_with_other_labels(records, looks, seen, allowed)
     return [*found, *_nearly_same(records, looks, seen)]
 
 
 def _about_constant(records: Sequence[Record], looks: Looks, allowed: float, classes: Classes) -> list[Remark]:
     """Finds images of one colour. Cases may have such slices, unless they have no others."""
-    if classes.of_cases:
+    if classes.is_case_level:
         cases = {_unit(record, classes): record for record in reversed(records)}
         for index in np.flatnonzero(~looks.constant).tolist():
             cases.pop(_unit(records[index], classes), None)
@@ -155,14 +155,14 @@ def _about_constant(records: Sequence[Record], looks: Looks, allowed: float, cla
         constant, unit = [records[index] for index in np.flatnonzero(looks.constant).tolist()], "image"
     if not constant:
         return []
-    text = f"{counted(len(constant), f'{unit} is', f'{unit}s are')} of one colour: remove or export them again."
+    text = f"{format_count(len(constant), f'{unit} is', f'{unit}s are')} of one colour: remove or export them again."
     weight = weigh(len(constant), _count(records, classes), allowed)
     return [Remark(weight, "constant", text, tuple((record,) for record in constant))]
 
 
 def _unit(record: Record, classes: Classes) -> object:
     """What has the labels of a record: its case, or the record itself."""
-    return (record.group, record.study) if classes.of_cases else record
+    return (record.group, record.study) if classes.is_case_level else record
 
 
 def _count(records: Iterable[Record], classes: Classes) -> int:
@@ -175,7 +175,7 @@ def _about_window(records: Sequence[Record], looks: Looks, input: Input) -> list
     if not input.window or not len(white):
         return []
     text = (
-        f"{counted(len(white), 'image is', 'images are')} mostly white. The window shows values from "
+        f"{format_count(len(white), 'image is', 'images are')} mostly white. The window shows values from "
         f"{input.window[0]:g} to {input.window[1]:g}: ask the site whether these files hold such values. PNG and TIFF "
         "files of a CT often have 1024 added."
     )
@@ -205,7 +205,7 @@ def _each_label_first(copies: tuple[Record, ...]) -> tuple[Record, ...]:
 def _contradict(copies: Sequence[Record], classes: Classes) -> bool:
     """True if copies of a picture have labels of which only one can be true."""
     known = {label for record in copies for label in record.labels}
-    return any(WITHOUT + each in known for each in known) if classes.several else len(known) > 1
+    return any(NEGATIVE_PREFIX + each in known for each in known) if classes.is_multilabel else len(known) > 1
 
 
 def _about_copies(
@@ -215,7 +215,7 @@ def _about_copies(
     seen = " Some may only look the same through the window." if input.values == "measured" else ""
     if torn := tuple(_each_label_first(each) for each in copies if _contradict(each, classes)):
         text = (
-            f"{counted(len(torn), 'picture has', 'pictures have')} two labels ({sum(map(len, torn)):,} images), of "
+            f"{format_count(len(torn), 'picture has', 'pictures have')} two labels ({sum(map(len, torn)):,} images), of "
             f"which only one can be true: correct or remove them.{seen}"
         )
         concerned = _count((record for each in torn for record in each), classes)
@@ -224,7 +224,9 @@ def _about_copies(
         shared = sum(len({_held_out(record) for record in each}) > 1 for each in copies)
         where = f", {shared:,} both in training and among those held out" if shared else ""
         images = f"{sum(map(len, copies)):,} images"
-        text = f"{counted(len(copies), 'picture is', 'pictures are')} there more than once ({images}){where}.{seen}"
+        text = (
+            f"{format_count(len(copies), 'picture is', 'pictures are')} there more than once ({images}){where}.{seen}"
+        )
         found.append(Remark("warning", "copies", text, tuple(copies)))
     return found
 
@@ -249,7 +251,7 @@ def _alike_with_other_labels(
     of_one_patient = any(one.group and one.group == other.group for one, other in same)
     weight = weigh(len({record for pair in same for record in pair}), len(records), 0 if of_one_patient else allowed)
     text = (
-        f"{counted(len(alike), 'picture looks', 'pictures look')} nearly like one with another label. If both show the "
+        f"{format_count(len(alike), 'picture looks', 'pictures look')} nearly like one with another label. If both show the "
         "same, only one label can be true: correct or remove it."
     )
     return [Remark(weight, "two labels, nearly the same", text, tuple((one, other) for _, one, other in alike))]
@@ -273,12 +275,12 @@ def _nearly_same(records: Sequence[Record], looks: Looks, seen: NDArray[np.intp]
         return []
     if patients:
         text = (
-            f"{len(alike):,} of {counted(len(asked), 'held-out image')} look nearly like a training image of another "
+            f"{len(alike):,} of {format_count(len(asked), 'held-out image')} look nearly like a training image of another "
             "patient. If it is the same one, results look better than they are: give both the same patient."
         )
     else:
         text = (
-            f"{len(alike):,} of {counted(len(asked), 'image')} look nearly like another one, as views or neighbouring "
+            f"{len(alike):,} of {format_count(len(asked), 'image')} look nearly like another one, as views or neighbouring "
             "slices of one patient do. One in training, one in validation: results look better than they are."
         )
     pairs = {tuple(sorted((asked[index], partners[index]))): None for index in alike}  # a set that keeps the order

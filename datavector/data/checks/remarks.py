@@ -8,7 +8,7 @@ from typing import Literal
 
 from datavector.data.records import Record
 from datavector.errors import DataError
-from datavector.utils.console import listed
+from datavector.utils.console import format_list
 from datavector.utils.names import called
 
 EXAMPLES = 3  # examples that are printed with a remark
@@ -45,7 +45,7 @@ class Remark:
             for example in self.examples[:EXAMPLES]
         ]
         more = [""] * (len(self.examples) - len(examples))
-        return f"{self.text} ({listed(examples + more, EXAMPLES)})" if examples else self.text
+        return f"{self.text} ({format_list(examples + more, EXAMPLES)})" if examples else self.text
 
 
 def verdict(remarks: Iterable[Remark]) -> Verdict:

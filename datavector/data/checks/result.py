@@ -15,7 +15,7 @@ from datavector.data.dataset import Decoded, Images
 from datavector.data.input_errors import Caution
 from datavector.data.records import Record, Table
 from datavector.errors import DataError
-from datavector.labels import JOINED, Classes
+from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import Progress, progress
 
 DECODED_BYTES = 64 << 20  # bytes of decoded images in memory at once
@@ -75,11 +75,11 @@ def check(source: Path, table: Table, input: Input, *, validation: float, seed: 
     pictures = replace(parts, classes=Classes(parts.present, pictures=classes.pictures)).apart()
     with progress("opening images") as advance:
         opened = _open(pictures, input, advance)
-    if classes.of_cases:
+    if classes.is_case_level:
         there = {(one.path, one.frame) for one in opened.records}
         opened = replace(opened, cases=tuple(each for each in parts.records if not there.isdisjoint(each.pictures)))
     summary = parts.summary()
-    kind = "cases" if classes.of_cases else "passed over" if source.is_dir() else "table"
+    kind = "cases" if classes.is_case_level else "passed over" if source.is_dir() else "table"
     remarks = (
         *(Remark("warning" if isinstance(note, Caution) else "note", kind, note) for note in images.notes),
         *summary.remarks,
@@ -90,8 +90,10 @@ def check(source: Path, table: Table, input: Input, *, validation: float, seed: 
     if not classes:
         text = "Any label is taken for a class. Give those of the aggregation site: --classes or --base."
         remarks = (*remarks, Remark("note", "classes", text))
-        if not classes.several and any(JOINED in record.label for record in images.records):
-            text = f"Labels join several findings with {JOINED}: add --labels several, if each is there or not."
+        if not classes.is_multilabel and any(LABEL_SEPARATOR in record.label for record in images.records):
+            text = (
+                f"Labels join several findings with {LABEL_SEPARATOR}: add --labels several, if each is there or not."
+            )
             remarks = (*remarks, Remark("warning", "several labels", text))
     return Checked(remarks, summary, opened, images.records)
 

@@ -30,8 +30,8 @@ from datavector.data.io.formats import VOLUMES, extension, stem
 from datavector.data.io.nifti import tells_sides
 from datavector.data.records import SERIES, Picture, Record
 from datavector.errors import DataError
-from datavector.labels import JOINED, Classes
-from datavector.utils.console import counted, listed, progress
+from datavector.labels import LABEL_SEPARATOR, Classes
+from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import plain
 
 MANY = Classes(pictures=2)  # all kinds of files that cases have
@@ -56,7 +56,7 @@ def join_cases(records: Sequence[Record], most: int, tell: Callable[[str], None]
         single = not record.frame and files.counts[record.path] == 1
         known = (record.group, record.study) if record.study or (record.group and single) else record.path
         cases[known].append(record)
-    _demand_one_label(cases.values())
+    _require_one_label(cases.values())
     candidates = [files.series([(record.path, record.frame) for record in own], wanted) for own in cases.values()]
     chosen = choose(candidates)
     names = names_of(
@@ -76,16 +76,16 @@ def join_cases(records: Sequence[Record], most: int, tell: Callable[[str], None]
             found.append(Record(path, of.labels, of.split, of.group, frame, of.traits, of.study, tuple(others), shows))
             many += [len(pictures)] * (len(pictures) > most)
     if left := len(cases) - len(found):
-        tell(f"{counted(left, 'case')} left out, without a series called {series!r}.")
+        tell(f"{format_count(left, 'case')} left out, without a series called {series!r}.")
     choice = [] if wanted else tell_choice(candidates, [taken and taken[0] for taken in chosen], names)
     for sentence in (*files.about(), *choice, *describe_stacks(selections)):
         tell(sentence)
     if many:
-        tell(f"{counted(len(many), 'case has', 'cases have')} {_too_many(max(many), most, 'up to ')}.")
+        tell(f"{format_count(len(many), 'case has', 'cases have')} {_too_many(max(many), most, 'up to ')}.")
     return found
 
 
-def demand_series(cases: Sequence[Record], series: str) -> None:
+def require_series(cases: Sequence[Record], series: str) -> None:
     """Raises DataError if `join_cases` has found no case, as none has the series that somebody names."""
     if not cases:
         raise DataError(f"no study has a series called {series!r}", remedy=f"correct {SERIES} below data.only")
@@ -125,7 +125,7 @@ def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Seque
     shown, candidate = taken
     pictures, stacks = files.select(candidate)
     if others := [f"{kind} ({len(own)})" for kind, own in candidates if kind is not shown]:
-        these = f"{shown} is taken, with {counted(len(pictures), 'picture')}, not {listed(others, 5)}"
+        these = f"{shown} is taken, with {format_count(len(pictures), 'picture')}, not {format_list(others, 5)}"
         told.append(f"There are {len(candidates)} series: {these}.")
     told += describe_stacks(stacks)
     if len(pictures) > most:
@@ -142,7 +142,7 @@ def tell_cases_apart(paths: Sequence[Path]) -> list[Sequence[Path]]:
 
 def _names_of(series: str) -> set[str]:
     """The series that somebody names, in the form in which they are compared."""
-    return {plain(each.strip()) for each in series.split(JOINED)} - {""}
+    return {plain(each.strip()) for each in series.split(LABEL_SEPARATOR)} - {""}
 
 
 def _too_many(count: int, most: int, least: str = "") -> str:
@@ -177,14 +177,14 @@ def _spread(pictures: Sequence[Picture], most: int) -> Sequence[Picture]:
     return [pictures[at] for at in np.linspace(0, len(pictures) - 1, most).round().astype(int)]
 
 
-def _demand_one_label(cases: Iterable[Sequence[Record]]) -> None:
+def _require_one_label(cases: Iterable[Sequence[Record]]) -> None:
     labels = sum(len({record.labels for record in own}) > 1 for own in cases)
     splits = sum(len({record.split for record in own}) > 1 for own in cases)
     if not (labels or splits):
         return
     what = "different labels" if labels else "different splits"
     raise DataError(
-        f"pictures of {counted(labels or splits, 'case')} have {what}, while a case has one",
+        f"pictures of {format_count(labels or splits, 'case')} have {what}, while a case has one",
         remedy="correct them, or say which pictures belong together: give a table with a column study",
     )
 
@@ -225,7 +225,7 @@ class _Files:
                     sideless += not tells_sides(path)
         if not sideless:
             return tell_settled(self.headers)
-        said = counted(sideless, "volume does", "volumes do")
+        said = format_count(sideless, "volume does", "volumes do")
         whose = "it with its" if sideless == 1 else "them with their"
         sides = f"{said} not say which side is left, and may be mirrored: save {whose} orientation."
         return [*tell_settled(self.headers), sides]

@@ -16,8 +16,8 @@ from datavector.data.io.formats import CLIPS, PICTURES, VOLUMES, extension, is_i
 from datavector.data.io.video import forget_clips
 from datavector.data.records import Picture
 from datavector.errors import UnreadableData
-from datavector.labels import ANY, Classes
-from datavector.utils.console import counted, listed, progress
+from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import MASK_VOLUME
 
 AT_ONCE = 256  # headers read between two moments at which Ctrl-C works
@@ -179,7 +179,7 @@ def tell_repeated(headers: Mapping[Path, Identity]) -> list[str]:
         count += 1 < len(positions) < len(series)
     if not count:
         return []
-    subject = counted(count, "series has", "series have")
+    subject = format_count(count, "series has", "series have")
     return [f"{subject} several images per position, such as echoes or time points: each image is a sample."]
 
 
@@ -193,7 +193,7 @@ def companions(
     Args:
         tell: takes sentences about them.
     """
-    if not classes.of_cases:
+    if not classes.is_case_level:
         return set()
     left_out = no_pictures(headers)
     scans = {path.parent for path in headers if path not in left_out}
@@ -204,16 +204,18 @@ def companions(
     if masks == volumes:
         masks = set()
     if previews:
-        tell(f"{counted(len(previews), 'file')} left out, as previews or exports of the DICOM files beside them.")
+        tell(f"{format_count(len(previews), 'file')} left out, as previews or exports of the DICOM files beside them.")
     if masks:
-        tell(f"{counted(len(masks), 'volume')} left out, by name {'a mask' if len(masks) == 1 else 'masks'} of others.")
+        tell(
+            f"{format_count(len(masks), 'volume')} left out, by name {'a mask' if len(masks) == 1 else 'masks'} of others."
+        )
     return previews | masks
 
 
 def pictures_of(
     files: Iterable[Path],
     headers: Mapping[Path, Identity],
-    classes: Classes = ANY,
+    classes: Classes = UNNAMED_CLASSES,
     tell: Callable[[str], None] = lambda _: None,
 ) -> dict[Path, Sequence[Picture]]:
     """The pictures to learn from in each file that has any, by its header or else by its extension.
@@ -233,4 +235,4 @@ def pictures_of(
 
 def tell_kinds(kinds: Iterable[str]) -> str:
     """The number of files of each kind: "16 scouts, 8 structured reports"."""
-    return listed([counted(number, kind) for kind, number in Counter(kinds).most_common()], 10)
+    return format_list([format_count(number, kind) for kind, number in Counter(kinds).most_common()], 10)

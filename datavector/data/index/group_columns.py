@@ -10,7 +10,7 @@ from datavector.data.index.dicom_headers import read_headers
 from datavector.data.input_errors import Caution
 from datavector.data.io.dicom import Identity
 from datavector.data.records import Record
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 from datavector.utils.names import alike
 
 LESION_COLUMNS = {alike("lesion"), alike("lesion_id")}
@@ -68,15 +68,15 @@ def separate_studies(records: Sequence[Record], tell: Callable[[str], None]) -> 
             joined += 1
     if separated:
         tell(
-            f"The column study names a kind of examination: the studies of {counted(len(separated), 'patient')} are "
+            f"The column study names a kind of examination: the studies of {format_count(len(separated), 'patient')} are "
             "told apart by their StudyInstanceUID."
         )
     if joined:
-        tell(f"{counted(joined, 'case joins', 'cases join')} several DICOM studies, as the column study says.")
+        tell(f"{format_count(joined, 'case joins', 'cases join')} several DICOM studies, as the column study says.")
     if unverifiable:
         text = (
             f"The column study may name a kind of examination, and joins several folders in "
-            f"{counted(unverifiable, 'case')}: give each study a value of its own."
+            f"{format_count(unverifiable, 'case')}: give each study a value of its own."
         )
         tell(Caution(text))
     return [

@@ -17,8 +17,8 @@ from datavector.data.io.dicom import is_dicom
 from datavector.data.io.formats import VOLUMES, extension, extensions, is_bare, is_image
 from datavector.data.records import MANIFEST, SPLITS, Record
 from datavector.errors import DataError, UnreadableData
-from datavector.labels import ANY, Classes
-from datavector.utils.console import counted
+from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.utils.console import format_count
 
 NO_IMAGES = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
     "@eadir", "@recycle", "#recycle", "#snapshot", "$recycle.bin", "__macosx", "lost+found", "recycler",
@@ -61,7 +61,9 @@ class Contents:
     empty: int
 
 
-def read_folder(root: Path, classes: Classes = ANY, tell: Callable[[str], None] = lambda _: None) -> list[Record]:
+def read_folder(
+    root: Path, classes: Classes = UNNAMED_CLASSES, tell: Callable[[str], None] = lambda _: None
+) -> list[Record]:
     """All images below `root`. The first folder below a class is the image's group: its patient.
 
     If labels are of cases, the folder in that one, or else the patient's, is a study. Other files are one each.
@@ -70,9 +72,9 @@ def read_folder(root: Path, classes: Classes = ANY, tell: Callable[[str], None] 
         tell: takes a sentence about folders without a case.
     """
     found = _contents(root, classes)
-    _demand_layout(root, found, classes)
-    if found.empty and classes.of_cases:
-        tell(f"{counted(found.empty, 'folder holds', 'folders hold')} no picture, and so no case.")
+    _require_layout(root, found, classes)
+    if found.empty and classes.is_case_level:
+        tell(f"{format_count(found.empty, 'folder holds', 'folders hold')} no picture, and so no case.")
     at = 1 if found.splits else 0  # position of the class among the folders
     shared = _shared_folders({folders[at + 1 :] for _, folders in found.images})
     return [
@@ -81,7 +83,7 @@ def read_folder(root: Path, classes: Classes = ANY, tell: Callable[[str], None] 
             (folders[at],),
             SPLITS[folders[0].lower()] if found.splits else "",
             "".join(folders[at + 1 + shared : at + 2 + shared]),
-            study=_study(path, folders, at + 1 + shared) if classes.of_cases else "",
+            study=_study(path, folders, at + 1 + shared) if classes.is_case_level else "",
         )
         for path, folders in found.images
     ]
@@ -92,7 +94,7 @@ def _study(path: Path, folders: tuple[str, ...], patient: int) -> str:
     return "/".join(folders[: patient + 2] if len(folders) > patient else (*folders, path.name))
 
 
-def passed_over(root: Path, classes: Classes = ANY) -> dict[str, int]:
+def passed_over(root: Path, classes: Classes = UNNAMED_CLASSES) -> dict[str, int]:
     """The number of files that `read_folder` does not read, by extension in lower case. Hidden files do not count.
 
     The answer is empty if a `manifest.csv` lists the images.
@@ -130,7 +132,7 @@ def _contents(root: Path, classes: Classes) -> Contents:
     return Contents(splits, images, passed, tuple(sorted(beside)), is_export, empty)
 
 
-def _demand_layout(root: Path, found: Contents, classes: Classes) -> None:
+def _require_layout(root: Path, found: Contents, classes: Classes) -> None:
     if found.is_export:
         raise UnreadableData(
             f"{root} is an export of DICOM files (DICOMDIR), whose folders are patients and studies, not classes",
@@ -154,10 +156,10 @@ def _demand_layout(root: Path, found: Contents, classes: Classes) -> None:
         unread = [end for end in ends if end not in extensions(classes)]
         if there := {end: found.passed_over[end] for end in unread if found.passed_over[end]}:
             names = "" if ends is VOLUMES else f" ({', '.join(there)})"
-            reason = "" if classes.of_cases else ": a sample is one picture"
+            reason = "" if classes.is_case_level else ": a sample is one picture"
             raise DataError(
                 f"{root} holds {sum(there.values()):,} {what}{names}, which are not read{reason}",
-                remedy=FOR_CASES if classes.of_cases and remedy is SLICES else remedy,
+                remedy=FOR_CASES if classes.is_case_level and remedy is SLICES else remedy,
             )
     loose = sum(found.passed_over[end] for end in extensions(classes))
     what = f"has {loose} images, but none" if loose else "holds no image"
@@ -176,7 +178,7 @@ def _shared_folders(below: set[tuple[str, ...]]) -> int:
     return shared
 
 
-def possible_images(folder: Path, classes: Classes = ANY) -> list[Path]:
+def possible_images(folder: Path, classes: Classes = UNNAMED_CLASSES) -> list[Path]:
     """The files below a folder that are images by their extension, or may be DICOM without one."""
     return [
         path / name for _, path, names in walk(folder) for name in names if is_image(name, classes) or is_bare(name)

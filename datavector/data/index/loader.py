@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from unicodedata import normalize
 
-from datavector.data.index.case_grouping import demand_series, join_cases
+from datavector.data.index.case_grouping import join_cases, require_series
 from datavector.data.index.dicom_headers import companions, no_pictures, read_headers, tell_kinds, tell_repeated
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import read_folder
@@ -20,7 +20,7 @@ from datavector.data.io.dicom import Identity
 from datavector.data.records import MANIFEST, REST, SERIES, TABLES, Record, Table
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
-from datavector.utils.console import listed
+from datavector.utils.console import format_list
 from datavector.utils.names import alike
 
 log = logging.getLogger(__name__)
@@ -57,23 +57,23 @@ def read_records(source: Path, table: Table = USUAL, tell: Tell = log.info) -> l
         if not source.exists():
             raise UnreadableData(f"{source} does not exist", remedy=f"see whether its drive is mounted, or {give}")
         raise UnreadableData(f"{source} is neither a folder nor a table (.csv, .xlsx)", remedy=give)
-    if not table.classes.several:
+    if not table.classes.is_multilabel:
         records = _relabelled(records, table)
     elif in_folders:
         records = label_folders(source, records, table)
     records = _with_patients(source, list(map(_named, records)), tell, table.classes, in_folders=in_folders)
-    if not records and table.classes.several:
+    if not records and table.classes.is_multilabel:
         raise DataError(
             f"nothing is known of any image of {source}", remedy="name findings that are there, or that are not"
         )
     if not records:
         raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
-    if table.classes.of_cases:
+    if table.classes.is_case_level:
         series = [value for name, value in table.only.items() if alike(name) == alike(SERIES) not in columns]
         if not in_folders:
             records = separate_studies(records, tell)
         records = join_cases(records, table.classes.pictures, tell, series="".join(series[:1]))
-        demand_series(records, "".join(series[:1]))
+        require_series(records, "".join(series[:1]))
     return sorted(records)
 
 
@@ -84,7 +84,7 @@ def _relabelled(records: Sequence[Record], table: Table) -> list[Record]:
     meant = {label: table.labels.get(_spelled(label, mapped), label) for label in counts}
     named = {_spelled(each, mapped) for each in counts}
     if idle := {label for label, name in table.labels.items() if not name and label != REST} - named:
-        log.warning("data.labels leaves out %s, and no image has that label", listed(sorted(map(repr, idle))))
+        log.warning("data.labels leaves out %s, and no image has that label", format_list(sorted(map(repr, idle))))
     # The most frequent spelling of a label comes last, and so replaces the others.
     common = {alike(meant[label], BLANKS): meant[label] for label, _ in reversed(counts.most_common())}
     known = _by_spelling(table.classes or common.values())
@@ -160,10 +160,10 @@ def _with_patients(
                 remedy="export the images of these studies, too; to learn from such files, list them in a table",
             )
         tell(f"DICOM files that show nothing to learn from are passed over: {kinds}.")
-    for note in () if classes.of_cases else tell_repeated(headers):
+    for note in () if classes.is_case_level else tell_repeated(headers):
         tell(note)
-    placeholder = _placeholder(records, headers) if classes.of_cases else ""
-    if in_folders and classes.of_cases:
+    placeholder = _placeholder(records, headers) if classes.is_case_level else ""
+    if in_folders and classes.is_case_level:
         accompany = companions([record.path for record in records], headers, classes, tell)
         records = [record for record in records if record.path not in accompany]
         records = [_in_study(record, headers, placeholder) for record in records]

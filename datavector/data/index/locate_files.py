@@ -35,7 +35,7 @@ from datavector.data.input_errors import (
 from datavector.data.io.dicom import Identity, hashed
 from datavector.data.io.formats import VOLUMES, extension, is_bare, is_image, stem
 from datavector.data.records import Picture
-from datavector.labels import ANY, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.names import key, plain
 
 SAMPLE = 100  # files that `_cut` looks for
@@ -60,7 +60,7 @@ class MeantFiles(NamedTuple):
 
 
 def find_studied(
-    names: Sequence[str], root: Path, tell: Callable[[str], None], classes: Classes = ANY
+    names: Sequence[str], root: Path, tell: Callable[[str], None], classes: Classes = UNNAMED_CLASSES
 ) -> list[MeantFiles | Problem]:
     """The pictures of the patient, study or folder that each name in a table means.
 
@@ -82,7 +82,7 @@ def find_studied(
 
 
 def find_pictures(
-    names: Sequence[str], root: Path, tell: Callable[[str], None], *, moved: bool, classes: Classes = ANY
+    names: Sequence[str], root: Path, tell: Callable[[str], None], *, moved: bool, classes: Classes = UNNAMED_CLASSES
 ) -> list[MeantFiles | Problem]:
     """The picture that each name in a table means, or all those of a folder. `moved` is as for `locate`."""
     located = locate(names, root, moved=moved, classes=classes)
@@ -159,7 +159,9 @@ def _why_lost(names: Sequence[str], root: Path, *, last: bool) -> Problem:
     return NOT_THERE
 
 
-def locate(names: Sequence[str], root: Path, *, moved: bool, classes: Classes = ANY) -> list[Sequence[Path]]:
+def locate(
+    names: Sequence[str], root: Path, *, moved: bool, classes: Classes = UNNAMED_CLASSES
+) -> list[Sequence[Path]]:
     """The files that each name in a table may mean: exactly one, if all is well. Where no file fits, a folder may.
 
     If no file is found, and the names have no folders, the files are searched everywhere below `root`.

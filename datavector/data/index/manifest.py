@@ -73,8 +73,8 @@ from datavector.data.io.dicom import Identity, hashed
 from datavector.data.io.formats import EXTENSIONS, VOLUMES, extensions
 from datavector.data.records import REST, SERIES, SPLITS, Record, Table
 from datavector.errors import DataError, UnreadableData, UsageError
-from datavector.labels import JOINED
-from datavector.utils.console import counted, listed
+from datavector.labels import LABEL_SEPARATOR
+from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import NO_VALUE, alike, key, plain
 
@@ -176,11 +176,11 @@ def read_rows(path: Path, table: Table, tell: Tell = log.info) -> Rows:
             remedy="give the user that runs DataVector the right to read it",
         ) from error
     headers: Mapping[Path, Identity] = {}
-    if table.classes.of_cases or not columns["file"]:
+    if table.classes.is_case_level or not columns["file"]:
         headers = read_headers(
             {path for place in places if isinstance(place, MeantFiles) for path, _ in place.pictures}
         )
-    if table.classes.of_cases and columns["file"]:
+    if table.classes.is_case_level and columns["file"]:
         places = narrow(places, [_given(row, columns["case"]) for _, row in lines], headers)
     if not columns["file"]:
         places = on_days(names, places, [_given(row, columns["date"]) for _, row in lines], headers, tell)
@@ -195,20 +195,20 @@ def read_rows(path: Path, table: Table, tell: Tell = log.info) -> Rows:
             found = HIDDEN
         elif shortened & {patient, name, study}:
             found = SHORTENED
-        if table.classes.of_cases and isinstance(place, MeantFiles) and not isinstance(found, Problem):
+        if table.classes.is_case_level and isinstance(place, MeantFiles) and not isinstance(found, Problem):
             stands = name if place.many else _given(row, columns["lesion"])
             found = [_in_study(record, stands, study, headers.get(record.path)) for record in found]
         if not isinstance(found, Problem):
-            reader = row.get(columns["reader"], "") if table.classes.several else ""
+            reader = row.get(columns["reader"], "") if table.classes.is_multilabel else ""
             if all(answers.add(line, record, row, reader) for record in found):
                 continue
             found = TORN if isinstance(place, MeantFiles) and place.many else CONTRADICTION
         problems[found].append(line)
     rows = answers.label(where, table, problems, tell)
-    findings = not table.classes.several and (columns["reader"] or set(map(alike, header)) & {*NOTHINGS})
+    findings = not table.classes.is_multilabel and (columns["reader"] or set(map(alike, header)) & {*NOTHINGS})
     wrong = {NO_CLASS, CONTRADICTION} if findings else ()
     refuse_lines(where, {replace(each, remedy=ONE) if each in wrong else each: at for each, at in problems.items()})
-    _tell_patients([] if table.classes.of_cases else places, patients, tell)
+    _tell_patients([] if table.classes.is_case_level else places, patients, tell)
     return rows
 
 
@@ -219,7 +219,7 @@ def _without_absent(
     there = [place is not ABSENT for place in places]
     if all(there):
         return lines, names, places
-    tell(f"{counted(there.count(False), 'line')} left out, whose patient or study is not among the files.")
+    tell(f"{format_count(there.count(False), 'line')} left out, whose patient or study is not among the files.")
     named = set(names)
     absent = named - {name for name, is_present in zip(names, there, strict=True) if is_present}
     if len(absent) > MOST_ABSENT * len(named):
@@ -248,7 +248,7 @@ def _patients(
         lesions = [_given(row, columns["lesion"]) for row in rows]
         owners = {lesion: patient for lesion, patient in zip(lesions, found, strict=True) if lesion and patient}
         found = [patient or owners.get(lesion, lesion) for lesion, patient in zip(lesions, found, strict=True)]
-    if table.classes.several:
+    if table.classes.is_multilabel:
         found = [own or "".join(PATIENT.findall(name)[:1]) for own, name in zip(found, names, strict=True)]
     many = {
         at: place for at, place in enumerate(places) if isinstance(place, MeantFiles) and place.many and not found[at]
@@ -285,13 +285,13 @@ def _in_study(record: Record, name: str, study: str, header: Identity | None) ->
 
 def _tell_patients(places: Sequence[MeantFiles | Problem], patients: Sequence[str], tell: Tell) -> None:
     if whole := [place for place in places if isinstance(place, MeantFiles) and place.many]:
-        pictures = counted(sum(len(place.pictures) for place in whole), "picture")
-        said = counted(len(whole), "line")
+        pictures = format_count(sum(len(place.pictures) for place in whole), "picture")
+        said = format_count(len(whole), "line")
         tell(f"{said} for patients, studies or folders: the labels count for all their {pictures}.")
     spellings = Counter(key(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""})
     if twice := sum(count > 1 for count in spellings.values()):
         tell(
-            f"{counted(twice, 'patient seems', 'patients seem')} to be written in several ways, such as 0012 and 12, "
+            f"{format_count(twice, 'patient seems', 'patients seem')} to be written in several ways, such as 0012 and 12, "
             "or P-1 and p 1. Each way counts as a patient of its own."
         )
 
@@ -348,7 +348,7 @@ def _find_layout(path: Path, table: Table, tell: Tell) -> ListSheet:
                 left_out += (
                     repr(each.name) for each in sheets if found.header in [line for _, line in each.lines[:BEGIN]]
                 )
-            more = f", and {listed(left_out)} with the same columns left out" if left_out else ""
+            more = f", and {format_list(left_out)} with the same columns left out" if left_out else ""
             said.insert(0, f"Of several sheets {sheet.name!r} is read{more}.")
         for sentence in said:
             tell(sentence)
@@ -369,7 +369,7 @@ def _layout(where: str, sheet: Sheet, table: Table, tell: Tell) -> ListSheet:
     if not lines:
         raise _Lacks(f"{where} lists no image", remedy="add a line file,label for each image")
     form: Form | None
-    if table.classes.several:
+    if table.classes.is_multilabel:
         form = find_form(where, header, lines, columns, table)
     else:
         classes = [] if columns["label"] else _classes(where, header, lines, columns, table)
@@ -384,10 +384,10 @@ def _chosen(where: str, header: Sequence[str], lines: NumberedRows, table: Table
     known = {alike(name): name for name in reversed(header)}
     for column, value in table.only.items():
         if alike(column) not in known:
-            if table.classes.of_cases and alike(column) == alike(SERIES):  # DICOM headers have it
+            if table.classes.is_case_level and alike(column) == alike(SERIES):  # DICOM headers have it
                 continue
             raise _lacks(where, column, header, table)
-        name, wanted = known[alike(column)], {plain(each.strip()) for each in value.split(JOINED)}
+        name, wanted = known[alike(column)], {plain(each.strip()) for each in value.split(LABEL_SEPARATOR)}
         kept = [(line, row) for line, row in lines if plain(row[name]) in wanted]
         if lines and not kept:
             raise DataError(
@@ -395,7 +395,7 @@ def _chosen(where: str, header: Sequence[str], lines: NumberedRows, table: Table
                 remedy="write a value of that column in data.only, or several with | between them",
             )
         if len(kept) < len(lines):
-            tell(f"{counted(len(lines) - len(kept), 'line')} left out, whose {column!r} is not {value!r}.")
+            tell(f"{format_count(len(lines) - len(kept), 'line')} left out, whose {column!r} is not {value!r}.")
         lines = kept
     return lines
 
@@ -436,12 +436,12 @@ def _columns(where: str, header: Sequence[str], lines: NumberedRows, table: Tabl
     known = {alike(name): name for name in reversed(header)}
     taken = {alike(name) for name in table.columns.values()}  # what somebody has named is free for nothing else
     columns = {}
-    usual = {**COLUMNS, "label": (*COLUMNS["label"], *FINDINGS)} if table.classes.several else COLUMNS
+    usual = {**COLUMNS, "label": (*COLUMNS["label"], *FINDINGS)} if table.classes.is_multilabel else COLUMNS
     for ours, names in usual.items():
         usual_names = [name for name in names if alike(name) not in taken]
         theirs = [table.columns[name] for name in names if name in table.columns] or usual_names
         columns[ours] = next((known[alike(name)] for name in theirs if alike(name) in known), "")
-    columns["case"] = columns["study"] if table.classes.of_cases else ""
+    columns["case"] = columns["study"] if table.classes.is_case_level else ""
     columns["study"] = "" if columns["file"] else columns["study"] or columns["group"]
     if "" not in (table.columns.get("file"), columns["study"]):  # nobody says that files have no column
         cells = (value.lower() for _, row in lines[:BEGIN] for value in row.values())
@@ -494,7 +494,7 @@ def _classes(
 
 def _lacks(where: str, column: str, header: Sequence[str], table: Table) -> _Lacks:
     known = {alike(name) for name in (*COLUMNS["file"], *COLUMNS["label"], *table.columns.values())}
-    found = f", found are {listed(header, 20) or 'none'}"
+    found = f", found are {format_list(header, 20) or 'none'}"
     if any(f"{end}{after}" in f"{name.lower()} " for name in header for end in EXTENSIONS for after in " ,;"):
         found = "; the line names an image"
     elif header and not known & set(map(alike, header)):  # it may be no header, and hold a patient's name
@@ -536,7 +536,7 @@ class OneLabel(Form):
             marked = [name for name, mark in marks.items() if mark == "1"]
             if len(marked) != 1 and REST not in self._table.labels:
                 return Meaning({}, problem=NO_CLASS)
-            label = JOINED.join(marked)
+            label = LABEL_SEPARATOR.join(marked)
         if not (label or {"", REST} & set(self._table.labels)):
             return Meaning({}, problem=NO_LABEL)
         return Meaning({label: True})

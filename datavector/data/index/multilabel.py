@@ -23,8 +23,8 @@ from typing import NamedTuple
 from datavector.data.input_errors import BESIDE, Problem, unmarked
 from datavector.data.records import MOST_LABELS, REST, Answer, Record, Table
 from datavector.errors import DataError, UsageError
-from datavector.labels import WITHOUT
-from datavector.utils.console import counted, listed
+from datavector.labels import NEGATIVE_PREFIX
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import NO_VALUE, alike, may_tell, plain, resembles
 
 NOTHING = "No Finding"  # what tables call an image that shows none
@@ -161,11 +161,11 @@ class Listed(Form):
         names = dict.fromkeys(each for parts in self._cells.values() for each in parts)
         self.names = meant(names, table)
         self._absent = {
-            name for name, ours in self.names.items() if plain(ours).startswith(WITHOUT) and ours != NOTHING
+            name for name, ours in self.names.items() if plain(ours).startswith(NEGATIVE_PREFIX) and ours != NOTHING
         }
         spelled = {alike(ours): ours for name, ours in self.names.items() if name not in self._absent}
         for name in self._absent:
-            finding = self.names[name][len(WITHOUT) :]
+            finding = self.names[name][len(NEGATIVE_PREFIX) :]
             finding = meant([finding], table)[finding]
             self.names[name] = spelled.get(alike(finding), finding)
         found = dict.fromkeys(name for name in self.names.values() if name not in ("", NOTHING, NOTHING_KNOWN))
@@ -238,7 +238,7 @@ def find_form(
         DataError: the table has both forms, or none of the base model's findings.
     """
     others = [name for name in header if name and name not in columns.values()]
-    _demand_meanings(table)
+    _require_meanings(table)
     names = meant(others, table)
     known = {*table.findings, NOTHING}
     listing = Listed(columns["label"], lines, table) if columns["label"] else None
@@ -263,20 +263,20 @@ def find_form(
             [each for each in marked if each not in chosen and names[each]],
             table,
         )
-    _demand_findings(where, form, table)
+    _require_findings(where, form, table)
     seen = {alike(name) for name in (*others, *(listing.names if listing else ()))}
     form.unused = tuple(name for name in table.labels if name not in ("", REST) and alike(name) not in seen)
     return form
 
 
-def _demand_meanings(table: Table) -> None:
+def _require_meanings(table: Table) -> None:
     """Raises UsageError if `Table.labels` names a finding that the base model lacks."""
     known = {*map(alike, table.findings), *NOTHINGS, *NORMAL, NOTHING_KNOWN, ""}
     for theirs, ours in table.labels.items():
-        if table.findings and alike(ours).removeprefix(WITHOUT) not in known and alike(ours) not in known:
+        if table.findings and alike(ours).removeprefix(NEGATIVE_PREFIX) not in known and alike(ours) not in known:
             raise UsageError(
                 f"data.labels has {theirs!r} = {ours!r}, and the model has no such finding",
-                remedy=f"write {listed(table.findings, MOST_LABELS)}, or '' to ignore {theirs!r}",
+                remedy=f"write {format_list(table.findings, MOST_LABELS)}, or '' to ignore {theirs!r}",
             )
 
 
@@ -285,15 +285,15 @@ def is_marked(cells: Sequence[str]) -> bool:
     return bool(cells) and sum(cell in MARKS for cell in cells) >= MOSTLY * len(cells)
 
 
-def _demand_findings(source: Path | str, form: Form, table: Table) -> None:
+def _require_findings(source: Path | str, form: Form, table: Table) -> None:
     """Raises DataError if a table or folder has none of the base model's findings."""
     if form.findings:
         return
     told = [name for name in form.ignored if may_tell(name, table.findings)]
     names = [] if len(form.ignored) > MOST_LABELS else told  # they may be patients' names
     raise DataError(
-        f"{source} has none of the model's findings ({listed(table.findings, MOST_LABELS)})"
-        + (f", but {listed(names, MOST_LABELS)}" if names else "")
+        f"{source} has none of the model's findings ({format_list(table.findings, MOST_LABELS)})"
+        + (f", but {format_list(names, MOST_LABELS)}" if names else "")
         + "; each image of this base model has several labels",
         remedy="say in a TOML file given with --config which name means which finding: [data.labels], and below that a "
         "line for each, such as 'Pleural Effusion' = 'effusion'",
@@ -307,9 +307,9 @@ def label_folders(source: Path, records: Sequence[Record], table: Table) -> list
     """
     names = meant({record.label for record in records}, table)
     form = Listed("label", [(0, {"label": name}) for name in names], table, complete=False)
-    _demand_findings(source, form, table)
+    _require_findings(source, form, table)
     labels = {
-        # A folder that is no finding keeps its name, which `demand_known` refuses.
+        # A folder that is no finding keeps its name, which `require_known` refuses.
         name: _labels(form.meaning(form.values({"label": name})).known) or ((name,) if ours in form.ignored else ())
         for name, ours in names.items()
     }
@@ -318,7 +318,7 @@ def label_folders(source: Path, records: Sequence[Record], table: Table) -> list
 
 def _labels(known: Mapping[str, bool]) -> tuple[str, ...]:
     """The classes of findings that are there (True) or not."""
-    return tuple([name if there else WITHOUT + name for name, there in known.items()])
+    return tuple([name if there else NEGATIVE_PREFIX + name for name, there in known.items()])
 
 
 class GatheredLabels:
@@ -351,7 +351,7 @@ class GatheredLabels:
             DataError: nobody has said what -1 or a blank cell means.
         """
         order = {name: place for place, name in enumerate(table.findings or sorted(self._form.findings))}
-        counted_as, found, of_cases = defaultdict[str, set[object]](set), [], table.classes.of_cases
+        counted_as, found, of_cases = defaultdict[str, set[object]](set), [], table.classes.is_case_level
 
         @cache
         def judged(readers: tuple[CellTexts, ...]) -> tuple[tuple[str, ...], Sequence[str], Sequence[Problem | None]]:
@@ -388,7 +388,7 @@ class GatheredLabels:
                 found.append((Record(record.path, labels, *of), row))
         counts = Counter({name: len(units) for name, units in counted_as.items()})
         if not problems:
-            _demand_answers(where, table, counts, self._form.words)
+            _require_answers(where, table, counts, self._form.words)
             if self._form.guesses and found and not counts["not one"]:
                 raise DataError(
                     f"{where} names one finding of each image, and never 'No Finding', while images of this base model "
@@ -405,25 +405,27 @@ class GatheredLabels:
         for name, what in (("uncertain", "an uncertain finding (-1)"), ("blank", "a blank finding")):
             if counts[name]:
                 answer = {"yes": "there", "no": "not there", "unknown": "unknown"}[getattr(table, name)]
-                images = counted(counts[name], f"{unit} has", f"{unit}s have")
+                images = format_count(counts[name], f"{unit} has", f"{unit}s have")
                 tell(f"{images} {what}, which counts as {answer} (data.{name}).")
         if counts["torn"]:
-            images = counted(counts["torn"], unit)
+            images = format_count(counts["torn"], unit)
             tell(f"Readers disagree about {images}: the findings on which they do are unknown there.")
         if counts["nothing"]:
-            tell(f"{counted(counts['nothing'], f'{unit} is', f'{unit}s are')} left out, as nothing is known of them.")
+            tell(
+                f"{format_count(counts['nothing'], f'{unit} is', f'{unit}s are')} left out, as nothing is known of them."
+            )
         if absent := [name for name in table.findings if name not in form.findings]:
-            tell(f"The table does not know {listed(absent, MOST_LABELS)}: unknown for all its {unit}s.")
+            tell(f"The table does not know {format_list(absent, MOST_LABELS)}: unknown for all its {unit}s.")
         if form.unused:
-            tell(f"Below [data.labels] stands {listed(form.unused, MOST_LABELS)}, which the table does not have.")
+            tell(f"Below [data.labels] stands {format_list(form.unused, MOST_LABELS)}, which the table does not have.")
         if (others := [name for name in form.ignored if name not in form.near]) and table.findings:
             counts_as = "this counts as none of the model's findings" if form.rules_out else "ignored"
-            tell(f"The model lacks {listed(others, MOST_LABELS)}: {counts_as}.")
+            tell(f"The model lacks {format_list(others, MOST_LABELS)}: {counts_as}.")
         if form.near:
             name, (finding, *_) = next(iter(form.near.items()))
             tell(
-                f"The table has {listed(list(form.near), MOST_LABELS)}: the finding in such a name is unknown there. "
-                f"Say below [data.labels] what is meant: {name!r} = {finding!r}, {WITHOUT + finding!r}, or '' for "
+                f"The table has {format_list(list(form.near), MOST_LABELS)}: the finding in such a name is unknown there. "
+                f"Say below [data.labels] what is meant: {name!r} = {finding!r}, {NEGATIVE_PREFIX + finding!r}, or '' for "
                 "neither."
             )
         if absent and others and table.findings:
@@ -432,16 +434,16 @@ class GatheredLabels:
             tell(f"If two names mean one finding, say so below [data.labels], as in {near[0]!r} = {near[1]!r}.")
 
 
-def _demand_answers(where: str, table: Table, counts: Counter[str], words: Sequence[str]) -> None:
+def _require_answers(where: str, table: Table, counts: Counter[str], words: Sequence[str]) -> None:
     """Raises DataError if cells are neither yes nor no, and nobody has said what they mean."""
     unit = table.classes.unit
     asked = {
         "uncertain": (
-            f"{counted(counts['uncertain'], unit)} with uncertain findings (-1)",
+            f"{format_count(counts['uncertain'], unit)} with uncertain findings (-1)",
             "unknown, yes or no",
         ),
         "blank": (
-            f"{counted(counts['blank'], unit)} with blank findings{f' (also {listed(words)})' * bool(words)}",
+            f"{format_count(counts['blank'], unit)} with blank findings{f' (also {format_list(words)})' * bool(words)}",
             "unknown or no",
         ),
     }

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import NamedTuple, TypeVar
 
 from datavector.data.io.dicom import Identity
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import plain
 
 LARGE = 0.5  # a series with a smaller share of the pictures of a case's largest one is no choice
@@ -115,11 +115,13 @@ def tell_choice(
     said = []
     if several:
         instead = f", not {_counts(left)}" if left else ""
-        said.append(f"{counted(several, 'case has', 'cases have')} several series. Taken: {_counts(taken)}{instead}.")
+        said.append(
+            f"{format_count(several, 'case has', 'cases have')} several series. Taken: {_counts(taken)}{instead}."
+        )
     if len(all_kinds) > 1:
         said.append(f"Cases show different kinds of pictures: {_counts(all_kinds)}.")
     return said
 
 
 def _counts(kinds: Counter[str]) -> str:
-    return listed([f"{name} ({count})" for name, count in kinds.most_common()], 5)
+    return format_list([f"{name} ({count})" for name, count in kinds.most_common()], 5)

@@ -18,7 +18,7 @@ from datavector.data.index.slice_geometry import by_position, main_plane
 from datavector.data.input_errors import Caution
 from datavector.data.io.dicom import Plane, read_attributes
 from datavector.data.records import Picture
-from datavector.utils.console import counted, listed
+from datavector.utils.console import format_count, format_list
 
 IMAGE_TYPE, TIME_POINT, CLIP, UNKNOWN = "image type", "time point", "clip", "unknown"
 CONTRASTS = {  # attributes that tell stacks apart, in the order in which they are tried, with their names in messages
@@ -158,20 +158,24 @@ def describe_stacks(selections: Sequence[Selection]) -> list[str]:
     """Sentences on what was left out of series, and on whether the same stack was taken from all of them."""
     notes = list[str]()
     if other_planes := sum(selection.other_planes for selection in selections):
-        notes.append(f"{counted(other_planes, 'image')} left out, in another plane than the series, as localizers are.")
+        notes.append(
+            f"{format_count(other_planes, 'image')} left out, in another plane than the series, as localizers are."
+        )
     reasons = Counter(reason for selection in selections for reason in selection.reasons)
     if clips := reasons.pop(CLIP, 0):
-        notes.append(f"{counted(clips, 'series shows', 'series show')} one position, as time points: all are taken.")
+        notes.append(
+            f"{format_count(clips, 'series shows', 'series show')} one position, as time points: all are taken."
+        )
     unknown = reasons.pop(UNKNOWN, 0)
     if reasons:
         count = sum(not reasons.keys().isdisjoint(selection.reasons) for selection in selections)
         notes.append(
-            f"{counted(count, 'series has', 'series have')} several images per position, which differ in "
-            f"{listed(list(reasons))}. One stack is taken: the first or lowest, of original magnitude images."
+            f"{format_count(count, 'series has', 'series have')} several images per position, which differ in "
+            f"{format_list(list(reasons))}. One stack is taken: the first or lowest, of original magnitude images."
         )
     if unknown:
         text = (
-            f"{counted(unknown, 'series has', 'series have')} several images per position that no attribute tells "
+            f"{format_count(unknown, 'series has', 'series have')} several images per position that no attribute tells "
             "apart. The lowest instance number is taken, which may not be the same stack in every study."
         )
         notes.append(Caution(text))
@@ -192,7 +196,7 @@ def _compare_stacks(selections: Sequence[Selection]) -> list[str]:
         name = CONTRASTS.get(keyword, keyword)
         detail = f"they differ in {name}"  # other text of a header may name a patient
         if keyword in CONTRASTS and name != IMAGE_TYPE:
-            detail = listed([f"{name} {value or 'unknown'} ({count})" for value, count in values.most_common()])
+            detail = format_list([f"{name} {value or 'unknown'} ({count})" for value, count in values.most_common()])
         advice = "To choose the images yourself, name them in a table."
         warnings.append(Caution(f"The cases do not have the same stack: {detail}. {advice}"))
     return warnings

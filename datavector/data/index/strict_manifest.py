@@ -19,15 +19,15 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from datavector.data.index.case_grouping import demand_series, join_cases
+from datavector.data.index.case_grouping import join_cases, require_series
 from datavector.data.index.dicom_headers import pictures_of, read_headers
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import possible_images
 from datavector.data.index.spreadsheet import refuse_large
 from datavector.data.records import REST, SERIES, SPLITS, UNSURE, Record, Table
 from datavector.errors import DataError, UnreadableData
-from datavector.labels import JOINED
-from datavector.utils.console import counted, listed
+from datavector.labels import LABEL_SEPARATOR
+from datavector.utils.console import format_count, format_list
 from datavector.utils.names import NO_VALUE
 
 NEEDED, OTHERS = ("file", "label", "patient"), ("split", "frame", "study")
@@ -49,7 +49,7 @@ def read_alone(path: Path, table: Table, tell: Callable[[str], None]) -> list[Re
     names, rows = _lines(path, table)
     found, faults, left_out = list[Record](), dict[str, list[str]](), 0
     for number, row in enumerate(rows, 2):
-        if any(row[column].strip() not in wanted.split(JOINED) for column, wanted in _chosen(table).items()):
+        if any(row[column].strip() not in wanted.split(LABEL_SEPARATOR) for column, wanted in _chosen(table).items()):
             left_out += 1
             continue
         given = {ours: row.get(theirs, "").strip() for ours, theirs in names.items()}
@@ -62,21 +62,23 @@ def read_alone(path: Path, table: Table, tell: Callable[[str], None]) -> list[Re
         found += records
         left_out += not records
     for fault, lines in faults.items():
-        raise DataError(f"{path}, line {listed(lines, LINES)}: {fault}", remedy="correct the table; lines count from 1")
+        raise DataError(
+            f"{path}, line {format_list(lines, LINES)}: {fault}", remedy="correct the table; lines count from 1"
+        )
     if not found:
         raise DataError(
             f"{path} has no line that counts", remedy="give a table with images, some of them not for tests"
         )
     if left_out:
-        tell(f"{counted(left_out, 'line')} left out.")
-    if table.classes.of_cases:
+        tell(f"{format_count(left_out, 'line')} left out.")
+    if table.classes.is_case_level:
         patients = defaultdict[str, list[Record]](list)
         for record in found:
             patients[record.group].append(record)
         series, most = table.only.get(SERIES, ""), table.classes.pictures
         separated = [separate_studies(images, lambda _: None) for images in patients.values()]
         found = [case for images in separated for case in join_cases(images, most, lambda _: None, series=series)]
-        demand_series(found, series)
+        require_series(found, series)
     return sorted(found)
 
 
@@ -99,14 +101,18 @@ def _lines(path: Path, table: Table) -> tuple[Mapping[str, str], Sequence[Line]]
     names = {name: table.columns.get(name, name) for name in (*NEEDED, *OTHERS)}
     wanted = [*(names[name] for name in NEEDED), *table.columns.values(), *_chosen(table)]
     if missing := [name for name in dict.fromkeys(wanted) if header.count(name) != 1]:
-        raise DataError(f"{path} needs one column {listed(missing)}", remedy=f"{write}; data.columns has other names")
+        raise DataError(
+            f"{path} needs one column {format_list(missing)}", remedy=f"{write}; data.columns has other names"
+        )
     return names, rows
 
 
 def _chosen(table: Table) -> Mapping[str, str]:
     """The columns of `Table.only`. Where labels are of cases, headers have the series."""
     return {
-        column: wanted for column, wanted in table.only.items() if not (table.classes.of_cases and column == SERIES)
+        column: wanted
+        for column, wanted in table.only.items()
+        if not (table.classes.is_case_level and column == SERIES)
     }
 
 
@@ -129,22 +135,22 @@ def _records(given: Mapping[str, str], place: Path, table: Table) -> list[Record
         return []
     files = [place]
     if place.is_dir():
-        if not table.classes.of_cases:
+        if not table.classes.is_case_level:
             raise ValueError("it names a folder")
         inside = possible_images(place, table.classes)
         files = [*pictures_of(inside, read_headers(inside), table.classes)]
-    study = (given["study"] or str(place)) if table.classes.of_cases else ""
+    study = (given["study"] or str(place)) if table.classes.is_case_level else ""
     return [Record(file, labels, "train", given["patient"], int(given["frame"] or 0), study=study) for file in files]
 
 
 def _labels(text: str, table: Table) -> tuple[str, ...]:
     """The classes that a label means: one, or of findings those that it says are there, or are not."""
     classes, meant = table.classes, table.labels
-    parts = text.split(JOINED) if classes.several else [text]
+    parts = text.split(LABEL_SEPARATOR) if classes.is_multilabel else [text]
     named = [meant.get(part, part if part in classes else meant.get(REST, part)) for part in map(str.strip, parts)]
     labels = tuple(dict.fromkeys(label for label in named if label))
     if any(label not in classes for label in labels):
         raise ValueError("its label is no class of the model")
-    if classes.several and max(Counter(classes.index(label) // 2 for label in labels).values(), default=0) > 1:
+    if classes.is_multilabel and max(Counter(classes.index(label) // 2 for label in labels).values(), default=0) > 1:
         raise ValueError("it has a finding, and does not have it")
     return labels

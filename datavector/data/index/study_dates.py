@@ -10,7 +10,7 @@ from datavector.data.index.locate_files import MeantFiles
 from datavector.data.input_errors import ABSENT, Problem
 from datavector.data.io.dicom import Identity, hashed
 from datavector.data.records import Picture
-from datavector.utils.console import counted
+from datavector.utils.console import format_count
 
 WRITTEN = ("ymd", "dmy", "mdy")  # orders of year, month and day
 FULL = len("20260131")
@@ -48,9 +48,9 @@ def on_days(
                 there = [each for each in place.pictures if each[0] in headers and headers[each[0]].date == day]
                 found[at] = MeantFiles(there, many=True) if there else ABSENT
     if left := len(_pictures(places) - _pictures(found)):
-        tell(f"{counted(left, 'picture')} left out, of days that the table does not name.")
+        tell(f"{format_count(left, 'picture')} left out, of days that the table does not name.")
     if many := sum(isinstance(place, MeantFiles) and len(_studies(place, headers)) > 1 for place in found):
-        said = counted(many, "line means", "lines mean")
+        said = format_count(many, "line means", "lines mean")
         tell(
             f"{said} several studies each, and the label counts for all of them, also for earlier ones and follow-ups: "
             "name the right ones in a column StudyDate, StudyInstanceUID or AccessionNumber."

@@ -11,15 +11,15 @@ from datavector.data.index.dicom_headers import pictures_of, read_headers
 from datavector.data.index.image_folder import possible_images
 from datavector.data.io.dicom import hashed
 from datavector.data.records import Picture
-from datavector.labels import ANY, Classes
-from datavector.utils.console import counted
+from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.utils.console import format_count
 
 FOLDER = "folder"
 KINDS = ("patient", "study", "accession", FOLDER)
 
 
 def find_studies(
-    names: Sequence[str], root: Path, tell: Callable[[str], None] = lambda _: None, classes: Classes = ANY
+    names: Sequence[str], root: Path, tell: Callable[[str], None] = lambda _: None, classes: Classes = UNNAMED_CLASSES
 ) -> list[Sequence[Picture]]:
     """The pictures below `root` of each name, sorted; none if nobody has that name.
 
@@ -57,12 +57,12 @@ def find_studies(
         else:
             partly += left
     if patients:
-        left_out = counted(unnamed, "picture")
-        tell(f"The table does not name {counted(patients, 'patient')} of the files: {left_out} left out.")
+        left_out = format_count(unnamed, "picture")
+        tell(f"The table does not name {format_count(patients, 'patient')} of the files: {left_out} left out.")
     if partly:
-        tell(f"{counted(partly, 'picture')} left out, of studies that the table does not name.")
+        tell(f"{format_count(partly, 'picture')} left out, of studies that the table does not name.")
     if nobodys:
-        tell(f"{counted(nobodys, 'picture')} left out whose header names no patient.")
+        tell(f"{format_count(nobodys, 'picture')} left out whose header names no patient.")
     return chosen
 
 

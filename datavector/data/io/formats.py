@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
-from datavector.labels import ANY, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 
 
 class Format(NamedTuple):
@@ -70,10 +70,10 @@ def stem(name: str) -> str:
 
 def extensions(classes: Classes) -> Sequence[str]:
     """The extensions of files that a base model with these classes can learn from."""
-    return (*EXTENSIONS, *VOLUMES, *CLIPS) if classes.of_cases else EXTENSIONS
+    return (*EXTENSIONS, *VOLUMES, *CLIPS) if classes.is_case_level else EXTENSIONS
 
 
-def is_image(name: str, classes: Classes = ANY) -> bool:
+def is_image(name: str, classes: Classes = UNNAMED_CLASSES) -> bool:
     """True if a file name has an image's extension and is not hidden (macOS writes `._scan.jpg` beside `scan.jpg`)."""
     return extension(name) in extensions(classes) and not name.startswith(".")
 

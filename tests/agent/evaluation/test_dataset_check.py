@@ -18,7 +18,7 @@ from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_bas
 from datavector.data import Checked, check
 from datavector.data.io.dicom import identify
 from datavector.errors import UsageError
-from datavector.labels import ANY, Classes, pairs
+from datavector.labels import UNNAMED_CLASSES, Classes, multilabel_classes
 from datavector.training.settings import TrainSettings
 from datavector.utils.names import called
 from tests.datavector.release.browser import CHROMIUM, browser
@@ -231,9 +231,9 @@ def test_films_with_several_findings_are_counted_and_the_table_reads_back(tmp_pa
     assert re.search(r"Nodule +│ \d+ / \d+ / \d+ +│ \d+ / \d+ / \d+ +│ 17", said)
     assert "training here takes" in said
     assert "no Hernia" in page.read_text()
-    again = checked(listing, Classes(several=True))
+    again = checked(listing, Classes(is_multilabel=True))
     assert again.records == found.records
-    assert "add --labels several" in " ".join(map(str, checked(listing, ANY).remarks))
+    assert "add --labels several" in " ".join(map(str, checked(listing, UNNAMED_CLASSES).remarks))
 
 
 def test_a_base_model_says_that_images_have_several_labels(tmp_path, capsys):
@@ -241,7 +241,7 @@ def test_a_base_model_says_that_images_have_several_labels(tmp_path, capsys):
     for number in range(40):
         Image.fromarray(rng.integers(0, 255, (32, 32), dtype=np.uint8)).save(tmp_path / f"{number}.png")
     lines = [f"{number}.png,{number},{('Effusion|Mass', 'No Finding')[number % 2]}\n" for number in range(40)]
-    path, classes = tmp_path / "train.csv", pairs(("effusion", "nodule"))
+    path, classes = tmp_path / "train.csv", multilabel_classes(("effusion", "nodule"))
     path.write_text("Image Index,Patient ID,Finding Labels\n" + "".join(lines))
     one = create_base(tmp_path / "one", architecture="mobilenet_v3_small", classes=classes, size=32)
     with one.open() as file:

@@ -13,10 +13,10 @@ import torch
 from agent.evaluation.model_comparison import Comparison, ask_others
 from agent.evaluation.prevalence_adjusted import BASE, OWN, RELEASE
 from datavector.backbones.factory import build, load_file
-from datavector.labels import pairs
+from datavector.labels import multilabel_classes
 from datavector.merge.apply_vector import write_tuned
 from datavector.release.prevalence import Frequencies
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 IMAGES = noisy_colours(90, 4)
@@ -161,7 +161,7 @@ def test_with_several_labels_each_finding_counts_by_itself(tmp_path: Path):
 
     images = replace(IMAGES, labels=torch.from_numpy(labels))
     given = {RELEASE: logits(4), OWN: logits(40)}
-    findings = pairs(("effusion", "nodule"))
+    findings = multilabel_classes(("effusion", "nodule"))
     found = Comparison("films-1", findings, images, given, Frequencies("here", dict.fromkeys(findings, 45)))
     assert [(each.label, each.patients, each.others) for each in found.by_class()] == [
         ("effusion", 45, 45),
@@ -196,6 +196,6 @@ def test_own_and_base_model_are_asked_and_leave_no_file(base, vector, tmp_path):
     network = build(base)
     write_tuned(tmp_path / "own", base, vector)
     load_file(network, base, tmp_path / "own")
-    np.testing.assert_allclose(found[OWN], ask(network, base, IMAGES.images).logits, rtol=1e-5)
+    np.testing.assert_allclose(found[OWN], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
     assert list(ask_others(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]

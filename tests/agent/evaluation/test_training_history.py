@@ -38,7 +38,7 @@ def divide(records: list[Record], settings: AgentSettings) -> dict[str, list[Rec
 def train(settings: AgentSettings, records: list[Record]) -> dict[str, list[Record]]:
     """The parts of a training that the state folder then remembers."""
     parts, state = divide(records, settings), State(settings.state)
-    Taught.read(state).learned(parts["train"] + parts["val"], settings.demand_data().folder, "0" * 64).write(state)
+    Taught.read(state).learned(parts["train"] + parts["val"], settings.require_data().folder, "0" * 64).write(state)
     return parts
 
 

@@ -21,7 +21,7 @@ from datavector.data import Decoded
 from datavector.evaluation.patient_counts import Flow
 from datavector.head.ridge import sum_features
 from datavector.release.ood import Familiar
-from datavector.training.inference import Answers, ask
+from datavector.training.inference import Answers, run_inference
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BODY, VERSION, AggregationSite
 from tests.datavector.training.samples import noisy_colours
@@ -75,9 +75,9 @@ def test_what_leaves_are_counts_of_held_out_images_and_sums_over_training_images
     assert said.startswith("its sums make the next version's last layer")
     store, network = site.receiver.store, build(site.base)
     load_file(network, site.base, store.weights(VERSION))
-    expected = ask(network, site.base, VALIDATION.images).confusion(VALIDATION.labels)
+    expected = run_inference(network, site.base, VALIDATION.images).confusion(VALIDATION.labels)
     np.testing.assert_array_equal(store.trials(VERSION)["north"].counts.confusion, expected)
-    features = ask(network, site.base, train_set.images).features.numpy() @ store.directions(BODY).T
+    features = run_inference(network, site.base, train_set.images).features.numpy() @ store.directions(BODY).T
     sums, found = sum_features(features, train_set.labels, 3), store.sums(BODY, "north")
     for kind in ("counts", "sums", "second"):
         np.testing.assert_allclose(getattr(found, kind), getattr(sums, kind), rtol=1e-4, atol=1e-5)
@@ -98,7 +98,7 @@ def test_the_ledger_has_every_number_that_leaves(site, look):
 def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, look):
     shown, network = site.release(), build(site.base)
     load_file(network, site.base, site.receiver.store.weights(VERSION))
-    answers = ask(network, site.base, VALIDATION.images)
+    answers = run_inference(network, site.base, VALIDATION.images)
     lengths = np.linalg.norm(answers.features.numpy(), axis=1)
     far, none = lengths > np.sort(lengths)[-3], np.empty((0, site.base.features), FLOAT)
     shown.familiar = Familiar(none[:0].sum(axis=0), none, float(np.sort(lengths)[-3:-1].mean() ** -2)).pack()
@@ -191,7 +191,7 @@ def refused(site: AggregationSite, said: str) -> str:
     ],
 )
 def test_a_release_that_is_far_from_the_base_model_is_not_run_on_any_image(site, look, far, says, monkeypatch):
-    monkeypatch.setattr("agent.training.evaluation_visit.ask", pytest.fail)
+    monkeypatch.setattr("agent.training.evaluation_visit.run_inference", pytest.fail)
     assert re.match(says, refused(site, look(site.release(**far))))
 
 

@@ -66,7 +66,7 @@ def test_a_withdrawal_that_a_newer_version_wrote_with_more_fields_stands(tmp_pat
     ledger.decide("withdrawal")
     ledger.path.write_text(json.dumps(json.loads(ledger.path.read_text()) | {"by": "somebody"}) + "\n")
     with pytest.raises(AlreadyWithdrawn):
-        ledger.demand_consent("")
+        ledger.require_consent("")
 
 
 def test_a_torn_last_line_is_left_out_and_swallows_no_later_line(tmp_path):
@@ -91,15 +91,15 @@ def test_lines_are_only_appended_and_only_the_owner_reads_them(tmp_path):
 
 def test_a_withdrawal_holds_for_its_base_until_the_hospital_rejoins(tmp_path):
     ledger = Ledger(tmp_path / "ledger.jsonl")
-    ledger.demand_consent("sha256:a")
+    ledger.require_consent("sha256:a")
     ledger.decide("withdrawal", "sha256:a")
-    ledger.demand_consent("sha256:b")
+    ledger.require_consent("sha256:b")
     with pytest.raises(AlreadyWithdrawn, match="datavector rejoin"), ledger.sending("visit", to="x", base="sha256:a"):
         pass
     with ledger.sending("withdrawal", to="here", base="sha256:a"):
         pass
     ledger.decide("rejoin")
-    ledger.demand_consent("sha256:a")
+    ledger.require_consent("sha256:a")
 
 
 def test_it_knows_which_vectors_were_taken_back(tmp_path):
@@ -135,9 +135,9 @@ def test_a_withdrawal_from_everything_holds_for_every_base(tmp_path):
     ledger = Ledger(tmp_path / "ledger.jsonl")
     ledger.decide("withdrawal")
     ledger.decide("rejoin", "sha256:a")
-    ledger.demand_consent("sha256:a")
+    ledger.require_consent("sha256:a")
     with pytest.raises(AlreadyWithdrawn):
-        ledger.demand_consent("sha256:b")
+        ledger.require_consent("sha256:b")
 
 
 @pytest.mark.parametrize("stage", ["sending", "unconfirmed"])
@@ -147,9 +147,9 @@ def test_a_withdrawal_that_nobody_has_confirmed_holds_all_the_same(tmp_path, sta
         if stage == "unconfirmed":
             raise ConnectionError
         with pytest.raises(AlreadyWithdrawn):
-            ledger.demand_consent("sha256:a")
+            ledger.require_consent("sha256:a")
     with pytest.raises(AlreadyWithdrawn):
-        ledger.demand_consent("sha256:a")
+        ledger.require_consent("sha256:a")
 
 
 def test_no_ledger_is_an_empty_one_and_an_unreadable_one_is_an_error(tmp_path):
@@ -166,7 +166,7 @@ def test_a_ledger_without_a_line_lets_nothing_leave_until_a_person_decides_anew(
         pass
     assert ledger.path.read_bytes() == content
     ledger.decide("rejoin")
-    ledger.demand_consent("sha256:a")
+    ledger.require_consent("sha256:a")
 
 
 def test_what_is_on_its_way_sees_a_withdrawal_that_another_process_records(tmp_path):
@@ -178,9 +178,9 @@ def test_what_is_on_its_way_sees_a_withdrawal_that_another_process_records(tmp_p
         other.decide("withdrawal", "sha256:a")
         assert not sending.consented
         with pytest.raises(AlreadyWithdrawn):
-            sending.demand_consent()
+            sending.require_consent()
         other.decide("rejoin")
-        sending.demand_consent()
+        sending.require_consent()
 
 
 def test_asking_for_consent_again_reads_the_ledger_only_when_it_has_changed(tmp_path, monkeypatch):

@@ -14,7 +14,7 @@ from aggregator.control.policy_state import Vectors, World
 from aggregator.control.retention import sweep
 from aggregator.resources.common import Metadata
 from aggregator.resources.version import Phase, Visit
-from datavector.labels import pairs
+from datavector.labels import multilabel_classes
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH, created, erased, unstored
 from tests.aggregator.samples import BASE, at, policy, vector, version, visit
 
@@ -108,7 +108,7 @@ def test_the_same_bytes_of_another_hospital_or_of_other_images_make_another_vers
 
 def test_with_several_labels_a_version_says_what_each_hospitals_newest_vector_was_trained_on():
     again = vector("north", 2, images=300)
-    world = World(policy(), replace(BASE, classes=pairs(("effusion",))), (NORTH, again, SOUTH))
+    world = World(policy(), replace(BASE, classes=multilabel_classes(("effusion",))), (NORTH, again, SOUTH))
     assert world.wanted.spec.class_counts == {"north": (150, 150), "south": (50, 50)}
     assert world.wanted.name == replace(world, base=BASE).wanted.name
     assert "classCounts" not in replace(world, base=BASE).wanted.dump()["spec"]

@@ -139,7 +139,7 @@ def test_an_expired_certificate_of_the_aggregator_is_told_with_this_machines_tim
     start_receiver, small_base, connect, authority, tmp_path, monkeypatch
 ):
     certificate = issue_aggregator(shutil.copytree(authority, tmp_path / "old"), server_names=["localhost"], days=-1)
-    monkeypatch.setattr("datavector.pki.certificate.demand_current", lambda *_, **__: None)  # else none starts
+    monkeypatch.setattr("datavector.pki.certificate.require_current", lambda *_, **__: None)  # else none starts
     receiver = start_receiver(small_base, certificate=certificate, key=certificate.with_suffix(".key"))
     with pytest.raises(CertificateError, match=r"server at .* expired on .* valid from .* clock, if \d{4}-.* is wrong"):
         connect(receiver.address).describe()

@@ -19,7 +19,7 @@ def test_a_second_aggregator_is_refused(tmp_path: Path):
 
 def test_a_receiver_that_takes_anothers_place_waits_for_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     began, waits = threading.Event(), threading.Event()
-    monkeypatch.setattr(files, "say", lambda line: waits.set())
+    monkeypatch.setattr(files, "print_line", lambda line: waits.set())
 
     def take_its_place() -> None:
         with alone(tmp_path, patient=True):

@@ -10,8 +10,8 @@ from torch.nn import functional
 
 from datavector.backbones.factory import build, create_base, preprocess
 from datavector.errors import BaseModelError, UsageError
-from datavector.labels import Classes, pairs
-from datavector.training.inference import ask
+from datavector.labels import Classes, multilabel_classes
+from datavector.training.inference import run_inference
 from tests.datavector.training.dinov2 import ARCHITECTURE, FORM, published, small_dinov2
 
 
@@ -109,7 +109,7 @@ def test_the_published_weights_give_the_features_that_transformers_computes(tmp_
         pytest.skip(error.message)
     pattern = torch.arange(3 * 126 * 126) * 7919 % 251
     images = pattern.reshape(1, 3, 126, 126).to(torch.uint8)
-    features = ask(build(base), base, images).features[0]
+    features = run_inference(build(base), base, images).features[0]
     expected = torch.tensor([0.335601, 1.280845, 1.236952, 0.468300, 1.035701, -0.062042])  # of its version 5
     torch.testing.assert_close(features[[0, 100, 383, 384, 500, 767]], expected, rtol=0, atol=1e-4)
     assert base.origin.licence == "apache-2.0"
@@ -136,7 +136,7 @@ def test_by_default_all_but_the_embedding_and_layer_scale_is_trained(tmp_path):
     ("changes", "number"),
     [
         ({"blocks": 3}, 4),
-        ({"blocks": None, "classes": pairs(("a", "b"))}, 5),
+        ({"blocks": None, "classes": multilabel_classes(("a", "b"))}, 5),
         ({"blocks": None, "classes": Classes("ab", pictures=4)}, 6),
     ],
     ids=["blocks", "multi-label", "multi-image"],

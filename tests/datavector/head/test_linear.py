@@ -21,22 +21,22 @@ from datavector.head.linear import (
     level,
 )
 from datavector.head.ridge import sum_values
-from datavector.labels import Classes, count_labels, pairs
+from datavector.labels import Classes, count_labels, multilabel_classes
 from datavector.training.inference import Answers
 from datavector.wire.evaluation_visits import from_sums_message, to_sums_message
 
 DIAGNOSES = Classes("abc", pictures=8)
-FINDINGS = pairs("ab", pictures=8)
+FINDINGS = multilabel_classes("ab", pictures=8)
 FEATURES, SIZE = 12, 8
 
 
 def draw(classes: Classes, cases: int, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Cases of eight pictures, of which two show each thing that is there: their features, and the cases' labels."""
-    random, shown = np.random.default_rng(seed), len(classes.shown)
-    labels = random.integers(0, 2, (cases, shown)) if classes.several else np.arange(cases) % shown
+    random, shown = np.random.default_rng(seed), len(classes.output_names)
+    labels = random.integers(0, 2, (cases, shown)) if classes.is_multilabel else np.arange(cases) % shown
     features = random.normal(size=(cases, SIZE, FEATURES)).astype(np.float32)
     for case, label in zip(features, labels, strict=True):
-        for place in np.flatnonzero(label) if classes.several else [label]:
+        for place in np.flatnonzero(label) if classes.is_multilabel else [label]:
             case[2 * place : 2 * place + 2, place] += 6
     return features.reshape(-1, FEATURES), labels
 
@@ -51,8 +51,8 @@ def test_a_layer_from_sums_of_cases_finds_the_pictures_that_decide(classes: Clas
         values = features_by_label(features, labels_apart(labels, classes), sizes, layer.logits(features), classes)
         layer = nothing.solved(sum_values(*values, len(of)), strength=0.1)
     others, truth = draw(classes, 300, seed=1)
-    found = join_logits(layer.logits(others), (SIZE,) * 300, several=classes.several)
-    answers = found[:, 1::2] > found[:, ::2] if classes.several else found.argmax(axis=1)
+    found = join_logits(layer.logits(others), (SIZE,) * 300, several=classes.is_multilabel)
+    answers = found[:, 1::2] > found[:, ::2] if classes.is_multilabel else found.argmax(axis=1)
     assert (answers == truth).mean() > 0.95
     mean = features.reshape(90, SIZE, -1).mean(axis=1)
     assert np.abs(values[0]).max() > 2 * np.abs(mean).max(), "what counts is not the mean of all pictures"
@@ -68,7 +68,7 @@ def test_a_layer_comes_back_as_it_was() -> None:
 @pytest.mark.parametrize("classes", [DIAGNOSES, FINDINGS], ids=["diagnoses", "findings"])
 def test_the_site_takes_what_a_hospital_sums(classes: Classes) -> None:
     features, labels = draw(classes, 60)
-    labels[:3] = 2 if not classes.several else labels[:3]
+    labels[:3] = 2 if not classes.is_multilabel else labels[:3]
     records = tuple(Record(Path(str(number)), (), group=str(number // 2)) for number in range(60))
     images = Decoded(torch.empty(0), torch.from_numpy(labels), records, (), (SIZE,) * 60)
     logits = torch.from_numpy(features[:, : len(classes)])
@@ -79,7 +79,7 @@ def test_the_site_takes_what_a_hospital_sums(classes: Classes) -> None:
     taken = from_sums_message(to_sums_message(sums), 4, counts_apart(announced.tolist(), classes))
     assert there == 60
     assert taken.counts.tolist() == sums.counts.tolist() == counts_apart(announced.tolist(), classes)
-    assert len(taken.counts) == 2 * len(classes.shown)
+    assert len(taken.counts) == 2 * len(classes.output_names)
 
 
 def test_a_class_that_few_pictures_show_is_named_as_often_as_it_is_there() -> None:

@@ -17,7 +17,7 @@ from torchvision.models import SwinTransformer, VisionTransformer
 from datavector.artifacts.base_model import BaseModel, Input, Seeing, Values, save_base
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 from datavector.release.evaluation import evaluate_site
 from datavector.release.export import write_graph
 from datavector.release.lineage import Lineage
@@ -113,7 +113,7 @@ def train(network: nn.Module, size: int = INPUT.size) -> nn.Module:
 
 def release_films(folder: Path, taught: object) -> Path:
     """As `release_tiny`, of a model that gives an image several labels. `taught` is of the lineage."""
-    return release_of(folder, pairs(FINDINGS), values="grey", taught=taught)
+    return release_of(folder, multilabel_classes(FINDINGS), values="grey", taught=taught)
 
 
 def release_of(

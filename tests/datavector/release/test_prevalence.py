@@ -12,7 +12,7 @@ from PIL import Image
 
 from datavector.data import Record
 from datavector.errors import UsageError
-from datavector.labels import Classes, encode, pairs
+from datavector.labels import Classes, encode_labels, multilabel_classes
 from datavector.release.predict import predict
 from datavector.release.prevalence import Frequencies
 from tests.datavector.release.samples import CLASSES
@@ -65,10 +65,10 @@ def test_patients_count_once_for_each_class_and_are_left_out_where_they_are_aske
     found = Frequencies.count(records, SKIN, "north")
     assert found == Frequencies("north", {"melanoma": 1, "nevus": 3, "vascular": 0})
     assert found.weights(SKIN) ** 2 == pytest.approx([1.5, 3.5, 0.5])
-    own = found.weights(SKIN, besides=encode([record.labels for record in records[:5]], SKIN)) ** 2
+    own = found.weights(SKIN, besides=encode_labels([record.labels for record in records[:5]], SKIN)) ** 2
     assert own[0] == pytest.approx([1.5, 2.5, 0.5])
     assert own[2] == pytest.approx([0.5, 3.5, 0.5])
-    findings = pairs(("effusion",))
+    findings = multilabel_classes(("effusion",))
     known = Frequencies("films", {"no effusion": 5, "effusion": 2})
     assert known.weights(findings, besides=np.array([[1], [0], [-1]])) ** 2 == pytest.approx(
         np.array([[5.5, 1.5], [4.5, 2.5], [5.5, 2.5]])

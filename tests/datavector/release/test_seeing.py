@@ -22,7 +22,7 @@ from datavector.release.onnx_graph import PIXELS, ask_graph
 from datavector.release.onnx_session import open_model
 from datavector.release.predict import predict
 from datavector.release.verify import verify_release
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.dicom import write_dicom
 
@@ -68,7 +68,7 @@ def test_the_graph_sees_what_training_sees(tmp_path: Path, seeing: Seeing) -> No
         assert np.abs(found[0] - see(picture, base.input)).max() <= rounding + 1e-2, (height, width)
 
     squares = draw(Input(24, (0,) * 3, (1,) * 3), 5 * 24, 24).reshape(5, 24, 24, 3)  # as they lie beside a base model
-    expected = ask(tiny(), base, torch.from_numpy(squares).permute(0, 3, 1, 2)).features.numpy()
+    expected = run_inference(tiny(), base, torch.from_numpy(squares).permute(0, 3, 1, 2)).features.numpy()
     np.testing.assert_allclose(ask_graph(base, tmp_path / WEIGHTS, squares), expected, atol=1e-4)
     assert (tmp_path / GRAPH).is_file()
 

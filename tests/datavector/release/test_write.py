@@ -31,7 +31,7 @@ from datavector.release.parity_probes import draw_probes, load_probes
 from datavector.release.predict import predict
 from datavector.release.verify import verify_release
 from datavector.release.write import renew_evaluation, write_release
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from tests.datavector.release.samples import (
     CLASSES,
     FAMILIES,
@@ -295,7 +295,7 @@ def test_a_graph_gives_the_features_that_torchs_head_takes(base: BaseModel, weig
 def demand_features(base: BaseModel, weights: Path, network: nn.Module, images: int) -> None:
     size = base.input.size
     pixels = np.random.default_rng(0).integers(0, 256, (images, size, size, 3), dtype=np.uint8)
-    expected = ask(network, base, torch.from_numpy(pixels).permute(0, 3, 1, 2)).features.numpy()
+    expected = run_inference(network, base, torch.from_numpy(pixels).permute(0, 3, 1, 2)).features.numpy()
     assert expected.std(axis=0).max() > 1e-2  # else the next line could not fail
     np.testing.assert_allclose(ask_graph(base, weights, pixels), expected, atol=1e-3)
 

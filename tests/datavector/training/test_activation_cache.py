@@ -12,7 +12,7 @@ from datavector.errors import Interrupted
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.apply_vector import write_whole
 from datavector.training import activation_cache as frozen
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.damage import damages
@@ -84,4 +84,6 @@ def test_what_all_networks_see_gives_each_the_same_answers_and_leaves_no_file(ba
     assert seen.dtype == torch.float16
     assert list((tmp_path / "here").iterdir()) == []
     network = build(base)
-    torch.testing.assert_close(ask(network, base, seen).logits, ask(network, base, images).logits, atol=1e-2, rtol=0)
+    torch.testing.assert_close(
+        run_inference(network, base, seen).logits, run_inference(network, base, images).logits, atol=1e-2, rtol=0
+    )

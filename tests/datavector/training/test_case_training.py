@@ -14,7 +14,7 @@ from datavector.backbones.factory import build, create_base, load_file
 from datavector.data import Decoded
 from datavector.errors import Interrupted
 from datavector.labels import Classes
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.fs import sha256_file
@@ -48,7 +48,7 @@ def test_a_network_learns_from_the_one_picture_that_tells(base: BaseModel, tmp_p
     result = train(base, cases(48, 0), cases(12, 1), SETTINGS, tmp_path)
     network, others = build(base), cases(48, 2)
     load_file(network, base, result.weights)
-    answers = ask(network, base, others.images, sizes=others.sizes)
+    answers = run_inference(network, base, others.images, sizes=others.sizes)
     assert answers.logits.shape == (48, 2)
     assert len(answers.of_pictures) == sum(others.sizes)
     assert (answers.logits.argmax(dim=1) == others.labels).float().mean() > 0.9

@@ -17,7 +17,7 @@ from datavector.merge.apply_vector import write_tuned
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import ask_graph, fill_graph
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS, choose_images, solve_starting_head
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.datavector.training.dinov2 import ARCHITECTURE, published, small_dinov2
@@ -105,7 +105,7 @@ def test_gradients_are_clipped_to_the_recipes_norm(base, tmp_path, monkeypatch):
 
 
 def test_the_starting_head_is_a_soft_ridge_classifier_that_ignores_a_random_head(base):
-    features = ask(build(base), base, IMAGES.images).features.numpy()
+    features = run_inference(build(base), base, IMAGES.images).features.numpy()
     labels = IMAGES.labels.numpy()
     weight, bias = solve_starting_head(base, features, np.where(labels == 2, -1, labels)).values()
     logits = (features @ weight.T + bias)[labels < 2]
@@ -165,7 +165,7 @@ def test_the_graph_has_layer_scale_folded_and_computes_the_same(base, tmp_path):
         network = build(base)
         load_file(network, base, weights)
         features = ask_graph(base, weights, IMAGES.images.permute(0, 2, 3, 1).numpy())
-        np.testing.assert_allclose(features, ask(network, base, IMAGES.images).features, atol=1e-4)
+        np.testing.assert_allclose(features, run_inference(network, base, IMAGES.images).features, atol=1e-4)
     graph = fill_graph(base, trained).graph
     assert not [name for node in graph.node for name in node.input if ".scale_" in name]
     assert not [tensor.name for tensor in graph.initializer if ".scale_" in tensor.name]

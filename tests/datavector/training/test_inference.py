@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from datavector.backbones.factory import batchnorm_modules, build, export_tensors, preprocess
-from datavector.training.inference import ask, renew_statistics
+from datavector.training.inference import renew_statistics, run_inference
 
 
 @pytest.fixture(scope="module")
@@ -15,7 +15,7 @@ def network(base, train_set):
 
 
 def test_features_times_the_head_are_the_logits(network, base, train_set):
-    found = ask(network, base, train_set.images, batch=7)
+    found = run_inference(network, base, train_set.images, batch=7)
     assert found.features.shape == (len(train_set), base.features)
     with torch.no_grad():
         expected = network(preprocess(train_set.images, base.input))
@@ -26,7 +26,7 @@ def test_features_times_the_head_are_the_logits(network, base, train_set):
 
 
 def test_no_images_have_no_answers(network, base, val_set):
-    found = ask(network, base, val_set.images[:0])
+    found = run_inference(network, base, val_set.images[:0])
     assert (found.logits.shape, found.features.shape) == ((0, 3), (0, base.features))
 
 

@@ -17,7 +17,7 @@ from datavector.errors import ArtifactError, DataError, DataVectorError, DiskFul
 from datavector.evaluation.classification import accuracy
 from datavector.training import train as training
 from datavector.training import trainer
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.training.trainer import (
@@ -55,7 +55,7 @@ def test_colours_are_learned_by_a_pretrained_network(train_set, val_set, tmp_pat
     done = train(base, train_set, val_set, settings, tmp_path / "run", on_epoch=reports.append)
     network = build(base)
     load_file(network, base, done.weights)
-    assert accuracy(ask(network, base, val_set.images).confusion(val_set.labels)) > 0.6
+    assert accuracy(run_inference(network, base, val_set.images).confusion(val_set.labels)) > 0.6
     assert [report.epoch for report in reports] == list(range(1, 7))
     assert tuple(reports) == done.history
     assert done.validation.sum() == len(val_set)

@@ -17,7 +17,7 @@ from datavector.backbones.factory import build
 from datavector.data import Table
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.training import create_base
-from datavector.training.inference import ask
+from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import EPOCHS, Lesson, read_lesson, teach
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
@@ -48,7 +48,7 @@ def taught(base: BaseModel, images: Path, tmp_path_factory: pytest.TempPathFacto
 def test_a_taught_base_says_what_it_learnt_from_and_what_it_reaches_on_other_images(taught, base):
     reference = load_reference(taught)
     held_out, labels = reference.images[reference.held_out], reference.labels[reference.held_out]
-    answers = ask(build(taught), taught, torch.from_numpy(held_out).permute(0, 3, 1, 2))
+    answers = run_inference(build(taught), taught, torch.from_numpy(held_out).permute(0, 3, 1, 2))
     assert taught.taught == {
         "images": dict.fromkeys(CLASSES, 8),
         "held_out": {

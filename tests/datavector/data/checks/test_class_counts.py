@@ -8,7 +8,7 @@ from datavector.data import Record
 from datavector.data.checks.class_counts import summarise
 from datavector.data.checks.remarks import verdict
 from datavector.errors import DataError
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 
 
 def images(split: str = "", *, patients: bool = True, **counts: int) -> list[Record]:
@@ -20,7 +20,7 @@ def images(split: str = "", *, patients: bool = True, **counts: int) -> list[Rec
     ]
 
 
-FINDINGS = Classes(several=True)  # whatever they are
+FINDINGS = Classes(is_multilabel=True)  # whatever they are
 
 
 def kinds(records: list[Record]) -> list[str]:
@@ -123,7 +123,7 @@ def test_findings_are_counted_where_they_are_there_where_not_and_where_nobody_kn
 
 
 def test_findings_from_which_nothing_can_be_learnt_are_named() -> None:
-    classes = pairs(("edema", "effusion", "hernia", "nodule"))
+    classes = multilabel_classes(("edema", "effusion", "hernia", "nodule"))
     records = films("effusion|hernia|no nodule", "no effusion|hernia|no nodule")
     found = {each.kind: each.text for each in summarise(records, classes).remarks}
     assert "Nothing is known of edema" in found["unknown findings"]

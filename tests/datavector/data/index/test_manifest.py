@@ -10,7 +10,7 @@ import pytest
 from datavector.data import Record, Table
 from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
-from datavector.data.records import demand_known
+from datavector.data.records import require_known
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
 
@@ -94,7 +94,7 @@ def test_one_line_leaves_out_all_labels_that_are_no_class(tmp_path: Path) -> Non
     path = manifest(tmp_path, "file,label\na,X\nb,x|y\nc,z\nd,w\n", "a.png", "b.png", "c.png", "d.png")
     assert files(path, Table(labels={"*": "", "z": "y"}, classes=Classes(("x", "y")))) == {"a.png": "x", "c.png": "y"}
     with pytest.raises(DataError, match=r"1 join several findings with \|.*'\*' = '' below \[data.labels\]"):
-        demand_known(read_records(path), ("X", "z", "w"))
+        require_known(read_records(path), ("X", "z", "w"))
 
 
 def test_a_patient_is_one_however_the_name_was_typed(tmp_path: Path) -> None:

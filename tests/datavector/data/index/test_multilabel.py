@@ -9,14 +9,14 @@ import pytest
 
 from datavector.data import Table
 from datavector.data.index.loader import read_records
-from datavector.data.records import assign_splits, classes_of, count_classes, demand_known
+from datavector.data.records import assign_splits, classes_of, count_classes, require_known
 from datavector.errors import DataError, UnreadableData, UsageError
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 from datavector.utils import names
 from tests.datavector.data.index.test_manifest import manifest
 
 FINDINGS = ("effusion", "nodule")
-TABLE, ANY_FINDINGS = Table(classes=pairs(FINDINGS)), Table(classes=Classes(several=True))
+TABLE, ANY_FINDINGS = Table(classes=multilabel_classes(FINDINGS)), Table(classes=Classes(is_multilabel=True))
 
 CHEXPERT = (
     "Path,Sex,Age,Frontal/Lateral,AP/PA,No Finding,Cardiomegaly,Pleural Effusion,Nodule,Support Devices\n"
@@ -91,12 +91,16 @@ def test_nih_lists_the_findings_that_are_there(tmp_path: Path) -> None:
         ("2", "effusion|nodule"),
     ]
     assert said == ["The model lacks Hernia: this counts as none of the model's findings."]
-    assert classes_of(read_records(path, ANY_FINDINGS), Classes(several=True)).shown == ("Effusion", "Hernia", "Nodule")
+    assert classes_of(read_records(path, ANY_FINDINGS), Classes(is_multilabel=True)).output_names == (
+        "Effusion",
+        "Hernia",
+        "Nodule",
+    )
 
 
 def test_findings_that_a_list_never_names_are_unknown_unless_readers_looked_for_them(tmp_path: Path) -> None:
     path, said = make(tmp_path, "image,labels\na.png,effusion\nb.png,No Finding\n"), list[str]()
-    table = replace(TABLE, classes=pairs(("effusion", "Pleural_Thickening")))
+    table = replace(TABLE, classes=multilabel_classes(("effusion", "Pleural_Thickening")))
     assert labels(path, table) == {"a": "effusion", "b": "no effusion"}
     read_records(path, table, said.append)
     assert said == ["The table does not know Pleural_Thickening: unknown for all its images."]
@@ -220,7 +224,7 @@ def test_odirs_table_of_patients_is_refused_with_what_to_make_of_it(tmp_path: Pa
 def test_odirs_eyes_are_read_from_a_line_each_with_their_keywords(tmp_path: Path) -> None:
     lines = "ID,Fundus,Keywords\n0,0_left.jpg,cataract\uff0cdrusen\n0,0_right.jpg,normal fundus\n"
     columns = {"file": "Fundus", "label": "Keywords", "patient": "ID"}
-    table = Table(columns, {"normal fundus": "No Finding"}, classes=pairs(("cataract",)))
+    table = Table(columns, {"normal fundus": "No Finding"}, classes=multilabel_classes(("cataract",)))
     assert labels(make(tmp_path, lines, "0_left.jpg", "0_right.jpg"), table) == {
         "0_left": "cataract",
         "0_right": "no cataract",
@@ -274,7 +278,7 @@ def test_a_table_with_one_label_does_not_fit_a_base_model_with_several_and_the_o
             read_records(path, Table(classes=Classes(FINDINGS)))
     path.write_text("file,label\na.png,effusion|nodule\nb.png,nodule\n")
     with pytest.raises(DataError, match="join several findings"):
-        demand_known(read_records(path, Table(classes=Classes(FINDINGS))), FINDINGS)
+        require_known(read_records(path, Table(classes=Classes(FINDINGS))), FINDINGS)
 
 
 def test_main_diagnoses_do_not_say_what_else_there_is(tmp_path: Path) -> None:
@@ -314,7 +318,7 @@ def test_folders_tell_of_one_finding_each(tmp_path: Path) -> None:
     assert labels(tmp_path, replace(table, known=FINDINGS))["Effusion"] == "effusion|no nodule"
     assert labels(tmp_path, replace(table, labels={"normal": "no effusion"}))["normal"] == "no effusion"
     with pytest.raises(DataError, match=r"the model has no class 'normal' \(1 images\)"):
-        demand_known(read_records(tmp_path, replace(TABLE, labels={"normal": "x"})), TABLE.classes)
+        require_known(read_records(tmp_path, replace(TABLE, labels={"normal": "x"})), TABLE.classes)
 
 
 def test_what_was_read_reads_back_with_what_is_unknown(tmp_path: Path) -> None:
@@ -349,4 +353,4 @@ def test_folders_that_may_be_patients_are_not_logged(tmp_path: Path, monkeypatch
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "1.png").touch()
     with pytest.raises(DataError, match=r"none of the model's findings \(nodule\), but nodules;"):
-        read_records(tmp_path, Table(classes=pairs(["nodule"])))
+        read_records(tmp_path, Table(classes=multilabel_classes(["nodule"])))

@@ -11,10 +11,10 @@ import pytest
 from datavector.data import Record, Table
 from datavector.data.index.strict_manifest import read_alone
 from datavector.errors import DataError, UnreadableData
-from datavector.labels import Classes, pairs
+from datavector.labels import Classes, multilabel_classes
 from tests.dicom import write_dicom
 
-SINGLE, FINDINGS = Classes(("mel", "nv")), pairs(("effusion", "nodule"))
+SINGLE, FINDINGS = Classes(("mel", "nv")), multilabel_classes(("effusion", "nodule"))
 
 
 @pytest.fixture
