@@ -17,7 +17,7 @@ from datavector.data.index.dicom_headers import no_pictures as no_pictures
 from datavector.data.index.image_folder import is_aside as is_aside
 from datavector.data.index.multilabel import means_nothing as means_nothing
 from datavector.data.index.spreadsheet import refuse_large as refuse_large
-from datavector.data.input_errors import ASK_FOR_MEASURED as ASK_FOR_MEASURED
+from datavector.data.input_errors import file_error as file_error
 from datavector.data.io.dicom import CAPTURES as CAPTURES
 from datavector.data.io.dicom import MAKER as MAKER
 from datavector.data.io.dicom import SCOUTS as SCOUTS
@@ -29,6 +29,7 @@ from datavector.data.io.dicom import is_dicom as is_dicom
 from datavector.data.io.formats import extension as extension
 from datavector.data.io.formats import is_bare as is_bare
 from datavector.data.io.formats import kind_of as kind_of
+from datavector.data.notes import Note as Note
 from datavector.data.records import Answer as Answer
 from datavector.data.records import Picture as Picture
 from datavector.data.records import Record as Record

@@ -20,7 +20,9 @@ from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import forget_headers
 from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_alone
+from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.resize import ENOUGH
+from datavector.data.notes import Note
 from datavector.data.records import Picture, Record, Table, assign_splits, classes_of, count_classes, require_known
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
@@ -42,13 +44,15 @@ class Images:
         records: one for each image or case, sorted.
         classes: those that labels may have; without any, every label is right.
         source: the folder or table; None if there is none.
-        notes: sentences about what was left out, and which findings are unknown or ignored.
+        notes: sentences about what `read` left out, and which findings are unknown or ignored.
+        left_out: notes on what `find` left out of its case.
     """
 
     records: Sequence[Record]
     classes: Classes = UNNAMED_CLASSES
     source: Path | None = None
     notes: Sequence[str] = ()
+    left_out: Sequence[Note] = ()
 
     @classmethod
     def read(cls, source: Path, table: Table) -> Images:
@@ -72,7 +76,7 @@ class Images:
             DataError: there is no picture, or there are several studies.
         """
         ((path, frame), *others), notes = find_case(paths, classes.pictures, series)
-        return cls([Record(path, (), frame=frame, others=tuple(others))], classes, notes=notes)
+        return cls([Record(path, (), frame=frame, others=tuple(others))], classes, left_out=notes)
 
     @classmethod
     def find_sent(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> Images:
@@ -140,7 +144,7 @@ class Images:
             UnreadableData: none can be read.
         """
         (record,) = self.records
-        return see_case(record.pictures, self.notes, input)
+        return see_case(record.pictures, self.left_out, input)
 
     def largest_side(self, input: Input) -> int:
         """The largest side of the pictures that `case` returns."""
@@ -177,20 +181,20 @@ class Images:
         self.require_known()
         pictures = self.pictures
         images, failed = decode_all(pictures, input, cache, progress)
-        corrupt = tuple((pictures[index][0], reason) for index, reason in failed)
+        corrupt = tuple(failure for _, failure in failed)
         self.require_few(corrupt, max_corrupt)
         records = tuple(_without(self.records, {index for index, _ in failed}))
         labels = encode_labels([record.labels for record in records], self.classes)
         sizes = tuple(len(record.pictures) for record in records) if self.classes.is_case_level else ()
         return Decoded(images, torch.from_numpy(labels), records, corrupt, sizes)
 
-    def require_few(self, corrupt: Sequence[tuple[Path, str]], max_corrupt: float) -> None:
+    def require_few(self, corrupt: Sequence[DecodeFailure], max_corrupt: float) -> None:
         """Raises DataError if more than a share `max_corrupt` of the pictures cannot be decoded."""
         count = len(self.pictures)
         if len(corrupt) > max_corrupt * count:
-            away = 2 * sum(not can_be_read(path) for path, _ in corrupt) > len(corrupt)
+            away = 2 * sum(not can_be_read(failure.path) for failure in corrupt) > len(corrupt)
             raise DataError(
-                f"{len(corrupt)} of {count} images cannot be decoded, more than {max_corrupt:.0%}: {corrupt[0][1]}"
+                f"{len(corrupt)} of {count} images cannot be decoded, more than {max_corrupt:.0%}: {corrupt[0]}"
                 + ("; ..." if corrupt[1:] else ""),
                 remedy="see whether their drive is there, and may be read, then start again"
                 if away
@@ -235,7 +239,7 @@ class Decoded:
     images: torch.Tensor
     labels: torch.Tensor
     records: tuple[Record, ...]
-    corrupt: tuple[tuple[Path, str], ...]
+    corrupt: tuple[DecodeFailure, ...]
     sizes: Sizes = ()
 
     def __len__(self) -> int:

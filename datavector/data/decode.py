@@ -28,15 +28,14 @@ from PIL import ExifTags, Image, ImageFile, ImageOps, TiffImagePlugin, Unidentif
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.input_errors import ASK_FOR_MEASURED, Problem, refuse_file, wrong_frame
+from datavector.data.input_errors import ASK_FOR_MEASURED, Problem, file_error, refuse_file, wrong_frame
 from datavector.data.io import dicom
 from datavector.data.io.formats import CLIPS, FORMATS, VOLUMES, extension
 from datavector.data.io.nifti import count_slices, open_volume, slice_size
 from datavector.data.io.resize import without_gaps
 from datavector.data.io.video import count_frames, frame_size, open_clip
 from datavector.data.records import Picture
-from datavector.errors import DataVectorError, UnreadableData
-from datavector.utils.names import called
+from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 
 PILLOW = tuple(each.pillow for each in FORMATS if each.pillow)
 DEEP_GREY = ("I", "F")  # Pillow's modes of more than 8 bits: I, I;16, I;16B, I;16L, I;16N, F
@@ -63,8 +62,7 @@ def decode(path: Path, input: Input, frame: int = 0) -> NDArray[Any]:
     Returns:
         uint8, shape (height, width, 3), RGB; for measured values float32, shape (height, width).
     Raises:
-        UnreadableData: the file is absent, damaged, not an image, or not of the kind that the base model takes. The
-            message begins with `called(path)`.
+        UnreadableData: the file is absent, damaged, not an image, or not of the kind that the base model takes.
     """
     if input.values == "measured":
         return read_values(path, input, frame)
@@ -219,8 +217,10 @@ def _values(path: Path, image: Image.Image, input: Input) -> FloatArray:
             values = 65_535 - values
         return without_gaps(values)
     if input.window:
-        raise UnreadableData(
-            f"{called(path)} has {'greys of 8 bits' if image.mode == 'L' else 'colours'}, which are no measured "
+        raise file_error(
+            path,
+            DataErrorCode.NO_MEASURED_VALUES,
+            f"has {'greys of 8 bits' if image.mode == 'L' else 'colours'}, which are no measured "
             f"values from {input.window[0]:g} to {input.window[1]:g}",
             remedy="give the original: DICOM, or PNG or TIFF of 16 bits or floating point with these values",
         )
@@ -260,6 +260,7 @@ def _too_deep(mode: str, input: Input) -> Problem | None:
     return Problem(
         f"has values of more than 8 bits, and {input.values} images have 8",
         f"export it with 8 bits, through the window that people look through, or {ASK_FOR_MEASURED}",
+        DataErrorCode.TOO_MANY_BITS,
     )
 
 
@@ -281,7 +282,9 @@ def _without_transparency(path: Path, image: Image.Image) -> Image.Image:
     layer = image.convert("RGBA")
     lowest, highest = layer.getchannel("A").getextrema()
     if highest == 0:
-        raise UnreadableData(f"{called(path)} is wholly transparent", remedy="save it again without transparency")
+        raise file_error(
+            path, DataErrorCode.TRANSPARENT_IMAGE, "is wholly transparent", remedy="save it again without transparency"
+        )
     return image if lowest == 255 else Image.alpha_composite(Image.new("RGBA", layer.size, "black"), layer)
 
 
@@ -293,20 +296,30 @@ def _explained(path: Path) -> Iterator[None]:
     except (MemoryError, DataVectorError):
         raise
     except Image.DecompressionBombError as error:
-        raise UnreadableData(
-            f"{called(path)} has more than {MOST_PIXELS // 1_000_000} million pixels", remedy="save it smaller"
+        raise file_error(
+            path,
+            DataErrorCode.TOO_MANY_PIXELS,
+            f"has more than {MOST_PIXELS // 1_000_000} million pixels",
+            remedy="save it smaller",
         ) from error
     except Exception as error:  # damaged files make decoders raise nearly anything: OSError, SyntaxError, struct.error
         reason, remedy = f"{type(error).__name__}: {error}".rstrip(": "), "replace or remove it"
+        code = DataErrorCode.DAMAGED_IMAGE
         if isinstance(error, OSError) and error.errno is not None:
             reason = error.strerror or type(error).__name__
             remedy = "see whether its drive is there, and may be read by this user"
+            code = DataErrorCode.READ_FAILED
         elif isinstance(error, UnidentifiedImageError):
             refuse_file(path, _photograph(path), _compressed(path))
-            reason = "no image of a known kind" if path.stat().st_size else "the file is empty"
+            if path.stat().st_size:
+                reason = "no image of a known kind"
+                code = DataErrorCode.UNKNOWN_FORMAT
+            else:
+                reason = "the file is empty"
+                code = DataErrorCode.EMPTY_FILE
         elif extension(path.name) in (*VOLUMES, *CLIPS) or dicom.is_dicom(path):
             reason = type(error).__name__
-        raise UnreadableData(f"{called(path)} cannot be decoded ({reason})", remedy=remedy) from error
+        raise file_error(path, code, f"cannot be decoded ({reason})", remedy=remedy) from error
 
 
 def _photograph(path: Path) -> Problem | None:
@@ -316,7 +329,7 @@ def _photograph(path: Path) -> Problem | None:
     if begin[4:8] != b"ftyp" or not any(kind in begin for kind in (b"heic", b"avif", b"mif1")):
         return None
     kind = "an AVIF" if b"avif" in begin else "a HEIC"
-    return Problem(f"is {kind} photograph, which is not read", "export it as JPEG")
+    return Problem(f"is {kind} photograph, which is not read", "export it as JPEG", DataErrorCode.UNSUPPORTED_FORMAT)
 
 
 def _compressed(path: Path) -> Problem | None:
@@ -328,6 +341,8 @@ def _compressed(path: Path) -> Problem | None:
         if (found := header.get(COMPRESSION, 1)) not in TiffImagePlugin.COMPRESSION_INFO:
             name = "JPEG 2000" if found in JPEG_2000 else f"method {found}"
             return Problem(
-                f"is a TIFF file compressed with {name}, which is not read", "save it uncompressed or with LZW"
+                f"is a TIFF file compressed with {name}, which is not read",
+                "save it uncompressed or with LZW",
+                DataErrorCode.UNSUPPORTED_TIFF_COMPRESSION,
             )
     return None

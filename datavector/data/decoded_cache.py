@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -21,14 +21,14 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import MOST_PIXELS, read_pictures
+from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.formats import CLIPS, PICTURES, VOLUMES, extension
 from datavector.data.io.resize import see
 from datavector.data.records import Picture
-from datavector.errors import UnreadableData
+from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.console import Progress
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write, can_be_read, canonical_json, disk_full_at, sha256_file
-from datavector.utils.names import called
 
 DECODED_AT_ONCE = 256  # images in memory at once while a cache is written
 CACHE_FORMAT = "datavector-images/4"
@@ -37,10 +37,10 @@ NOTED_EVERY = 1024  # decoded images, after which a kill loses none of them
 _CACHE = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")
 
 
-Corrupt = list[tuple[int, str]]
+Corrupt = list[tuple[int, DecodeFailure]]
 """Indices of pictures that cannot be decoded, with the reasons."""
-Unreadable = list[tuple[int, str, bool]]
-"""The same without the files' names, and whether the reason may pass."""
+Unreadable = list[tuple[int, DecodeFailure, bool]]
+"""The same, and whether the reason may pass."""
 
 
 def decode_all(
@@ -90,7 +90,7 @@ def _in_memory(pictures: Sequence[Picture], input: Input, progress: Progress | N
     corrupt: Corrupt = []
     for index, image in _decoded(pictures, input, 0, progress):
         if isinstance(image, UnreadableData):
-            corrupt.append((index, str(image)))
+            corrupt.append((index, DecodeFailure.from_error(pictures[index][0], image)))
         else:
             images[index - len(corrupt)] = torch.from_numpy(image)
     return images[: len(pictures) - len(corrupt)], corrupt
@@ -125,8 +125,8 @@ def _write_pixels(
     with disk_full_at(part), open(part, "ab", opener=partial(os.open, mode=0o600)) as file:
         for index, image in _decoded(pictures, input, done, progress):
             if isinstance(image, UnreadableData):
-                reason = str(image).removeprefix(called(pictures[index][0]))
-                unreadable.append((index, reason, image.may_pass))
+                failure = DecodeFailure.from_error(pictures[index][0], image)
+                unreadable.append((index, failure, image.may_pass))
             else:
                 file.write(image.data)
                 digest.update(image.data)
@@ -138,7 +138,7 @@ def _write_pixels(
     part.replace(pixels)
     _write_note(note, unreadable, digest.hexdigest(), len(pictures))
     begun.unlink(missing_ok=True)
-    return [(index, called(pictures[index][0]) + reason) for index, reason, _ in unreadable]
+    return [(index, failure) for index, failure, _ in unreadable]
 
 
 def _begun(pictures: Sequence[Picture], input: Input, part: Path, begun: Path) -> tuple[int, Unreadable, Any]:
@@ -146,7 +146,7 @@ def _begun(pictures: Sequence[Picture], input: Input, part: Path, begun: Path) -
     try:
         content = json.loads(begun.read_bytes())
         if _recall(pictures, begun) is not None:
-            done, unreadable = content["done"], content["corrupt"]
+            done, unreadable = content["done"], _parse_unreadable(pictures, content)
             with part.open("r+b") as file:
                 file.truncate((done - len(unreadable)) * 3 * input.size**2)
                 digest = hashlib.file_digest(file, "sha256")
@@ -172,18 +172,36 @@ def _write_note(note: Path, unreadable: Unreadable, sha256: str, done: int) -> N
         done: number of pictures that they are of, the missing ones included.
     """
     with atomic_write(note, mode=0o600) as file:
-        content = {"format": CACHE_FORMAT, "corrupt": unreadable, "sha256": sha256, "done": done}
+        content = {
+            "format": CACHE_FORMAT,
+            # Earlier releases append the reason to the file's name, so it begins with a space.
+            "corrupt": [(index, f" {failure.reason}", may_pass) for index, failure, may_pass in unreadable],
+            "codes": [failure.code for _, failure, _ in unreadable],
+            "sha256": sha256,
+            "done": done,
+        }
         file.write(json.dumps(content).encode())
+
+
+def _parse_unreadable(pictures: Sequence[Picture], content: Mapping[str, Any]) -> Unreadable:
+    """Parse the failures that `_write_note` has stored. Releases up to 0.13 stored no codes."""
+    codes = content.get("codes", [DataErrorCode.OTHER] * len(content["corrupt"]))
+    unreadable: Unreadable = []
+    for (index, reason, may_pass), code in zip(content["corrupt"], codes, strict=True):
+        failure = DecodeFailure(pictures[index][0], str(reason).lstrip(), DataErrorCode(code))
+        unreadable.append((index, failure, may_pass))
+    return unreadable
 
 
 def _recall(pictures: Sequence[Picture], note: Path) -> Corrupt | None:
     """The corrupt files that an earlier call noted; None if the note is absent, damaged or no longer true."""
     try:
         content = json.loads(note.read_bytes())
-        noted = [(index, pictures[index][0], reason, may_pass) for index, reason, may_pass in content["corrupt"]]
-        if content["format"] != CACHE_FORMAT or any(may_pass and can_be_read(path) for _, path, _, may_pass in noted):
+        unreadable = _parse_unreadable(pictures, content)
+        is_outdated = any(may_pass and can_be_read(failure.path) for _, failure, may_pass in unreadable)
+        if content["format"] != CACHE_FORMAT or is_outdated:
             return None
-        return [(index, called(path) + reason) for index, path, reason, _ in noted]
+        return [(index, failure) for index, failure, _ in unreadable]
     except (OSError, ValueError, KeyError, TypeError, IndexError):
         return None
 

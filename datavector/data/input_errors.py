@@ -6,8 +6,9 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-from datavector.errors import UnreadableData
+from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.console import format_list
 from datavector.utils.names import called
 
@@ -18,6 +19,7 @@ class Problem:
 
     what: str
     remedy: str
+    code: DataErrorCode = DataErrorCode.OTHER
 
 
 class Caution(str):
@@ -113,18 +115,45 @@ def wrong_frame(frames: int, frame: int) -> Problem | None:
         frame: the one that the record names, from 1; 0 if it names none.
     """
     if frame > frames:
-        return Problem(f"has no picture {frame}: it holds {frames}", "correct its frame")
+        return Problem(f"has no picture {frame}: it holds {frames}", "correct its frame", DataErrorCode.NO_SUCH_FRAME)
     if not frame and frames > 1:
         return Problem(
             f"holds {frames} pictures, and nothing says which one has the label",
             "name it in a column frame of a table (1 is the first; `datavector check --list` writes such a table), or "
             "export single pictures",
+            DataErrorCode.FRAME_REQUIRED,
         )
     return None
 
 
-def refuse_file(path: Path, *problems: Problem | None) -> None:
-    """Raises UnreadableData with all problems of a file, if there are any."""
-    if there := [each for each in problems if each]:
-        whats, remedies = ([getattr(each, part) for each in there] for part in ("what", "remedy"))
-        raise UnreadableData(f"{called(path)} {'; it '.join(whats)}", remedy="; ".join(remedies))
+def file_error(path: Path, code: DataErrorCode, problem: str, *, remedy: str) -> UnreadableData:
+    """Create the error about one file. `problem` is a predicate, such as "has a damaged header"."""
+    return UnreadableData(problem, remedy=remedy, code=code, file=path, file_name=called(path))
+
+
+def refuse_file(path: Path, *candidates: Problem | None) -> None:
+    """Raise UnreadableData with all problems of a file, if there are any. Its code is that of the first."""
+    problems = [problem for problem in candidates if problem]
+    if problems:
+        description = "; it ".join(problem.what for problem in problems)
+        remedy = "; ".join(problem.remedy for problem in problems)
+        raise file_error(path, problems[0].code, description, remedy=remedy)
+
+
+class DecodeFailure(NamedTuple):
+    """A file with an image that could not be decoded.
+
+    Attributes:
+        reason: the problem and its remedy, as a predicate that does not name the file.
+    """
+
+    path: Path
+    reason: str
+    code: DataErrorCode = DataErrorCode.OTHER
+
+    @classmethod
+    def from_error(cls, path: Path, error: UnreadableData) -> DecodeFailure:
+        return cls(path, f"{error.problem}; {error.remedy}", error.code)
+
+    def __str__(self) -> str:
+        return f"{called(self.path)} {self.reason}"

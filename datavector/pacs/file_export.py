@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from datavector.artifacts.base_model import Input
 from datavector.pacs.predictions import Asked
 from datavector.pacs.result_objects import study_of, write_result
 from datavector.pacs.study_spool import Line, Results, digest, numbers_of
+from datavector.release.prediction_types import FailedPrediction, Prediction
 
 
-def write_files(folder: Path, answers: Iterable[Mapping[str, Any]], input: Input) -> list[Path]:
+def write_files(folder: Path, answers: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
     """Writes a report and a page for each study, and a line about it into `results.jsonl`. Errors have none.
 
     Args:

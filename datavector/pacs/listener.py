@@ -194,8 +194,9 @@ class _Node:
         await self._require_valid(answered.version)  # who revokes it now finds the line
         line = await asyncio.to_thread(self._deliver, study, result, line, retry=datetime.now(UTC) - now < RETRY_FOR)
         await asyncio.to_thread(results.add, line)
-        if error_text := answered.asked[0].said.get("error"):
-            print_line(f"a study of {size} gets no score: {error_text}")
+        prediction = answered.asked[0].said
+        if "error" in prediction:
+            print_line(f"a study of {size} gets no score: {prediction['error']}")
         elif line.state == "sent":
             print_line(f"{answered.version} has answered about a study of {size}")
 
@@ -205,7 +206,7 @@ class _Node:
         except DataError as error:
             if error.may_pass:
                 raise
-            return _no_answer(error.message, version, images)
+            return _no_answer(error.describe("an image"), version, images)
 
     def _deliver(self, study: Path, result: Result, line: Line, *, retry: bool) -> Line:
         """Store the page, then the report. Returns the line with the objects that the archive has, or may have.

@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import Picture
+from datavector.release.prediction_types import Prediction
+
+
+@final
+class NoPrediction(TypedDict):
+    """The reason (`error`) why a model's `version` has no prediction for a study. It never names a file."""
+
+    error: str
+    version: str
 
 
 class Asked(NamedTuple):
     """An answer, and what it is about.
 
     Attributes:
-        said: as `datavector.release.predict.predict` describes it.
+        said: the prediction, or the reason why there is none.
         pictures: of a case in the order of `said["pictures"]`; else the only one.
     """
 
-    said: Mapping[str, Any]
+    said: Prediction | NoPrediction
     pictures: Sequence[Picture]
 
     def decisive(self, label: str) -> Picture:
         """The picture on which the answer about a class rests most."""
-        if "pictures" not in self.said:
+        if "error" in self.said or "pictures" not in self.said:
             return self.pictures[0]
-        wanted = [self.said["decided_by"][label][name] for name in ("image", "frame")]
-        names = [[each["image"], each["frame"]] for each in self.said["pictures"]]
-        return self.pictures[names.index(wanted)]
+        decisive = self.said["decided_by"][label]
+        sources = [(image["image"], image["frame"]) for image in self.said["pictures"]]
+        return self.pictures[sources.index((decisive["image"], decisive["frame"]))]
 
 
 class Answered(NamedTuple):
@@ -44,4 +53,4 @@ class Answered(NamedTuple):
     @property
     def version(self) -> str:
         """The model's."""
-        return str(self.asked[0].said["version"])
+        return self.asked[0].said["version"]

@@ -41,12 +41,11 @@ from pydicom.sr.coding import Code
 from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
-from datavector.data import MAKER, Images, Picture, Record
-from datavector.errors import DataError
+from datavector.data import MAKER, Images, Picture, Record, file_error
+from datavector.errors import DataErrorCode
 from datavector.pacs.patient_identification import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import Asked
 from datavector.pacs.result_page import PICTURE, Block, draw_page, thresholds
-from datavector.utils.names import called
 
 SCHEME = "99DATAVECTOR"
 YES, NO = Code("373066001", "SCT", "Yes"), Code("373067005", "SCT", "No")
@@ -133,8 +132,10 @@ def _header(path: Path) -> Dataset:
                 setattr(header, name, str(given[name].value))
         return header
     except Exception as error:  # no DICOM, or a damaged file: pydicom raises nearly anything
-        raise DataError(
-            f"{called(path)} does not say to which DICOM study it belongs, so that no answer can be written there",
+        raise file_error(
+            path,
+            DataErrorCode.DICOM_NO_STUDY,
+            "does not say to which DICOM study it belongs, so that no answer can be written there",
             remedy="give DICOM files with their UIDs",
         ) from error
 
@@ -167,7 +168,7 @@ def _groups(
 ) -> list[MeasurementsAndQualitativeEvaluations]:
     """A group for each class, with the picture that decided about it. Of an unfamiliar study only that is said."""
     said, use = asked.said, _code("research", "Research only, no medical device")
-    unfamiliar = {True: YES, False: NO, None: UNKNOWN}[said.get("unfamiliar")]
+    unfamiliar = {True: YES, False: NO, None: UNKNOWN}[None if "error" in said else said["unfamiliar"]]
     about = [
         QualitativeEvaluation(_code("use", "Use of this answer"), use),
         QualitativeEvaluation(_code("unfamiliar", "Unlike all that the model knows"), unfamiliar),
@@ -213,16 +214,17 @@ def _page(
     asked: Sequence[Asked], headers: Mapping[Path, Dataset], input: Input, now: datetime, partial: str
 ) -> Dataset:
     blocks = []
+    notes = []
     for each in asked:
         (path, frame), seen = each.pictures[0], np.zeros((3, PICTURE, PICTURE), np.uint8)
         if "error" not in each.said:
+            # Everyone who may open the study sees the page, so it has only summaries: details name files.
+            notes += [note.summary for note in each.said.get("left_out", ())]
             scores = each.said["probabilities"]
             if not each.said["unfamiliar"]:
                 path, frame = each.decisive(max(scores, key=scores.__getitem__))
             seen = Images([Record(path, (), frame=frame)]).case(replace(input, size=PICTURE)).seen[0]
         blocks.append(Block(each.said, seen, _place(headers[path], frame)))
-    # Pages are for everybody who may see the study, and names of files are not: notes end before they name one.
-    notes = [note.partition(", the first ")[0] for each in asked for note in each.said.get("left_out", ())]
     model = asked[0].said["version"]
     page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial), model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from fontTools.ttLib import TTFont
@@ -14,7 +14,9 @@ from matplotlib import get_data_path
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
+from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import shown_points
+from datavector.release.prediction_types import Prediction
 
 CAUTION = "For research only. This is no medical device, and must not decide about a patient."
 FONT = Path(get_data_path(), "fonts", "ttf", "DejaVuSans.ttf")  # Pillow's own font has no accents
@@ -33,7 +35,7 @@ class Block(NamedTuple):
         place: says which picture that is.
     """
 
-    said: Mapping[str, Any]
+    said: Prediction | NoPrediction
     seen: NDArray[np.uint8]
     place: str
 
@@ -98,10 +100,11 @@ def _drawn(lines: Sequence[Sequence[Text]], pictures: Mapping[int, NDArray[np.ui
 def _about(block: Block) -> Iterator[Sequence[Text]]:
     """The lines beside a picture. Of an unfamiliar one no score is told, and what is unknown is never "no"."""
     said, (first, second, third) = block.said, COLUMNS
-    if "error" in said or said["unfamiliar"]:
-        why = said.get("error", "this is unlike all that the model knows")
-        yield (Text(first, f"NO ANSWER: {why}.", YELLOW),)
-        yield (Text(first, block.place, GREY, 15),)
+    if "error" in said:
+        yield from _no_scores(said["error"], block.place)
+        return
+    if said["unfamiliar"]:
+        yield from _no_scores("this is unlike all that the model knows", block.place)
         return
     yield (Text(first, "class", GREY, 15), Text(second, "score", GREY, 15), Text(third, "thresholds", GREY, 15))
     highest = sorted(said["probabilities"].items(), key=lambda each: -each[1])
@@ -114,7 +117,12 @@ def _about(block: Block) -> Iterator[Sequence[Text]]:
     yield (Text(first, f"The score for {highest[0][0]} rests most on {block.place}.", GREY, 15),)
 
 
-def reached(said: Mapping[str, Any], label: str) -> str:
+def _no_scores(reason: str, place: str) -> Iterator[Sequence[Text]]:
+    yield (Text(COLUMNS[0], f"NO ANSWER: {reason}.", YELLOW),)
+    yield (Text(COLUMNS[0], place, GREY, 15),)
+
+
+def reached(said: Prediction, label: str) -> str:
     """The thresholds that a score reaches, in words."""
     names = thresholds(said, label)
     if names is None:
@@ -122,7 +130,7 @@ def reached(said: Mapping[str, Any], label: str) -> str:
     return f"reaches {', '.join(names)}" if names else "reaches none"
 
 
-def thresholds(said: Mapping[str, Any], label: str) -> Sequence[str] | None:
+def thresholds(said: Prediction, label: str) -> Sequence[str] | None:
     """Their names, each once; None if nobody knows yet which score is high. An answer leaves out who reaches none."""
     names = None if said["above"] is None else said["above"].get(label, ())
     return None if names is None else [*shown_points({name: {} for name in names})]

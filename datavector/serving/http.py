@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import zlib
 from asyncio import to_thread
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import UTC, datetime
 from importlib.metadata import version
 from io import BytesIO
@@ -24,6 +24,7 @@ from starlette.types import ASGIApp
 from datavector.artifacts.base_model import Input
 from datavector.errors import DataVectorError, NotFound, NotReady
 from datavector.pacs.predictions import Asked
+from datavector.release.prediction_types import Prediction
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.serving.middleware import LineResponse, RequestGate
@@ -155,7 +156,7 @@ def wants_dicom(request: Request) -> bool:
     return "application/dicom" in request.headers.get("accept", "")
 
 
-def write_dicom(files: Sequence[Sent], said: Mapping[str, Any], input: Input, frame: int = 0) -> Response:
+def write_dicom(files: Sequence[Sent], said: Prediction, input: Input, frame: int = 0) -> Response:
     """The report and the page about a study, as DICOMweb sends several objects.
 
     Raises:

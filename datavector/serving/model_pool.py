@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
@@ -17,20 +16,20 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import ASK_FOR_MEASURED, Case, Images, Record, is_dicom
+from datavector.data import Case, Images, Note, Record, is_dicom
 from datavector.data.decode import decode, stored_size
-from datavector.errors import DataError, NotFound, NotReady, UnreadableData, UsageError
+from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.labels import Classes
 from datavector.pacs.predictions import Answered, Asked
 from datavector.release import SHARES
-from datavector.release.predict import Model
+from datavector.release.predict import Model, adjust_for_prevalence
+from datavector.release.prediction_types import Prediction
 from datavector.release.prevalence import Frequencies
 from datavector.serving.memory_budget import DECODED, Memory, how_many_together, in_thread, needed_for
 from datavector.serving.metrics import IMAGES, MODEL_SECONDS
 from datavector.serving.request_files import Sent, as_file, as_files, unpack
 from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
-from datavector.utils.names import called
 
 if TYPE_CHECKING:
     from datavector.pacs.settings import ArchiveSettings
@@ -40,6 +39,26 @@ OUTPUTS = ("logits", "probabilities")  # that all models have; of a case they ha
 KNOWN_KINDS = "send a PNG, JPEG, TIFF or DICOM file; of several pictures name one, as in `?frame=1`"
 KINDS_OF_CASES = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
 ASK_LATER = "ask again later: the next version takes over by itself"
+
+# The remedies of the data layer address people who prepare a training set. Clients get these instead.
+_UNUSABLE_FILE_CODES = (
+    DataErrorCode.EMPTY_FILE,
+    DataErrorCode.UNKNOWN_FORMAT,
+    DataErrorCode.DAMAGED_IMAGE,
+    DataErrorCode.DAMAGED_VIDEO,
+    DataErrorCode.DICOM_DAMAGED_HEADER,
+    DataErrorCode.DICOM_NOT_AN_IMAGE,
+    DataErrorCode.DICOM_IN_COLOUR,
+    DataErrorCode.EMPTY_CASE,
+)
+IMAGE_REMEDIES = {
+    **dict.fromkeys(_UNUSABLE_FILE_CODES, KNOWN_KINDS),
+    DataErrorCode.NO_SUCH_FRAME: KNOWN_KINDS,
+    DataErrorCode.FRAME_REQUIRED: KNOWN_KINDS,
+    DataErrorCode.TOO_MANY_BITS: "export it with 8 bits, through the window that people look through",
+    DataErrorCode.DICOM_NO_WINDOW: "export it with a window",
+}
+CASE_REMEDIES = IMAGE_REMEDIES | dict.fromkeys(_UNUSABLE_FILE_CODES, KINDS_OF_CASES)
 
 Outputs = Mapping[str, FloatArray]
 """An array with a row for each image, for each output of a model."""
@@ -54,7 +73,7 @@ class Study(NamedTuple):
         shares: how much each probability of the case rests on each picture: shape (pictures, classes).
     """
 
-    said: dict[str, Any]
+    said: Prediction
     case: Case
     shares: FloatArray
 
@@ -223,7 +242,7 @@ class Models:
         served = self.served.pop(name)
         served.ended = self.ended[name] = f"{served.version} {reason}"
 
-    async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> dict[str, Any]:
+    async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> Prediction:
         """The answer of `datavector predict` for an image file, with the model's thresholds, and `confirmed` as text.
 
         Raises:
@@ -271,7 +290,7 @@ class Models:
                         places = {path.parent for path in names} if len(names) > 1 else names
                         found = await in_thread(Images.find_sent, places, model.classes, series)
                         pixels = await in_thread(found.most_pixels, model.input)
-                        found = replace(found, notes=[*found.notes, *await in_thread(_odd, names)])
+                        found = replace(found, left_out=[*found.left_out, *await in_thread(_odd, names)])
                     side = found.largest_side(model.input)
                     size = 2 * sum(len(content) for _, content in files) + DECODED * pixels
                     size += needed_for(len(found.pictures), side, side, model.input, one_case=True)
@@ -281,8 +300,9 @@ class Models:
                         case = await in_thread(found.case, model.input)
             answers = await served.ask(case.images)
         told = model.tell(answers, [(names[path], frame) for path, frame in case.pictures])
-        left_out = [_named(sentence, names) for sentence in case.left_out]
-        return Study(self._told(served, {**told, "left_out": left_out}), case, answers[SHARES])
+        client_names = {path: name or "the file" for path, name in names.items()}
+        told["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
+        return Study(self._told(served, told), case, answers[SHARES])
 
     def version_of(self, name: str) -> str:
         """The version of a model that answers now."""
@@ -299,7 +319,9 @@ class Models:
         async with self._opening:
             classes = model.classes if of_cases else Classes(model.labels, pictures=MOST_SINGLE)
             found = await in_thread(Images.find_sent, [study], classes, settings.series)
-        pictures = [replace(found, records=[Record(path, (), frame=frame)], notes=()) for path, frame in found.pictures]
+        pictures = [
+            replace(found, records=[Record(path, (), frame=frame)], left_out=()) for path, frame in found.pictures
+        ]
         asked, errors, side = list[Asked](), list[UnreadableData](), found.largest_side(model.input)
         for each in [found] if of_cases else pictures:
             try:
@@ -314,23 +336,23 @@ class Models:
                 continue
             names = [(str(path), frame) for path, frame in case.pictures]
             said = self._told(served, model.tell(answers, names if of_cases else ()))
-            asked.append(Asked({**said, "left_out": case.left_out}, case.pictures))
+            said["left_out"] = case.left_out
+            asked.append(Asked(said, case.pictures))
         if not asked:
             raise errors[0]
-        notes = [f"{format_count(came, 'file')} had come when the model was asked."]
+        notes = [Note(f"{format_count(came, 'file')} had come when the model was asked.")]
         if not of_cases:
-            notes += found.notes
+            notes += found.left_out
         if errors:
-            notes += [f"{format_count(len(errors), 'picture')} left out, which cannot be read."]
-        last = asked[-1].said
-        asked[-1] = asked[-1]._replace(said={**last, "left_out": [*last["left_out"], *notes]})
+            notes.append(Note(f"{format_count(len(errors), 'picture')} left out, which cannot be read."))
+        said["left_out"] = [*said["left_out"], *notes]  # of the last prediction
         decoded = sum(len(answer.pictures) for answer in asked)
         return Answered(asked, model.input, unreadable=len(found.pictures) - decoded)
 
-    def _told(self, served: Served, answer: dict[str, Any]) -> dict[str, Any]:
+    def _told(self, served: Served, answer: Prediction) -> Prediction:
         """A model's answer, with what the server knows besides."""
         return {
-            **(served.here.tell(answer) if served.here else answer),
+            **adjust_for_prevalence(answer, served.here),
             "thresholds": served.model.by_class(served.model.thresholds),
             "confirmed": f"{self.confirmed:%Y-%m-%dT%H:%M:%SZ}" if self.confirmed else None,
         }
@@ -351,13 +373,6 @@ class Models:
         return answers
 
 
-def _for_clients(remedy: str) -> str:
-    """A remedy of `decode` without its advice for those who collect images for a training."""
-    if "remove it" in remedy or "frame" in remedy:
-        return KNOWN_KINDS
-    return remedy.removesuffix(f", or {ASK_FOR_MEASURED}")
-
-
 def _size(path: Path, frame: int) -> tuple[int, int]:
     """Width and height of a picture; 1 if there is none, as `_decode` will say."""
     with suppress(UnreadableData):
@@ -370,18 +385,16 @@ def _decode(path: Path, input: Input, frame: int) -> NDArray[Any]:
     try:
         return decode(path, input, frame)
     except UnreadableData as error:
-        message = error.message.replace(called(path), "the image")
-        raise UnreadableData(message, remedy=_for_clients(error.remedy)) from error
+        raise _client_error(error, "the image", IMAGE_REMEDIES) from error
 
 
-def _odd(files: Collection[Path]) -> list[str]:
-    """A sentence about files of a case that are no pictures, if there are any. A single one is refused."""
+def _odd(files: Collection[Path]) -> list[Note]:
+    """A note on files of a case that are no pictures, if there are any. A single one is refused."""
     odd = [path for path in files if not (path.suffix or is_dicom(path))]
     if not odd or len(files) == 1:
         return []
-    return [
-        f"{format_count(len(odd), 'file is', 'files are')} no picture that can be read, the first {called(odd[0])}."
-    ]
+    subject = f"{format_count(len(odd), 'file is', 'files are')} no picture that can be read"
+    return [Note(f"{subject}.", detail=[f"{subject}, the first ", odd[0], "."])]
 
 
 @contextmanager
@@ -390,11 +403,10 @@ def explained(names: Mapping[Path, str]) -> Iterator[None]:
     try:
         yield
     except DataError as error:
-        remedy = KINDS_OF_CASES if "remove it" in error.remedy or "folder" in error.remedy else error.remedy
-        raise UnreadableData(_named(error.message, names), remedy=_for_clients(remedy)) from error
+        name = names.get(error.file) if error.file else None
+        raise _client_error(error, name or "the file", CASE_REMEDIES) from error
 
 
-def _named(sentence: str, names: Mapping[Path, str]) -> str:
-    """A sentence with the names under which files were sent, instead of their ids."""
-    known = {called(path): name or "the file" for path, name in names.items()}
-    return re.sub("image [0-9a-f]{8}", lambda found: known.get(found[0], found[0]), sentence)
+def _client_error(error: DataError, file_name: str, remedies: Mapping[DataErrorCode, str]) -> UnreadableData:
+    """Reword an error for a client: with the name under which it sent the file, and a remedy that it can follow."""
+    return UnreadableData(error.describe(file_name), remedy=remedies.get(error.code, error.remedy), code=error.code)

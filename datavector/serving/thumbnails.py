@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from datavector.data import Case
 from datavector.release import PICTURE_PROBABILITIES
+from datavector.release.prediction_types import Prediction
 from datavector.serving.model_pool import Models, Served, Study
 from datavector.serving.occlusion import cover, weigh
 from datavector.templates import data_address
@@ -51,7 +52,7 @@ class Shown(NamedTuple):
     parts: Parts | None
 
 
-async def show_picture(models: Models, served: Served, case: Case, said: dict[str, Any], *, where: bool) -> list[Shown]:
+async def show_picture(models: Models, served: Served, case: Case, said: Prediction, *, where: bool) -> list[Shown]:
     """The only picture of an answer.
 
     Args:
@@ -88,7 +89,7 @@ async def _ask_where(models: Models, served: Served, case: Case, place: int, bes
     return Parts(weigh(score, covered).tolist(), score, min(covered))
 
 
-def find_highest(said: Mapping[str, Any]) -> int:
+def find_highest(said: Prediction) -> int:
     """The place of the class with the highest score."""
     scores = [*said["probabilities"].values()]
     return scores.index(max(scores))

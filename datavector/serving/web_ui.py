@@ -14,6 +14,7 @@ from starlette.responses import FileResponse, HTMLResponse, Response
 from starlette.routing import Route
 
 from datavector.errors import DataVectorError, NotFound, UnreadableData, UsageError
+from datavector.release.prediction_types import Prediction
 from datavector.serving.http import CODES, files_in, read_form, read_number
 from datavector.serving.model_pool import Models
 from datavector.serving.request_files import Sent
@@ -80,7 +81,7 @@ class Web:
         except DataVectorError as error:
             return await self._page(CODES.get(type(error), 400), refusal=str(error))
         file = files[0].name if len(files) == 1 else f"{len(files):,} files"
-        return await self._page(said={**ABSENT, **said, "file": file, "scores": _ordered(said)})
+        return await self._page(said={**ABSENT, **said, "file": file})
 
     async def _classify(self, files: Sequence[Sent], name: str, frame: int, *, where: bool) -> Mapping[str, Any]:
         """The answer of a model, with the pictures that are `shown`; that about a case with the `shares` of all."""
@@ -90,12 +91,14 @@ class Web:
                 raise HTTPException(400, f"{served.name} looks at all pictures: leave the number of one out.")
             study = await self._models.study(served, files, self._largest)
             shown = await show_decisive(self._models, served, study, where=where)
-            return {**study.said, "shown": shown, "shares": study.shares[:, find_highest(study.said)].tolist()}
+            shares = study.shares[:, find_highest(study.said)].tolist()
+            return {**study.said, "shown": shown, "shares": shares, "scores": _ordered(study.said)}
         if len(files) > 1:
             raise HTTPException(400, f"{served.name} looks at one picture: choose one file.")
         said = await self._models.classify(files[0].content, name, frame)
         case = await self._models.look(served, files[0].content, frame)
-        return {**said, "shown": await show_picture(self._models, served, case, said, where=where)}
+        shown = await show_picture(self._models, served, case, said, where=where)
+        return {**said, "shown": shown, "scores": _ordered(said)}
 
     async def report(self, request: Request) -> Response:
         """The report of a version, if the page links to it."""
@@ -160,6 +163,6 @@ def _histories(overview: Overview) -> Mapping[str, Sequence[VersionScore]]:
     return {name: versions[-MOST_DRAWN:] for name, versions in found.items()}
 
 
-def _ordered(said: Mapping[str, Any]) -> list[tuple[str, float]]:
+def _ordered(said: Prediction) -> list[tuple[str, float]]:
     """The classes with their scores, highest first."""
     return sorted(said["probabilities"].items(), key=lambda each: -each[1])

@@ -152,7 +152,7 @@ def _found(checked: Checked) -> Mapping[Picture, list[str]]:
 def _labelled(checked: Checked) -> Iterator[dict[str, object]]:
     found = _found(checked)
     headers = read_headers(record.path for record in checked.records)
-    unreadable = {path for path, _ in checked.opened.corrupt} if checked.opened else set()
+    unreadable = {failure.path for failure in checked.opened.corrupt} if checked.opened else set()
     unsure = numbered_anew(checked.records)
     for record in checked.records:
         several = not record.frame and record.path in unreadable

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,10 +14,11 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remarks import Remark, weigh
+from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import Record
+from datavector.errors import DataErrorCode
 from datavector.labels import NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
 from datavector.utils.console import Progress, format_count
-from datavector.utils.names import called
 
 GREYS = 32  # bins of the histograms of grey values
 SIDE = 32  # pixels along a side of the small grey versions that are compared
@@ -95,9 +94,9 @@ def together(looks: Sequence[Looks]) -> Looks:
 
 
 def about_unreadable(
-    records: Sequence[Record], corrupt: Sequence[tuple[Path, str]], allowed: float, classes: Classes = UNNAMED_CLASSES
+    records: Sequence[Record], corrupt: Sequence[DecodeFailure], allowed: float, classes: Classes = UNNAMED_CLASSES
 ) -> list[Remark]:
-    """Finds files that cannot be decoded: one remark for each reason, the most frequent first.
+    """Finds files that cannot be decoded: one remark for each error code, the most frequent first.
 
     Args:
         records: of all images.
@@ -107,20 +106,24 @@ def about_unreadable(
     """
     weight = weigh(len(corrupt), len(records), allowed)
     corrupt = list(dict.fromkeys(corrupt)) if classes.is_case_level else corrupt
-    of = {record.path: record for record in records}
-    alike: defaultdict[str, list[tuple[Path, str]]] = defaultdict(list)
-    for path, reason in corrupt:
-        said = reason.removeprefix(called(path))
-        alike[re.sub(r"\d+", "0", said)].append((path, said))
-    return [
-        Remark(
-            weight,
-            "unreadable",
-            f"{format_count(len(each), 'file')}: each{each[0][1]}." if each[1:] else f"1 file{each[0][1]}.",
-            tuple((of[path],) for path, _ in each),
-        )
-        for each in sorted(alike.values(), key=len, reverse=True)
-    ]
+    record_by_path = {record.path: record for record in records}
+    failures_by_code = defaultdict[DataErrorCode, list[DecodeFailure]](list)
+    for failure in corrupt:
+        failures_by_code[failure.code].append(failure)
+    remarks = []
+    for failures in sorted(failures_by_code.values(), key=len, reverse=True):
+        examples = tuple((record_by_path[failure.path],) for failure in failures)
+        remarks.append(Remark(weight, "unreadable", _describe_failures(failures), examples))
+    return remarks
+
+
+def _describe_failures(failures: Sequence[DecodeFailure]) -> str:
+    """Describe failures with the same error code in one sentence."""
+    reason = failures[0].reason
+    if len(failures) == 1:
+        return f"1 file {reason}."
+    subject = "each" if all(failure.reason == reason for failure in failures) else "the first"
+    return f"{format_count(len(failures), 'file')}: {subject} {reason}."
 
 
 def about_pixels(

@@ -12,7 +12,7 @@ from datavector.data.checks.files import about_headers
 from datavector.data.checks.pixels import Looks, about_pixels, about_unreadable, look_at, together
 from datavector.data.checks.remarks import Remark, Verdict, verdict
 from datavector.data.dataset import Decoded, Images
-from datavector.data.input_errors import Caution
+from datavector.data.input_errors import Caution, DecodeFailure
 from datavector.data.records import Record, Table
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR, Classes
@@ -33,7 +33,7 @@ class Opened:
 
     records: tuple[Record, ...]
     looks: Looks
-    corrupt: tuple[tuple[Path, str], ...]
+    corrupt: tuple[DecodeFailure, ...]
     cases: tuple[Record, ...] = ()
 
 
@@ -103,7 +103,7 @@ def _open(pictures: Images, input: Input, advance: Progress) -> Opened:
     step = max(1, DECODED_BYTES // (3 * input.size**2))
     opened: list[Record] = []
     looks: list[Looks] = []
-    corrupt: list[tuple[Path, str]] = []
+    corrupt: list[DecodeFailure] = []
     for begin in range(0, len(pictures), step):
 
         def count(done: int, _: int, begin: int = begin) -> None:

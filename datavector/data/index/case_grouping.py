@@ -28,8 +28,9 @@ from datavector.data.index.slice_stacks import Selection, Slices, describe_stack
 from datavector.data.io.dicom import VIEWS, Plane
 from datavector.data.io.formats import VOLUMES, extension, stem
 from datavector.data.io.nifti import tells_sides
+from datavector.data.notes import Note
 from datavector.data.records import SERIES, Picture, Record
-from datavector.errors import DataError
+from datavector.errors import DataError, DataErrorCode
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import plain
@@ -91,8 +92,8 @@ def require_series(cases: Sequence[Record], series: str) -> None:
         raise DataError(f"no study has a series called {series!r}", remedy=f"correct {SERIES} below data.only")
 
 
-def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Sequence[Picture], Sequence[str]]:
-    """The pictures of one case without a label, in their order, and sentences about what was left out.
+def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Sequence[Picture], Sequence[Note]]:
+    """The pictures of one case without a label, in their order, and notes on what was left out.
 
     Args:
         paths: files, and folders of them.
@@ -121,16 +122,43 @@ def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Seque
     if taken is None and found:
         raise DataError(f"there is no series called {series!r}", remedy="give a SeriesDescription that the study has")
     if taken is None:
-        raise DataError("there is no picture", remedy="give images, or a folder with the images of one study")
-    shown, candidate = taken
+        raise DataError(
+            "there is no picture",
+            remedy="give images, or a folder with the images of one study",
+            code=DataErrorCode.EMPTY_CASE,
+        )
+    _, candidate = taken
     pictures, stacks = files.select(candidate)
-    if others := [f"{kind} ({len(own)})" for kind, own in candidates if kind is not shown]:
-        these = f"{shown} is taken, with {format_count(len(pictures), 'picture')}, not {format_list(others, 5)}"
-        told.append(f"There are {len(candidates)} series: {these}.")
-    told += describe_stacks(stacks)
+    notes = [Note(sentence) for sentence in told]  # these only count files
+    if len(candidates) > 1:
+        notes.append(_note_series_choice(candidates, candidate, len(pictures)))
+    notes += [Note(sentence) for sentence in describe_stacks(stacks)]
     if len(pictures) > most:
-        told.append(f"There are {_too_many(len(pictures), most)}.")
-    return _evenly(pictures, most), told
+        notes.append(Note(f"There are {_too_many(len(pictures), most)}."))
+    return _evenly(pictures, most), notes
+
+
+def _note_series_choice(candidates: Series[_Candidate], chosen: _Candidate, image_count: int) -> Note:
+    """Create the note on which of several series was taken.
+
+    A volume's series is named after its file, so the summary only calls it "a volume".
+    """
+
+    def describe(*, name_volumes: bool) -> str:
+        chosen_name = ""
+        rejected = []
+        for kind, candidate in candidates:
+            name = str(kind) if name_volumes or not candidate.has_volume else "a volume"
+            if candidate is chosen:
+                chosen_name = name
+            else:
+                rejected.append(f"{name} ({len(candidate)})")
+        return (
+            f"There are {len(candidates)} series: {chosen_name} is taken, "
+            f"with {format_count(image_count, 'picture')}, not {format_list(rejected, 5)}."
+        )
+
+    return Note(describe(name_volumes=False), detail=[describe(name_volumes=True)])
 
 
 def tell_cases_apart(paths: Sequence[Path]) -> list[Sequence[Path]]:
@@ -197,6 +225,11 @@ class _Candidate:
 
     def __len__(self) -> int:
         return sum(map(len, self.parts))
+
+    @property
+    def has_volume(self) -> bool:
+        """True if one of its series is a NIfTI volume."""
+        return any(extension(part.pictures[0][0].name) in VOLUMES for part in self.parts)
 
 
 class _Files:

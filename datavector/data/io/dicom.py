@@ -27,11 +27,11 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.input_errors import ASK_FOR_MEASURED, refuse_file, wrong_frame
+from datavector.data.input_errors import ASK_FOR_MEASURED, file_error, refuse_file, wrong_frame
 from datavector.data.io.dicom_lut import Lookup, read_lookup
 from datavector.data.io.resize import BILINEAR, square_size, to_greys, without_gaps
-from datavector.errors import UnreadableData
-from datavector.utils.names import called, key
+from datavector.errors import DataErrorCode, UnreadableData
+from datavector.utils.names import key
 
 DIRECTORY = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
 TAGS = [
@@ -296,8 +296,10 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
     """
     header, stored = _read(path, frame, reserve, header)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
-        raise UnreadableData(
-            f"{called(path)} has colours, and the base model takes measured values",
+        raise file_error(
+            path,
+            DataErrorCode.DICOM_IN_COLOUR,
+            "has colours, and the base model takes measured values",
             remedy="remove it, or take a base model of colour images",
         )
     values = _measured(header, stored)
@@ -340,8 +342,11 @@ def _read(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -
     else:
         header = read_header(path)
     if not (frames := _frames(header)):
-        raise UnreadableData(
-            f"{called(path)} is a DICOM file without a picture", remedy="remove it, or its line in the table"
+        raise file_error(
+            path,
+            DataErrorCode.DICOM_NOT_AN_IMAGE,
+            "is a DICOM file without a picture",
+            remedy="remove it, or its line in the table",
         )
     refuse_file(path, wrong_frame(frames, frame))
     index = max(frame, 1) - 1
@@ -357,8 +362,10 @@ def _read(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -
     except (NotImplementedError, RuntimeError) as error:  # no decoder is installed, or all have failed
         if (stored := _jpeg_of_12_bits(header, source, index)) is not None:
             return header, stored
-        raise UnreadableData(
-            f"{called(path)} cannot be decompressed here ({header.file_meta.TransferSyntaxUID.name})",
+        raise file_error(
+            path,
+            DataErrorCode.DICOM_UNSUPPORTED_COMPRESSION,
+            f"cannot be decompressed here ({header.file_meta.TransferSyntaxUID.name})",
             remedy="let the PACS export it uncompressed",
         ) from error
 
@@ -402,13 +409,18 @@ def _jpeg_of_12_bits(header: Any, source: Any, index: int) -> NDArray[Any] | Non
 def _completed(path: Path, file: Any) -> Any:
     """A whole file, with the transfer syntax that it should name."""
     if not any(name in file for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData")):
-        raise UnreadableData(
-            f"{called(path)} is a DICOM file that lacks its pixels", remedy="export it again, with its pixels"
+        raise file_error(
+            path,
+            DataErrorCode.DICOM_NO_PIXEL_DATA,
+            "is a DICOM file that lacks its pixels",
+            remedy="export it again, with its pixels",
         )
     if not file.file_meta.get("TransferSyntaxUID"):
         if bytes(file.PixelData[:4]) == ITEM:
-            raise UnreadableData(
-                f"{called(path)} does not say how its pixels are compressed (the transfer syntax is missing)",
+            raise file_error(
+                path,
+                DataErrorCode.DICOM_NO_TRANSFER_SYNTAX,
+                "does not say how its pixels are compressed (the transfer syntax is missing)",
                 remedy="export it again, as a DICOM file",
             )
         implicit, little_endian = file.original_encoding
@@ -425,14 +437,16 @@ def _read_header(path: Path, **options: Any) -> Any:
     except MemoryError:
         raise
     except ImportError as error:
-        raise UnreadableData(
-            f"{called(path)} is a DICOM file, and the packages that read it are not installed",
+        raise file_error(
+            path,
+            DataErrorCode.MISSING_PACKAGE,
+            "is a DICOM file, and the packages that read it are not installed",
             remedy="run: pip install 'datavector[dicom]'",
         ) from error
     except Exception as error:  # damaged headers make pydicom raise nearly anything
         reason = error.strerror if isinstance(error, OSError) and error.errno else type(error).__name__
-        raise UnreadableData(
-            f"{called(path)} has a damaged header ({reason})", remedy="replace or remove it"
+        raise file_error(
+            path, DataErrorCode.DICOM_DAMAGED_HEADER, f"has a damaged header ({reason})", remedy="replace or remove it"
         ) from error
 
 
@@ -550,8 +564,10 @@ def _through_own_window(path: Path, header: Any, values: FloatArray) -> FloatArr
             greys[np.isnan(values)] = np.nan
             return greys
         if int(header.BitsStored) > 8:
-            raise UnreadableData(
-                f"{called(path)} has values of more than 8 bits and no window: nothing says what is white",
+            raise file_error(
+                path,
+                DataErrorCode.DICOM_NO_WINDOW,
+                "has values of more than 8 bits and no window: nothing says what is white",
                 remedy=f"export it with a window, or {ASK_FOR_MEASURED}",
             )
         return to_greys(values, *_range(header))

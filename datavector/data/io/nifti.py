@@ -16,10 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from datavector.data.input_errors import refuse_file, wrong_frame
+from datavector.data.input_errors import file_error, refuse_file, wrong_frame
 from datavector.data.io.resize import BILINEAR, square_size
-from datavector.errors import UnreadableData
-from datavector.utils.names import called
+from datavector.errors import DataErrorCode
 
 PACKED = ".gz"
 MOST_BYTES = 900_000_000  # of a packed volume, which lies in memory as a whole
@@ -52,14 +51,19 @@ def open_volume(path: Path, reserve: Callable[[int], None]) -> Slices:
     volume = _open(path)
     shape, size = _shape(volume), math.prod(volume.shape) * volume.get_data_dtype().itemsize
     if (volumes := math.prod(volume.shape[3:])) > 1:
-        raise UnreadableData(
-            f"{called(path)} holds {volumes} volumes, and nothing says which one has the label",
+        raise file_error(
+            path,
+            DataErrorCode.MULTIPLE_VOLUMES,
+            f"holds {volumes} volumes, and nothing says which one has the label",
             remedy="save that one as a file of its own",
         )
     packed = path.name.lower().endswith(PACKED)
     if packed and size > MOST_BYTES:
-        raise UnreadableData(
-            f"{called(path)} is a packed volume of more than {MOST_BYTES // 1_000_000} MB", remedy="unpack it to .nii"
+        raise file_error(
+            path,
+            DataErrorCode.VOLUME_TOO_LARGE,
+            f"is a packed volume of more than {MOST_BYTES // 1_000_000} MB",
+            remedy="unpack it to .nii",
         )
     reserve(size // BYTES_A_PIXEL * packed + math.prod(sorted(shape)[1:]))
     turn, axis = _layout(volume)
@@ -125,8 +129,10 @@ def _open(path: Path) -> Any:
     try:
         return _nibabel().load(path)
     except ImportError as error:
-        raise UnreadableData(
-            f"{called(path)} is a volume (NIfTI), and the package that reads it is not installed",
+        raise file_error(
+            path,
+            DataErrorCode.MISSING_PACKAGE,
+            "is a volume (NIfTI), and the package that reads it is not installed",
             remedy="run: pip install 'datavector[cases]'",
         ) from error
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from PIL import Image
 
+from datavector.data.input_errors import file_error
 from datavector.data.io.resize import BILINEAR, square_size
-from datavector.errors import UnreadableData
-from datavector.utils.names import called
+from datavector.errors import DataErrorCode
 
 # Kinds of files that FFmpeg may open. Others, such as lists of clips, name files and addresses that would be read.
 ALLOWED = "protocol_whitelist;file|format_whitelist;mov,mp4,m4a,3gp,3g2,mj2,avi,mpeg,mpegvideo,asf,matroska,webm"
@@ -73,7 +73,9 @@ def open_clip(path: Path, reserve: Callable[[int], None]) -> Iterator[Callable[[
                 at += 1
             there, pixels = clip.retrieve() if at == wanted else (False, None)
             if not there:
-                raise UnreadableData(f"{called(path)} ends before its frame {number}", remedy="save it again")
+                raise file_error(
+                    path, DataErrorCode.TRUNCATED_VIDEO, f"ends before its frame {number}", remedy="save it again"
+                )
             image = Image.fromarray(of.cvtColor(pixels, of.COLOR_BGR2RGB))
             size = square_size(image.size, clip.get(of.CAP_PROP_SAR_DEN), clip.get(of.CAP_PROP_SAR_NUM))
             return image if size is None else image.resize(size, BILINEAR)
@@ -88,14 +90,18 @@ def _opened(path: Path) -> Iterator[tuple[Any, Any]]:
     try:
         import cv2
     except ImportError as error:
-        raise UnreadableData(
-            f"{called(path)} is a clip, and the package that reads it is not installed",
+        raise file_error(
+            path,
+            DataErrorCode.MISSING_PACKAGE,
+            "is a clip, and the package that reads it is not installed",
             remedy="run: pip install 'datavector[cases]'",
         ) from error
     clip = cv2.VideoCapture(str(path), cv2.CAP_FFMPEG)
     try:
         if not clip.isOpened():
-            raise UnreadableData(f"{called(path)} is no clip that can be read", remedy="save it as MP4, or remove it")
+            raise file_error(
+                path, DataErrorCode.DAMAGED_VIDEO, "is no clip that can be read", remedy="save it as MP4, or remove it"
+            )
         yield clip, cv2
     finally:
         clip.release()

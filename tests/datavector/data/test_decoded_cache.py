@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,7 +15,7 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.data import Images, Record, decoded_cache
 from datavector.data.decoded_cache import DECODED_AT_ONCE, cache_size, unused_caches
-from datavector.errors import DataError
+from datavector.errors import DataError, DataErrorCode
 from datavector.labels import Classes
 
 CLASSES = Classes("ab")
@@ -47,11 +48,24 @@ def test_images_come_in_the_records_order_with_their_labels(records: list[Record
     assert torch.equal(loaded.images, Images(records, CLASSES).decoded(INPUT).images.flip(0))
 
 
+def test_a_cache_keeps_error_codes_and_opens_without_them(records: list[Record], tmp_path: Path) -> None:
+    records[3].path.write_bytes(b"")
+    images = Images(records, CLASSES)
+    (failure,) = images.decoded(INPUT, cache=tmp_path / "cache").corrupt
+    assert failure.code is DataErrorCode.EMPTY_FILE
+    assert images.decoded(INPUT, cache=tmp_path / "cache").corrupt == (failure,)
+    (note,) = (tmp_path / "cache").glob("*.json")
+    content = json.loads(note.read_text())
+    del content["codes"]  # as 0.13 wrote it
+    note.write_text(json.dumps(content))
+    assert images.decoded(INPUT, cache=tmp_path / "cache").corrupt == (failure._replace(code=DataErrorCode.OTHER),)
+
+
 def test_a_corrupt_image_is_named_and_left_out(records: list[Record]) -> None:
     whole = Images(records, CLASSES).decoded(INPUT)
     spoil(records[3].path)
     loaded = Images(records, CLASSES).decoded(INPUT)
-    assert [path for path, _ in loaded.corrupt] == [records[3].path]
+    assert [failure.path for failure in loaded.corrupt] == [records[3].path]
     assert "cannot be decoded" in loaded.corrupt[0][1]
     assert loaded.records == tuple(records[:3] + records[4:])
     assert torch.equal(loaded.images, torch.cat([whole.images[:3], whole.images[4:]]))
@@ -167,7 +181,7 @@ def test_names_that_are_no_utf_8_are_cached_and_remembered(records: list[Record]
         INPUT, cache=tmp_path / "cache", max_corrupt=0.1, progress=lambda *step: steps.append(step)
     )
     assert steps == [(20, 20)]
-    assert [path for path, _ in again.corrupt] == [odd[7].path]
+    assert [failure.path for failure in again.corrupt] == [odd[7].path]
     assert (again.records, again.corrupt) == (first.records, first.corrupt)
 
 
@@ -216,7 +230,7 @@ def test_decoding_goes_on_where_it_was_killed(
         with suppress(KeyboardInterrupt):
             found = Images(records, CLASSES).decoded(INPUT, cache=cache, max_corrupt=0.1, progress=stop)
             assert torch.equal(found.images, whole.images)
-            assert [path for path, _ in found.corrupt] == [records[2].path]
+            assert [failure.path for failure in found.corrupt] == [records[2].path]
         return steps[0]
 
     assert [decode(11), decode(18)] == [1, 9]

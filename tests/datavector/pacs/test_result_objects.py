@@ -112,4 +112,4 @@ def test_the_next_model_never_looks_at_an_answer(asked: Asked, tmp_path: Path):
         each.save_as(folder / f"{name}.dcm", enforce_file_format=True)
     found = Images.find([folder], Classes(CLASSES, pictures=5))
     assert sorted(found.pictures) == sorted(asked.pictures)
-    assert found.notes == ["Left out: 2 model's answers."]
+    assert found.left_out == ["Left out: 2 model's answers."]

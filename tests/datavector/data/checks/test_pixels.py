@@ -11,6 +11,8 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.data import Record
 from datavector.data.checks.pixels import about_pixels, about_unreadable, look_at
+from datavector.data.input_errors import DecodeFailure
+from datavector.errors import DataErrorCode
 from datavector.utils.names import called
 
 SIZE = 64
@@ -129,10 +131,15 @@ def test_views_are_worth_a_word_only_across_splits_where_patients_are_known() ->
 
 def test_unreadable_files_are_told_by_their_reason() -> None:
     records = [record(number) for number in range(40)]
-    reasons = [f"holds {pages} pictures" for pages in (40, 38)] + ["cannot be decoded (truncated)"]
-    corrupt = [(each.path, f"{called(each.path)} {reason}") for each, reason in zip(records, reasons, strict=False)]
+    corrupt = [
+        DecodeFailure(records[0].path, "holds 40 pictures", DataErrorCode.FRAME_REQUIRED),
+        DecodeFailure(records[1].path, "holds 38 pictures", DataErrorCode.FRAME_REQUIRED),
+        DecodeFailure(records[2].path, "cannot be decoded (truncated)", DataErrorCode.DAMAGED_IMAGE),
+    ]
     stacks, broken = about_unreadable(records, corrupt, 0.05)
-    assert str(stacks).startswith("2 files: each holds 40 pictures. (image ")
+    assert str(stacks).startswith("2 files: the first holds 40 pictures. (image ")
     assert str(broken).startswith("1 file cannot be decoded (truncated). (image ")
     assert {stacks.weight, broken.weight} == {"fault"}
     assert {each.weight for each in about_unreadable(records, corrupt, 0.1)} == {"warning"}
+    same = [corrupt[0], corrupt[0]._replace(path=records[1].path)]
+    assert str(about_unreadable(records, same, 0.05)[0]).startswith("2 files: each holds 40 pictures. (image ")

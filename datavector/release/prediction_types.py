@@ -1,0 +1,100 @@
+"""The result of a prediction, as `datavector predict` prints it and the server returns it. The keys are JSON keys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NotRequired, TypedDict, final
+
+from datavector.data import Note
+
+
+class ImageSource(TypedDict):
+    """One image of a case.
+
+    Attributes:
+        image: the name of its file.
+        frame: its number in that file, from 1; 0 if the file has only one image.
+        unfamiliar: whether this image is out-of-distribution; None if the model has no OOD detector.
+    """
+
+    image: str
+    frame: int
+    unfamiliar: bool | None
+
+
+class ImagePrediction(ImageSource):
+    """One image of a case, with the probability of each class for this image alone."""
+
+    probabilities: dict[str, float]
+
+
+class DecisiveImage(ImageSource):
+    """The image that contributes most to a class's probability, with its `share` of that probability."""
+
+    share: float
+
+
+class AdjustedPrediction(TypedDict):
+    """A prevalence-adjusted prediction.
+
+    Attributes:
+        label, probability: the most probable class; only of multi-class models.
+        findings: the labels with a probability of at least `PRESENT`; only of multi-label models.
+        probabilities: by class; None for a finding of unknown prevalence.
+        of: the population whose prevalence was used, and its size.
+    """
+
+    label: NotRequired[str]
+    probability: NotRequired[float]
+    findings: NotRequired[list[str]]
+    probabilities: dict[str, float | None]
+    of: str
+
+
+@final
+class Prediction(TypedDict):
+    """The prediction for one image or one case.
+
+    Attributes:
+        image: the input file or folder; absent from the server's responses.
+        label, probability: the most probable class; only of multi-class models.
+        findings: the labels with a probability of at least `PRESENT`; only of multi-label models.
+        probabilities: the model's output, by class.
+        calibrated: by class, the fraction of patients with such a probability who have the class. None for a class
+            without a calibration, and None as a whole if no class has one.
+        above: by class, the names of the thresholds that are reached; a class that reaches none is omitted. None for a
+            class without thresholds, and None as a whole if no class has any.
+        unfamiliar: whether the input is out-of-distribution. A case is if half of its images are, or if such an image
+            decides the result. None if the model has no OOD detector.
+        version: the model's version.
+        decided_by: by class, the image that contributes most; only of case-level models.
+        pictures: all images that the model saw, in order; only of case-level models.
+        left_out: notes on the files and images that the model did not see.
+        here: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
+        thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
+        confirmed: when the aggregator last confirmed the model, if it has; only from the server.
+    """
+
+    image: NotRequired[str]
+    label: NotRequired[str]
+    probability: NotRequired[float]
+    findings: NotRequired[list[str]]
+    probabilities: dict[str, float]
+    calibrated: dict[str, float | None] | None
+    above: dict[str, list[str] | None] | None
+    unfamiliar: bool | None
+    version: str
+    decided_by: NotRequired[dict[str, DecisiveImage]]
+    pictures: NotRequired[list[ImagePrediction]]
+    left_out: NotRequired[Sequence[Note]]
+    here: NotRequired[AdjustedPrediction | None]
+    thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
+    confirmed: NotRequired[str | None]
+
+
+@final
+class FailedPrediction(TypedDict):
+    """An input file or folder (`image`) that could not be read or classified, with the reason."""
+
+    image: str
+    error: str
