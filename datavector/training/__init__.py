@@ -1,4 +1,4 @@
-"""Work that needs torch: fine-tuning (`train`), making a base model (`create`, `teach`), asking a network (`answers`).
+"""Fine-tuning (`train`), base model creation (`create_base`, `warm_start`) and inference with PyTorch (`inference`).
 
-Networks themselves are built in `datavector.backbones.factory`; merging their weights belongs to `datavector.merge`.
+Models are built in `datavector.backbones.factory`. Their weights are merged in `datavector.merge`.
 """

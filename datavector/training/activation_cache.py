@@ -1,11 +1,11 @@
-"""The output of a network's frozen layers for images. It is computed once, and read in every epoch."""
+"""On-disk cache of the activations of a backbone's frozen blocks: computed once, then read in every epoch."""
 
 from __future__ import annotations
 
+import math
 import tempfile
 import threading
 from dataclasses import replace
-from math import ceil, prod
 from pathlib import Path
 
 import torch
@@ -14,90 +14,113 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build, preprocess
 from datavector.errors import Interrupted
-from datavector.training.device import in_words, precision_of
-from datavector.training.disk_usage import FROZEN
+from datavector.training.device import autocast, precision_of, translate_device_errors
+from datavector.training.disk_usage import FLOAT16_BYTES, FROZEN
 from datavector.training.inference import BATCHES
-from datavector.training.trainer import Job, be_deterministic
+from datavector.training.trainer import RESUME_REMEDY, TrainingRun, enable_determinism
 from datavector.utils.console import Progress
 from datavector.utils.fs import disk_full_at
 
 
-def count_batches(images: int, device: torch.device) -> int:
-    """The number of times that `embed` calls `on_step` for so many images."""
-    return ceil(images / BATCHES[device.type])
+def count_batches(num_images: int, device: torch.device) -> int:
+    """Return the number of inference batches for `num_images` images on this device."""
+    return math.ceil(num_images / BATCHES[device.type])
 
 
-def embed(job: Job, key: str, device: torch.device, *, on_step: Progress, stop: threading.Event) -> Job:
-    """The job with the frozen layers' output in place of its images.
+def with_cached_activations(
+    run: TrainingRun, fingerprint: str, device: torch.device, *, on_step: Progress, stop: threading.Event
+) -> TrainingRun:
+    """Return a copy of `run` whose images are replaced by the activations of the frozen blocks.
 
     Args:
-        key: of the training. Output that an interrupted call with the same key has written is used.
-        on_step: called with the number of batches done, and of all.
+        fingerprint: Identifies the run. Its partial cache is resumed, and the caches of other runs are deleted.
+        on_step: Called with the completed and the total number of batches.
     """
-    job.folder.mkdir(parents=True, exist_ok=True)
-    file = job.folder / FROZEN.format(key[:16])
-    for old in job.folder.glob(FROZEN.format("*")):
-        if old != file:
-            old.unlink()
-    images = torch.cat([job.images, job.val_images])
-    found = embed_images(job.base, images, file, device, on_step=on_step, stop=stop)
-    return replace(job, images=found[: len(job.images)], val_images=found[len(job.images) :])
+    run.folder.mkdir(parents=True, exist_ok=True)
+    cache_path = run.folder / FROZEN.format(fingerprint[:16])
+    for path in run.folder.glob(FROZEN.format("*")):
+        if path != cache_path:
+            path.unlink()
+    images = torch.cat([run.images, run.val_images])
+    activations = embed_images(run.base, images, cache_path, device, on_step=on_step, stop=stop)
+    num_train_images = len(run.images)
+    return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
 
 
-@in_words()
+@translate_device_errors()
 @torch.inference_mode()
 def embed_images(
     base: BaseModel,
     images: torch.Tensor,
-    file: Path,
+    cache_path: Path,
     device: torch.device,
     *,
-    on_step: Progress = lambda _done, _all: None,
+    on_step: Progress = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> torch.Tensor:
-    """The frozen layers' output for images: float16, shape (images, tokens, width), in a file.
+    """Run the frozen blocks on the images and write their activations to a file.
 
     Args:
-        images: uint8, shape (images, 3, size, size).
-        file: for the output. If it holds a part already, that part is used.
+        images: uint8 `(num_images, 3, size, size)`.
+        cache_path: Output file. If an interrupted call left a part of it, only the rest is computed.
+        on_step: Called with the completed and the total number of batches.
+
+    Returns:
+        float16 `(num_images, num_tokens, width)`, memory-mapped from `cache_path`.
     """
-    network = build(base)
-    assert isinstance(network, Dinov2)  # noqa: S101  others have no frozen layers
-    be_deterministic(network, device)
-    network.to(device)
-    shape, precision = network.encoder.pos_embedding.shape[1:], precision_of(device)
-    size, batch, batches = 2 * prod(shape), BATCHES[device.type], count_batches(len(images), device)
-    with disk_full_at(file), file.open("ab") as output:
-        done = min(_count_whole(file, shape), len(images))
-        done -= done % batch if done < len(images) else 0  # batches stay the same, and with them the rounding
-        output.truncate(done * size)
-        for number, part in enumerate(torch.split(images[done:], batch) if done < len(images) else (), done // batch):
+    model = build(base)
+    assert isinstance(model, Dinov2)  # noqa: S101  Other backbones have no frozen blocks.
+    enable_determinism(model, device)
+    model.to(device)
+    shape = model.encoder.pos_embedding.shape[1:]
+    dtype = precision_of(device)
+    batch_size = BATCHES[device.type]
+    num_images = len(images)
+
+    with disk_full_at(cache_path), cache_path.open("ab") as output:
+        num_cached = min(_count_intact_images(cache_path, shape), num_images)
+        if num_cached < num_images:
+            num_cached -= num_cached % batch_size  # Resume at a batch boundary: other batches would round differently.
+        output.truncate(num_cached * FLOAT16_BYTES * math.prod(shape))
+        for start in range(num_cached, num_images, batch_size):
             if stop and stop.is_set():
-                raise Interrupted("training stopped before its first epoch", remedy="start it again to go on")
-            with torch.autocast(device.type, precision, enabled=precision is not torch.float32):
-                tokens = network.embed(preprocess(part.to(device), base.input))
+                raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
+            batch = images[start : start + batch_size]
+            with autocast(device, dtype):
+                tokens = model.embed(preprocess(batch.to(device), base.input))
             output.write(tokens.to("cpu", torch.float16).numpy().data)
-            on_step(number + 1, batches)
-    return torch.from_file(str(file), size=len(images) * prod(shape), dtype=torch.float16).view(-1, *shape)
+            on_step(start // batch_size + 1, count_batches(num_images, device))
+    return _memory_map(cache_path, num_images, shape)
 
 
 def seen_by_all(base: BaseModel, images: torch.Tensor, folder: Path, device: torch.device) -> torch.Tensor:
-    """What every network of a base model sees of images: the frozen layers' output, or the images if there are none.
+    """Compute the activations of the frozen blocks, which all models fine-tuned from `base` share.
 
-    `ask` takes either, and the output saves it most of the work where several networks are asked.
+    `run_inference` accepts them in place of images, which saves most of the work when comparing several models.
 
     Args:
-        images: uint8, shape (images, 3, size, size).
-        folder: for a file that is removed again.
+        images: uint8 `(num_images, 3, size, size)`.
+        folder: Directory for a temporary file.
+
+    Returns:
+        float16 `(num_images, num_tokens, width)`, or `images` itself if `base` does not cache activations.
     """
     if not base.caches_tokens or not len(images):
         return images
-    with tempfile.TemporaryDirectory(dir=folder) as place:
-        return embed_images(base, images, Path(place) / "frozen.bin", device)  # stays readable without its name
+    with tempfile.TemporaryDirectory(dir=folder) as temporary_folder:
+        # The memory map stays valid after the file is unlinked.
+        return embed_images(base, images, Path(temporary_folder) / "frozen.bin", device)
 
 
-def _count_whole(file: Path, shape: torch.Size) -> int:
-    """The number of images, from the first on, whose output is whole. After a power cut some tokens may be zeros."""
-    count = file.stat().st_size // (2 * prod(shape))
-    there = torch.from_file(str(file), size=count * prod(shape), dtype=torch.float16).view(count, *shape)
-    return next((index for index, tokens in enumerate(there) if not tokens.any(dim=-1).all()), count)
+def _count_intact_images(cache_path: Path, shape: torch.Size) -> int:
+    """Count the leading images whose activations are complete. A power cut can leave all-zero tokens in the file."""
+    num_images = cache_path.stat().st_size // (FLOAT16_BYTES * math.prod(shape))
+    for index, tokens in enumerate(_memory_map(cache_path, num_images, shape)):
+        if not tokens.any(dim=-1).all():
+            return index
+    return num_images
+
+
+def _memory_map(cache_path: Path, num_images: int, shape: torch.Size) -> torch.Tensor:
+    flat = torch.from_file(str(cache_path), size=num_images * math.prod(shape), dtype=torch.float16)
+    return flat.view(num_images, *shape)

@@ -1,4 +1,4 @@
-"""The device on which networks run: the CPU, or GPUs of one kind. What is wrong with it is said in words."""
+"""Selection of the device (the CPU, or GPUs of one model) and its precision, and readable errors for GPU faults."""
 
 from __future__ import annotations
 
@@ -13,65 +13,71 @@ import torch
 from datavector.errors import DataVectorError, UsageError
 from datavector.training.settings import TrainSettings
 
-NEEDED = (
-    "NVIDIA GPUs of 2018 or later (Turing) and driver 580 or newer, or an image that was built with TORCH_BACKEND=cu126"
+GPU_REQUIREMENTS = (
+    "an NVIDIA GPU from 2018 or later (Turing) and driver 580 or newer, or an image built with TORCH_BACKEND=cu126"
 )
-IMAGES_A_CARD = 16
-# What torch and CUDA say, as regular expressions, and what it means for people.
-FAULTS = {
+MIN_BATCH_SIZE_PER_GPU = 16  # With fewer images per step, the GPUs would mostly wait for each other.
+# Regular expressions for errors of torch and CUDA, each with the message and the remedy that replace it.
+DEVICE_ERRORS = {
     r"shared memory.*No space left": (
         "training needs more shared memory than /dev/shm has",
         "give the container more: `docker run --shm-size 1g`, or sharedMemory in the chart's values",
     ),
     r"CUDA out of memory": (
-        "the GPU has not enough free memory",
-        "see with `nvidia-smi` whether another program uses it, or lower training.batch_size",
+        "the GPU is out of memory",
+        "check with `nvidia-smi` whether another program is using it, or lower training.batch_size",
     ),
     r"no kernel image": (
-        "this GPU is too old for this program",
-        f"it needs {NEEDED}; or set training.device = 'cpu'",
+        "this GPU is too old for this build of DataVector",
+        f"use {GPU_REQUIREMENTS}; or set training.device = 'cpu'",
     ),
     r"busy or unavailable": (
         "another process holds the GPU",
-        "end it, or change the GPU's compute mode, which gives it to a single process",
+        "stop that process, or take the GPU out of exclusive compute mode",
     ),
 }
 
 
 @contextmanager
-def in_words() -> Iterator[None]:
-    """Turns torch's errors about the machine into sentences with a remedy."""
+def translate_device_errors() -> Iterator[None]:
+    """Re-raise the `RuntimeError`s that match `DEVICE_ERRORS` as a `DataVectorError` with a remedy."""
     try:
         yield
     except RuntimeError as error:
-        for said, (message, remedy) in FAULTS.items():
-            if re.search(said, str(error), re.DOTALL):
+        for pattern, (message, remedy) in DEVICE_ERRORS.items():
+            if re.search(pattern, str(error), re.DOTALL):
                 raise DataVectorError(message, remedy=remedy) from error
         raise
 
 
 @cache
 def unusable() -> str:
-    """The reason why no GPU is seen though there may be one, as torch says it, which it does only once; else ""."""
-    with warnings.catch_warnings(record=True) as said:
+    """Return torch's warning that the NVIDIA driver is too old, or "" if there is no such warning.
+
+    The result is cached because torch warns only once per process.
+    """
+    with warnings.catch_warnings(record=True) as caught_warnings:
         warnings.simplefilter("always")
         if torch.cuda.is_available():
             return ""
-    found = (re.search(r"[^.:]*driver[^.]*too old[^.]*", str(each.message)) for each in said)
-    return next((each[0].strip().replace("The ", "the ", 1) for each in found if each), "")
+    for warning in caught_warnings:
+        match = re.search(r"[^.:]*driver[^.]*too old[^.]*", str(warning.message))
+        if match:
+            return match[0].strip().replace("The ", "the ", 1)
+    return ""
 
 
-def choose_device(wanted: str) -> torch.device:
-    """The device for the setting "auto", "cpu" or "cuda".
+def choose_device(setting: str) -> torch.device:
+    """Resolve the setting "auto", "cpu" or "cuda" to a device.
 
     Raises:
-        UsageError: there is no GPU, and "cuda" demands one.
+        UsageError: The setting is "cuda", but no GPU is usable.
     """
-    reason = unusable()
-    if wanted == "cpu" or (wanted == "auto" and not torch.cuda.is_available()):
+    driver_problem = unusable()
+    if setting == "cpu" or (setting == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")
-    if reason:
-        raise UsageError(f"training.device is cuda, but {reason}", remedy=f"this program needs {NEEDED}")
+    if driver_problem:
+        raise UsageError(f"training.device is cuda, but {driver_problem}", remedy=f"use {GPU_REQUIREMENTS}")
     if not torch.cuda.is_available():
         raise UsageError(
             "training.device is cuda, but no GPU is visible",
@@ -81,50 +87,55 @@ def choose_device(wanted: str) -> torch.device:
     return torch.device("cuda")
 
 
-@in_words()
+@translate_device_errors()
 def try_card() -> None:
-    """Computes something small on the first GPU, which takes some memory there until this process ends.
+    """Run a tiny kernel on the first GPU. The CUDA context that this creates holds memory until the process exits.
 
     Raises:
-        DataVectorError: it cannot compute.
+        DataVectorError: The GPU is too old, busy or out of memory.
     """
     (torch.ones(1, device="cuda") + 1).item()
 
 
 def find_cards() -> list[int]:
-    """The numbers of the GPUs that train together: those like the first one, which CUDA takes to be the fastest.
+    """Return the indices of all GPUs of the same model as GPU 0, which CUDA ranks as the fastest.
 
-    Any other would set the pace. One of another generation may also compute in another precision, and averages of its
-    gradients and the others' let every training diverge.
+    A slower GPU would hold up the others. One of another generation may also use another precision, and averaging its
+    gradients with the others' makes training diverge.
     """
-    names = [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
-    return [number for number, name in enumerate(names) if name == names[0]]
+    names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    return [index for index, name in enumerate(names) if name == names[0]]
 
 
 def count_processes(settings: TrainSettings, device: torch.device) -> int:
-    """The number of processes that train together: on GPUs one for each IMAGES_A_CARD images of a step.
-
-    With fewer images each GPU would mostly wait for the others.
-    """
+    """Return the number of data-parallel processes. By default, each GPU gets at least `MIN_BATCH_SIZE_PER_GPU`."""
     if device.type == "cpu":
         return settings.processes or 1
-    return min(settings.processes or max(1, settings.batch_size // IMAGES_A_CARD), len(find_cards()))
+    requested = settings.processes or max(1, settings.batch_size // MIN_BATCH_SIZE_PER_GPU)
+    return min(requested, len(find_cards()))
 
 
-def send(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """The tensor on the device. A GPU gets it while the CPU goes on."""
-    return tensor.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else tensor
+def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Move a CPU tensor to the device. The copy to a GPU is asynchronous."""
+    if device.type != "cuda":
+        return tensor
+    return tensor.pin_memory().to(device, non_blocking=True)
 
 
 def give_back_memory() -> None:
-    """Gives back the memory of GPUs that torch keeps for later, before a long wait: others may need it."""
+    """Empty torch's CUDA memory cache, so that other processes can use the GPU while this one waits."""
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.empty_cache()
 
 
 def precision_of(device: torch.device) -> torch.dtype:
-    """The floating-point type in which a device computes fastest."""
+    """Return the floating-point type in which the device computes fastest."""
     if device.type != "cuda":
         return torch.float32
     # GPUs before Ampere only emulate bfloat16, which is slow.
     return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
+
+
+def autocast(device: torch.device, dtype: torch.dtype) -> torch.autocast:
+    """Return a mixed-precision context, which is disabled for float32."""
+    return torch.autocast(device.type, dtype, enabled=dtype is not torch.float32)

@@ -1,32 +1,36 @@
-"""The disk space that training takes."""
+"""Estimates of the disk space that training needs."""
 
 from __future__ import annotations
 
 from datavector.artifacts.base_model import BaseModel
 
-# Files in a training's folder: the result, which is there once training is done, and the frozen layers' output for the
-# images, which has a part of the training's key in its name.
-RESULT, FROZEN = "result.json", "frozen-{}.bin"
-# Beside the base model: the kept epoch's weights, and two checkpoints while one replaces the other. A checkpoint has
-# the weights that are trained, and two moments of the optimiser.
-TUNED_SIZES = 1 + 2 * 3
+# Files in a run's folder.
+RESULT = "result.json"  # Exists once training has finished.
+FROZEN = "frozen-{}.bin"  # The placeholder is a prefix of the run's fingerprint.
+
+FLOAT16_BYTES = 2
+# Peak disk usage in copies of the trainable weights: the best epoch's weights, plus two checkpoints while one replaces
+# the other. A checkpoint holds the weights and AdamW's two moments.
+PEAK_TRAINABLE_COPIES = 1 + 2 * 3
 
 
-def room(weights: int, images: int = 0, size: int = 0, *, tuned: int | None = None) -> int:
-    """Bytes that an agent's state folder needs.
+def room(model_bytes: int, num_images: int = 0, image_size: int = 0, *, tuned: int | None = None) -> int:
+    """Estimate the size of an agent's state folder in bytes, excluding the activation cache.
 
     Args:
-        weights: bytes of the base model.
-        images: number of decoded images that are kept there.
-        size: their side in pixels.
-        tuned: bytes of the base model's tensors that are trained; None if that is not known yet, and then all count.
+        model_bytes: Size of the base model's weights.
+        num_images: Number of decoded images in the image cache.
+        image_size: Their side length in pixels.
+        tuned: Size of the trainable tensors. None, if it is not known yet, assumes that all are trainable.
     """
-    return weights + TUNED_SIZES * (weights if tuned is None else tuned) + images * 3 * size * size
+    if tuned is None:
+        tuned = model_bytes
+    image_bytes = num_images * 3 * image_size * image_size
+    return model_bytes + PEAK_TRAINABLE_COPIES * tuned + image_bytes
 
 
-def room_for_frozen(base: BaseModel, images: int) -> int:
-    """Bytes of the frozen layers' output for images, two for each number; 0 if there are no frozen layers.
-
-    The output is removed when training is done.
-    """
-    return 2 * images * base.layout.by_name["encoder.pos_embedding"].elements if base.caches_tokens else 0
+def room_for_frozen(base: BaseModel, num_images: int) -> int:
+    """Return the size of the activation cache in bytes, or 0 if `base` uses none. It is deleted after training."""
+    if not base.caches_tokens:
+        return 0
+    return FLOAT16_BYTES * num_images * base.layout.by_name["encoder.pos_embedding"].elements

@@ -1,9 +1,9 @@
-"""A training on several GPUs, with a process for each: all of them run `fit`.
+"""Data-parallel training on one machine, with one worker process per GPU. Every worker runs `fit`.
 
-The processes find each other by a file, and talk over loopback. torchrun does not serve here: it listens on every
-address, and looks up this machine's name. The first process reports to the agent on standard output, in lines such as
-`training:step [3, 80]`. To stop the processes, the agent closes their standard input, which also closes if the agent is
-killed.
+The workers rendezvous through a file and communicate over loopback. torchrun is unsuitable because it listens on all
+interfaces and resolves the machine's host name. Rank 0 reports to the parent process on standard output, in lines such
+as `training:step [3, 80]`. The parent stops the workers by closing their standard input, which also closes if the
+parent is killed.
 """
 
 from __future__ import annotations
@@ -29,159 +29,199 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import DataVectorError, Interrupted, recreate
 from datavector.training.device import choose_device, find_cards
 from datavector.training.settings import TrainSettings
-from datavector.training.trainer import EpochReport, Job, Team, TrainingState, fit, save_file
+from datavector.training.trainer import (
+    RESUME_REMEDY,
+    DistributedContext,
+    EpochReport,
+    TrainingRun,
+    TrainingState,
+    fit,
+    torch_save,
+)
 from datavector.utils.child_python import python_module
 from datavector.utils.console import Progress
 from datavector.utils.fs import TEMPORARY, disk_full_at
 
+POLL_INTERVAL_SECONDS = 0.2
 
-def fit_together(
-    job: Job, key: str, *, on_epoch: Callable[[EpochReport], None], on_step: Progress, stop: threading.Event
+
+def fit_distributed(
+    run: TrainingRun,
+    checkpoint_key: str,
+    *,
+    on_epoch: Callable[[EpochReport], None],
+    on_step: Progress,
+    stop: threading.Event,
 ) -> TrainingState:
-    """Runs `fit` in `job.settings.processes` processes."""
-    ends: list[TrainingState | DataVectorError] = []
-    failed: list[int] = []
-    reports: dict[str, Callable[[Any], None]] = {
+    """Run `fit` in `run.settings.processes` worker processes, and relay their progress, result and errors."""
+    outcomes: list[TrainingState | DataVectorError] = []
+    failure_codes: list[int] = []
+    handlers: dict[str, Callable[[Any], None]] = {
         "training:epoch": lambda report: on_epoch(EpochReport(**report)),
         "training:step": lambda steps: on_step(*steps),
-        "training:done": lambda state: ends.append(TrainingState(**state)),
-        "training:failed": lambda error: ends.append(recreate(**error)),
+        "training:done": lambda state: outcomes.append(TrainingState(**state)),
+        "training:failed": lambda error: outcomes.append(recreate(**error)),
     }
-    count = job.settings.processes
-    with _shared_images(job) as images, ExitStack() as started:
-        start = str(job.base.start) if job.base.start else None
-        paths = {"base": str(job.base.path), "start": start, "folder": str(job.folder), "images": str(images)}
-        order = json.dumps({**paths, "settings": job.settings.model_dump(), "key": key})
-        processes = [started.enter_context(_start(order, rank, count)) for rank in range(count)]
-        threading.Thread(target=_look_after, args=(processes, stop, failed), daemon=True).start()
-        for line in processes[0].stdout or ():
-            kind, _, content = line.partition(" ")
-            if kind in reports:
-                reports[kind](json.loads(content))
+    world_size = run.settings.processes
+    with _shared_data_file(run) as data_path, ExitStack() as stack:
+        config = {
+            "base": str(run.base.path),
+            "start": str(run.base.start) if run.base.start else None,
+            "folder": str(run.folder),
+            "data": str(data_path),
+            "settings": run.settings.model_dump(),
+            "key": checkpoint_key,
+        }
+        workers = [stack.enter_context(_start_worker(config, rank, world_size)) for rank in range(world_size)]
+        threading.Thread(target=_supervise_workers, args=(workers, stop, failure_codes), daemon=True).start()
+        for line in workers[0].stdout or ():
+            kind, _, payload = line.partition(" ")
+            if kind in handlers:
+                handlers[kind](json.loads(payload))
             else:
                 sys.stderr.write(line)
-    for end in ends:
-        if isinstance(end, TrainingState):
-            return end
-        raise end
+
+    if outcomes:
+        outcome = outcomes[0]
+        if isinstance(outcome, DataVectorError):
+            raise outcome
+        return outcome
     if stop.is_set():
-        raise Interrupted("training stopped", remedy="start it again to go on")
+        raise Interrupted("training stopped", remedy=RESUME_REMEDY)
+    exit_code = failure_codes[0] if failure_codes else workers[0].returncode
     raise DataVectorError(
-        f"a training process ended with exit code {failed[0] if failed else processes[0].returncode}",
-        remedy="see its output above; start it again to go on from the last checkpoint",
+        f"a training process ended with exit code {exit_code}",
+        remedy="see its output above; start training again to resume from the last checkpoint",
     )
 
 
 @contextmanager
-def _shared_images(job: Job) -> Iterator[Path]:
-    """A file with the images, for all processes. If this one is killed, `remove_leftovers` removes the file."""
-    tensors = {"images": job.images, "labels": job.labels, "val_images": job.val_images, "val_labels": job.val_labels}
-    content = {
-        **tensors,
-        "sizes": tuple(job.sizes),
-        "val_sizes": tuple(job.val_sizes),
-        "min_steps": job.min_steps,
-        "starting_head": dict(job.starting_head),
+def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
+    """Write the run's data to a temporary file that all workers memory-map.
+
+    If this process is killed, `remove_leftovers` deletes the file later.
+    """
+    data = {
+        "images": run.images,
+        "labels": run.labels,
+        "val_images": run.val_images,
+        "val_labels": run.val_labels,
+        "case_sizes": tuple(run.case_sizes),
+        "val_case_sizes": tuple(run.val_case_sizes),
+        "min_steps": run.min_steps,
+        "initial_head": dict(run.initial_head),
     }
-    with disk_full_at(job.folder):
-        job.folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=job.folder, prefix=".images.", suffix=TEMPORARY) as file:
-            save_file(content, file)
+    with disk_full_at(run.folder):
+        run.folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY) as file:
+            torch_save(data, file)
             file.flush()
             try:
                 yield Path(file.name)
             finally:
-                _meeting(Path(file.name)).unlink(missing_ok=True)
+                _rendezvous_path(Path(file.name)).unlink(missing_ok=True)
 
 
-def _meeting(images: Path) -> Path:
-    """The file by which the processes find each other; `remove_leftovers` knows its name, too."""
-    return images.with_name(images.name.replace("images", "meeting", 1))
+def _rendezvous_path(data_path: Path) -> Path:
+    """Return the path of the workers' `FileStore`. Its name, too, is one that `remove_leftovers` recognizes."""
+    return data_path.with_name(data_path.name.replace("images", "meeting", 1))
 
 
-def _start(order: str, rank: int, count: int) -> subprocess.Popen[str]:
-    """Starts one of the processes."""
-    loopback = dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo") if sys.platform == "linux" else {}
+def _start_worker(config: dict[str, Any], rank: int, world_size: int) -> subprocess.Popen[str]:
+    environment = dict(os.environ)
+    environment["OMP_NUM_THREADS"] = str(max(1, torch.get_num_threads() // world_size))
+    if sys.platform == "linux":
+        environment.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        environment.setdefault("NCCL_SOCKET_IFNAME", "lo")
     return subprocess.Popen(
-        [*python_module("datavector.training.distributed"), order, str(rank)],
+        [*python_module("datavector.training.distributed"), json.dumps(config), str(rank)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE if rank == 0 else sys.stderr,
         text=True,
-        env={**loopback, **os.environ, "OMP_NUM_THREADS": str(max(1, torch.get_num_threads() // count))},
-        start_new_session=True,  # so that Ctrl-C reaches only the agent, which then stops the processes in order
+        env=environment,
+        start_new_session=True,  # Ctrl-C then reaches only the parent, which stops the workers gracefully.
     )
 
 
-def _look_after(processes: Sequence[subprocess.Popen[str]], stop: threading.Event, failed: list[int]) -> None:
-    """Closes the processes' standard input once `stop` is set; if one has failed, notes its exit code, and ends all."""
-    while any(each.poll() is None for each in processes):
-        if codes := [each.returncode for each in processes if each.poll()]:
-            failed += codes
-            for each in processes:
-                each.kill()
-        if stop.wait(0.2):
-            for each in processes:
-                if each.stdin:
-                    each.stdin.close()
-            time.sleep(0.2)
+def _supervise_workers(
+    workers: Sequence[subprocess.Popen[str]], stop: threading.Event, failure_codes: list[int]
+) -> None:
+    """Close the workers' standard input once `stop` is set. If a worker fails, record its exit code and kill all."""
+    while any(worker.poll() is None for worker in workers):
+        exit_codes = [worker.returncode for worker in workers if worker.poll()]
+        if exit_codes:
+            failure_codes.extend(exit_codes)
+            for worker in workers:
+                worker.kill()
+        if stop.wait(POLL_INTERVAL_SECONDS):
+            for worker in workers:
+                if worker.stdin:
+                    worker.stdin.close()
+            time.sleep(POLL_INTERVAL_SECONDS)
 
 
-# --- In each of the processes ---------------------------------------------------------------------------------
+# --- Worker process ----------------------------------------------------------------------------------------------
 
 
 def main() -> None:
-    """Trains as one of several processes: `python -m datavector.training.distributed ORDER RANK`, where ORDER is JSON.
+    """Run one worker: `python -m datavector.training.distributed CONFIG_JSON RANK`.
 
-    A training that was stopped or failed with a DataVectorError in all processes also ends with exit code 0, and the
-    first process reports the error.
+    If training is interrupted, or raises a `DataVectorError` on all ranks, rank 0 reports the error and the exit code
+    is still 0.
     """
-    order, rank = json.loads(sys.argv[1]), int(sys.argv[2])
-    settings = TrainSettings.model_construct(**order["settings"])
+    config = json.loads(sys.argv[1])
+    rank = int(sys.argv[2])
+    settings = TrainSettings.model_construct(**config["settings"])
     device = choose_device(settings.device)
     if device.type == "cuda":
         device = torch.device("cuda", find_cards()[rank])
         torch.cuda.set_device(device)
-    team = Team(device, rank, settings.processes)
-    stop, met = threading.Event(), threading.Event()
-    threading.Thread(target=_stop_at_end_of_input, args=(stop, met), daemon=True).start()
-    meeting = distributed.FileStore(  # type: ignore[attr-defined]
-        str(_meeting(Path(order["images"]))), team.world
-    )
-    backend = "nccl" if device.type == "cuda" else "gloo"
-    distributed.init_process_group(backend, store=meeting, rank=rank, world_size=team.world)
-    met.set()
+    context = DistributedContext(device, rank, settings.processes)
 
-    def report(kind: str, content: object) -> None:
-        if team.rank == 0:
-            print(f"training:{kind}", json.dumps(content), flush=True)
+    stop = threading.Event()
+    rendezvous_done = threading.Event()
+    threading.Thread(target=_stop_when_stdin_closes, args=(stop, rendezvous_done), daemon=True).start()
+    rendezvous_path = _rendezvous_path(Path(config["data"]))
+    store = distributed.FileStore(str(rendezvous_path), context.world_size)  # type: ignore[attr-defined]
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    distributed.init_process_group(backend, store=store, rank=rank, world_size=context.world_size)
+    rendezvous_done.set()
+
+    def report(kind: str, payload: object) -> None:
+        if rank == 0:
+            print(f"training:{kind}", json.dumps(payload), flush=True)
 
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     try:
-        content = torch.load(order["images"], mmap=True, weights_only=True)
-        base = BaseModel.load(Path(order["base"]))
-        base = base.going_on(Path(order["start"])) if order["start"] else base
-        job = Job(base=base, settings=settings, folder=Path(order["folder"]), **content)
+        data = torch.load(config["data"], mmap=True, weights_only=True)
+        base = BaseModel.load(Path(config["base"]))
+        if config["start"]:
+            base = base.going_on(Path(config["start"]))
+        run = TrainingRun(base=base, settings=settings, folder=Path(config["folder"]), **data)
         state = fit(
-            job,
-            order["key"],
-            team,
-            on_epoch=lambda epoch: report("epoch", asdict(epoch)),
+            run,
+            config["key"],
+            context,
+            on_epoch=lambda epoch_report: report("epoch", asdict(epoch_report)),
             on_step=lambda *steps: report("step", steps),
             stop=stop,
         )
         report("done", asdict(state))
     except DataVectorError as error:
         report("failed", {"name": type(error).__name__, "message": error.message, "remedy": error.remedy})
-        if isinstance(error.__cause__, RuntimeError):  # torch's, in this process alone: the others would wait for it
-            sys.stderr.write(f"{error}\n" if team.rank else "")
-            os._exit(1)  # to leave the group would wait for the others, too
+        if isinstance(error.__cause__, RuntimeError):
+            # A device error affects only this rank. The others are blocked in a collective, so destroying the process
+            # group would deadlock.
+            if rank != 0:
+                sys.stderr.write(f"{error}\n")
+            os._exit(1)
     distributed.destroy_process_group()
 
 
-def _stop_at_end_of_input(stop: threading.Event, met: threading.Event) -> None:
-    while os.read(0, 1):  # reading sys.stdin would hold its lock, on which forked workers then wait forever
+def _stop_when_stdin_closes(stop: threading.Event, rendezvous_done: threading.Event) -> None:
+    while os.read(0, 1):  # Reading `sys.stdin` would hold its lock, and forked children would deadlock on it.
         pass
-    if not met.is_set():  # and may never meet
+    if not rendezvous_done.is_set():  # The other workers may never arrive.
         os._exit(1)
     stop.set()
 

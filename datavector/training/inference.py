@@ -1,4 +1,4 @@
-"""Forward passes over images: for a network's answers, and for its BatchNorm statistics."""
+"""Forward passes without gradients: batched inference, and recomputation of BatchNorm statistics."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from datavector.backbones.factory import batchnorm_modules, preprocess
 from datavector.case_pooling import Sizes, join_logits
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import count_answers
-from datavector.training.device import in_words
+from datavector.training.device import translate_device_errors
 
-BATCHES = {"cpu": 16, "cuda": 64}  # images at once; on CPUs 16 are twice as fast as 64
-STATISTICS_BATCH = 64  # BatchNorm statistics are measured over batches of at most so many images
+BATCHES = {"cpu": 16, "cuda": 64}  # By device type. On CPUs, 16 is twice as fast as 64.
+MAX_BATCHNORM_BATCH_SIZE = 64
 
 
 @dataclass(frozen=True, eq=False)
 class Answers:
-    """A network's answers about some images.
+    """Outputs of a model on a set of images. All tensors are float32 and on the CPU.
 
     Attributes:
-        logits: float32, shape (images, classes). If labels are of cases, it has a row for each case.
-        features: input of the head: float32, shape (images, features); no columns if the head is not linear.
-        of_pictures: the logits of each image, also where labels are of cases.
+        logits: `(num_samples, num_classes)`: one row per image, or per case for a case-level model.
+        features: Input of the head, `(num_images, num_features)`. Has no columns if the head is not linear.
+        of_pictures: `(num_images, num_classes)`: the logits before they are pooled over each case.
     """
 
     logits: torch.Tensor
@@ -36,17 +36,18 @@ class Answers:
     of_pictures: torch.Tensor
 
     def confusion(self, labels: torch.Tensor) -> Confusion:
-        """Images by class and prediction: int64, shape (classes, classes)."""
-        truth, logits = labels.numpy(), self.logits.numpy()
-        if truth.ndim == 1:  # without the histograms, which take longer
-            return confusion_matrix(truth, logits.argmax(axis=1), logits.shape[1])
-        return count_answers(truth, logits).confusion
+        """Compute the confusion matrix: int64 `(num_classes, num_classes)`, indexed by true and predicted class."""
+        targets = labels.numpy()
+        logits = self.logits.numpy()
+        if targets.ndim == 1:  # Fast path: the general one also computes score histograms.
+            return confusion_matrix(targets, logits.argmax(axis=1), logits.shape[1])
+        return count_answers(targets, logits).confusion
 
 
-@in_words()
+@translate_device_errors()
 @torch.inference_mode()
 def run_inference(
-    network: nn.Module,
+    model: nn.Module,
     base: BaseModel,
     images: torch.Tensor,
     *,
@@ -54,44 +55,54 @@ def run_inference(
     device: torch.device | str = "cpu",
     batch: int = 0,
 ) -> Answers:
-    """Runs a network on images. The network stays on `device` and in eval mode.
+    """Run a model on images. The model is left on `device` and in eval mode.
 
     Args:
-        images: uint8, shape (images, 3, size, size); or the frozen layers' output for them.
-        sizes: as in `datavector.data.Decoded`.
-        batch: images at once; 0 is what suits the device. Answers depend on it only by rounding.
+        images: uint8 `(num_images, 3, size, size)`, or the cached activations of the frozen blocks.
+        sizes: Number of images in each case. Empty if every image has its own label.
+        batch: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
     """
-    network = network.to(device, memory_format=torch.channels_last).eval()  # type: ignore[call-overload]
-    logits, features = [torch.empty((0, len(base.classes)))], [torch.empty((0, base.features))]
-    with ExitStack() as hooks:
+    model = model.to(device, memory_format=torch.channels_last).eval()  # type: ignore[call-overload]
+    batch = batch or BATCHES[torch.device(device).type]
+    logit_batches = [torch.empty((0, len(base.classes)))]
+    feature_batches = [torch.empty((0, base.features))]
+
+    def record_features(_head: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
+        feature_batches.append(inputs[0].float().cpu())
+
+    with ExitStack() as stack:
         if base.head:
-            head = network.get_submodule(base.head)
-            keep = head.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0].float().cpu()))
-            hooks.callback(keep.remove)
-        for part in torch.split(images, batch or BATCHES[torch.device(device).type]) if len(images) else ():
-            logits.append(network(preprocess(part.to(device), base.input)).float().cpu())
-    found = torch.cat(logits)
-    joined = torch.from_numpy(join_logits(found.numpy(), sizes, several=base.classes.is_multilabel))
-    return Answers(joined, torch.cat(features), found)
+            hook = model.get_submodule(base.head).register_forward_pre_hook(record_features)
+            stack.callback(hook.remove)
+        for start in range(0, len(images), batch):
+            inputs = preprocess(images[start : start + batch].to(device), base.input)
+            logit_batches.append(model(inputs).float().cpu())
+    image_logits = torch.cat(logit_batches)
+    pooled_logits = join_logits(image_logits.numpy(), sizes, several=base.classes.is_multilabel)
+    return Answers(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)
 
 
 def renew_statistics(
-    network: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device | str = "cpu"
+    model: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device | str = "cpu"
 ) -> None:
-    """Replaces a network's BatchNorm statistics, which are running averages of training, by those of all images.
+    """Replace the BatchNorm running averages from training with statistics over all images.
+
+    The model is left on `device` and in eval mode.
 
     Args:
-        network: stays in eval mode.
-        images: uint8, shape (images, 3, size, size).
+        images: uint8 `(num_images, 3, size, size)`.
     """
-    network = network.to(device).eval()  # only BatchNorm layers train below: dropout would change their input
-    layers = batchnorm_modules(network).values()
+    model = model.to(device).eval()  # Only BatchNorm layers enter training mode: dropout would distort their input.
+    layers = batchnorm_modules(model).values()
+    if not layers:
+        return
     for layer in layers:
         layer.reset_running_stats()
-        layer.momentum = None  # makes torch average over all batches
+        layer.momentum = None  # Selects a cumulative average over all batches.
         layer.train()
     order = torch.from_numpy(np.random.default_rng(0).permutation(len(images)))
+    num_batches = max(1, math.ceil(len(images) / MAX_BATCHNORM_BATCH_SIZE))
     with torch.no_grad():
-        for chosen in torch.tensor_split(order, max(1, math.ceil(len(images) / STATISTICS_BATCH))) if layers else ():
-            network(preprocess(images[chosen].to(device), base.input))
-    network.eval()
+        for indices in torch.tensor_split(order, num_batches):
+            model(preprocess(images[indices].to(device), base.input))
+    model.eval()

@@ -1,4 +1,4 @@
-"""The schedule of a training: which images each step takes, and the learning rate of each step and parameter."""
+"""Batch order, learning-rate schedule, and parameter groups with layer-wise learning-rate decay."""
 
 from __future__ import annotations
 
@@ -11,15 +11,20 @@ from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import blocks_above
-from datavector.training.augment import seed_from
+from datavector.training.augment import derive_seed
 from datavector.training.settings import TrainSettings
 
-WARM_UP = 0.1  # share of all steps in which the learning rate rises
-MAX_PASSES = 50  # `min_steps` asks for no more passes than this: they would only memorise a few images
+WARMUP_FRACTION = 0.1
+MAX_DATA_PASSES = 50  # Caps the effect of `min_steps`: more passes over a tiny dataset would only memorize it.
 
 
 class Batch(NamedTuple):
-    """The images of one step, for all processes together, and the number of the pass over the images that it is in."""
+    """The global batch of one step.
+
+    Attributes:
+        indices: Sample indices, for all ranks together.
+        data_pass: 0-based number of the pass over the dataset that the batch belongs to.
+    """
 
     indices: list[int]
     data_pass: int
@@ -27,32 +32,36 @@ class Batch(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """The steps of a training. An epoch ends with validation and a checkpoint.
+    """Assignment of samples to optimizer steps, and of steps to epochs.
 
-    An epoch is one pass over the images, unless that would give fewer than `min_steps` steps in all: then it is longer.
-    All batches have the same size; the images left over are in no batch of that pass.
+    An epoch ends with validation and a checkpoint. It is one pass over the dataset, unless the run would then have
+    fewer than `min_steps` steps: in that case every epoch is lengthened. Each pass is shuffled anew, and its incomplete
+    last batch is dropped.
 
     Attributes:
-        images: number of training images, or cases.
-        settings: with the epochs filled in.
+        num_samples: Number of training images, or of cases.
+        settings: Hyperparameters, with `epochs` resolved to a positive number.
+        min_steps: Minimum number of steps in the whole run.
     """
 
-    images: int
+    num_samples: int
     settings: TrainSettings
     min_steps: int = 0
 
     @property
     def batch_size(self) -> int:
-        processes = max(1, self.settings.processes)
-        return min(processes * max(1, self.settings.batch_size // processes), self.images)
+        """Global batch size: a multiple of the number of ranks, unless the dataset is smaller than one batch."""
+        world_size = max(1, self.settings.processes)
+        per_rank_size = max(1, self.settings.batch_size // world_size)
+        return min(world_size * per_rank_size, self.num_samples)
 
     @property
     def steps_per_pass(self) -> int:
-        return self.images // self.batch_size
+        return self.num_samples // self.batch_size
 
     @property
     def steps_per_epoch(self) -> int:
-        min_steps = min(self.min_steps, MAX_PASSES * self.steps_per_pass)
+        min_steps = min(self.min_steps, MAX_DATA_PASSES * self.steps_per_pass)
         return max(self.steps_per_pass, math.ceil(min_steps / self.settings.epochs))
 
     @property
@@ -60,51 +69,53 @@ class Schedule:
         return self.settings.epochs * self.steps_per_epoch
 
     def batches(self, epoch: int) -> list[Batch]:
-        """The batch of each step of an epoch."""
+        """Return the batches of a 0-based epoch, in order."""
         batches = []
-        orders: dict[int, list[int]] = {}
+        permutations: dict[int, list[int]] = {}
         for step in range(epoch * self.steps_per_epoch, (epoch + 1) * self.steps_per_epoch):
-            data_pass, position = divmod(step, self.steps_per_pass)
-            if data_pass not in orders:
-                generator = torch.Generator().manual_seed(seed_from(self.settings.seed, "order", data_pass))
-                orders[data_pass] = torch.randperm(self.images, generator=generator).tolist()
-            first = position * self.batch_size
-            batches.append(Batch(orders[data_pass][first : first + self.batch_size], data_pass))
+            data_pass, step_in_pass = divmod(step, self.steps_per_pass)
+            if data_pass not in permutations:
+                generator = torch.Generator().manual_seed(derive_seed(self.settings.seed, "order", data_pass))
+                permutations[data_pass] = torch.randperm(self.num_samples, generator=generator).tolist()
+            start = step_in_pass * self.batch_size
+            batches.append(Batch(permutations[data_pass][start : start + self.batch_size], data_pass))
         return batches
 
 
-def learning_rate(step: int, steps: int, peak: float) -> float:
-    """Linear warm-up over the first WARM_UP of all steps, then a cosine down to 0."""
-    warm_up = max(1, round(WARM_UP * steps))
-    if step < warm_up:
-        return peak * (step + 1) / warm_up
-    return peak * 0.5 * (1 + math.cos(math.pi * (step - warm_up) / max(1, steps - warm_up)))
+def warmup_cosine_lr(step: int, total_steps: int, peak_lr: float) -> float:
+    """Return the learning rate at a 0-based step: linear warm-up, then cosine decay to 0."""
+    warmup_steps = max(1, round(WARMUP_FRACTION * total_steps))
+    if step < warmup_steps:
+        return peak_lr * (step + 1) / warmup_steps
+    decay_steps = max(1, total_steps - warmup_steps)
+    return peak_lr * 0.5 * (1 + math.cos(math.pi * (step - warmup_steps) / decay_steps))
 
 
 class ParameterGroup(NamedTuple):
-    """Parameters with the same weight decay, and the same multiple of the learning rate."""
+    """Parameters that share a weight decay and a multiplier of the scheduled learning rate."""
 
     parameters: list[nn.Parameter]
     weight_decay: float
-    rate_factor: float
+    lr_scale: float
 
 
-def parameter_groups(network: nn.Module, base: BaseModel, weight_decay: float) -> list[ParameterGroup]:
-    """Group the trained parameters for the optimiser, with the recipe's layer-wise learning rates.
+def parameter_groups(model: nn.Module, base: BaseModel, weight_decay: float) -> list[ParameterGroup]:
+    """Group the trainable parameters for the optimizer, with the recipe's layer-wise learning-rate decay.
 
-    Matrices come first, then norms and biases, which have no weight decay. Checkpoints depend on this order.
+    Weight matrices come first, then biases and normalization parameters, which get no weight decay. Checkpoints depend
+    on this order.
     """
-    matrices: dict[float, list[nn.Parameter]] = {}
-    others: dict[float, list[nn.Parameter]] = {}
-    for name, parameter in network.named_parameters():
-        if not parameter.requires_grad:
+    decay_params: dict[float, list[nn.Parameter]] = {}  # By learning-rate scale.
+    no_decay_params: dict[float, list[nn.Parameter]] = {}
+    for name, param in model.named_parameters():
+        if not param.requires_grad:
             continue
         if name in base.head_tensors:
-            factor = base.recipe.head_rate_factor
+            lr_scale = base.recipe.head_rate_factor
         else:
-            factor = base.recipe.layer_decay ** blocks_above(base.architecture, name)
-        (matrices if parameter.dim() > 1 else others).setdefault(factor, []).append(parameter)
-    return [
-        *(ParameterGroup(parameters, weight_decay, factor) for factor, parameters in matrices.items()),
-        *(ParameterGroup(parameters, 0.0, factor) for factor, parameters in others.items()),
-    ]
+            lr_scale = base.recipe.layer_decay ** blocks_above(base.architecture, name)
+        params_by_scale = decay_params if param.dim() > 1 else no_decay_params
+        params_by_scale.setdefault(lr_scale, []).append(param)
+    groups = [ParameterGroup(params, weight_decay, lr_scale) for lr_scale, params in decay_params.items()]
+    groups += [ParameterGroup(params, 0.0, lr_scale) for lr_scale, params in no_decay_params.items()]
+    return groups

@@ -1,12 +1,12 @@
-"""Fine-tunes a base model: `train(base, train_set, val_set, TrainSettings(), folder).weights` is the file it gives.
+"""Fine-tune a base model: `train(base, train_set, val_set, TrainSettings(), folder).weights` is the resulting file.
 
-Hospitals fine-tune with their own images. The aggregation site fine-tunes, too, to make a base model that knows the
-task.
+Hospitals call this on their own images. The aggregator calls it to warm-start a new base model on the task.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -23,39 +23,47 @@ from datavector.data import Decoded
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
-from datavector.training.activation_cache import count_batches, embed
-from datavector.training.device import choose_device, count_processes, give_back_memory, in_words, precision_of
+from datavector.training.activation_cache import count_batches, with_cached_activations
+from datavector.training.device import (
+    choose_device,
+    count_processes,
+    give_back_memory,
+    precision_of,
+    translate_device_errors,
+)
 from datavector.training.disk_usage import FROZEN, RESULT
-from datavector.training.distributed import fit_together
-from datavector.training.head_init import choose_images, fit_starting_head
+from datavector.training.distributed import fit_distributed
+from datavector.training.head_init import choose_images, fit_initial_head
 from datavector.training.inference import renew_statistics, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
-    BEST,
-    CHECKPOINT,
+    BEST_WEIGHTS_FILE,
+    CHECKPOINT_FILE,
+    DistributedContext,
     EpochReport,
-    Job,
-    Team,
+    TrainingRun,
     TrainingState,
     fit,
     write_weights,
 )
-from datavector.utils.console import Progress, print_line
+from datavector.utils.console import Progress
 from datavector.utils.fs import sha256_file, write_json
 
-TUNED = "tuned.safetensors"
+logger = logging.getLogger(__name__)
+
+TUNED_WEIGHTS_FILE = "tuned.safetensors"
 
 
 @dataclass(frozen=True)
 class TrainResult:
-    """A finished training.
+    """Result of a finished run.
 
     Attributes:
-        weights: file of the tensors that are trained. BatchNorm statistics are measured over all training images.
-        epoch: the epoch whose weights were kept, from 1.
-        images: number of images, or cases, that taught it.
-        validation: confusion matrix of these weights on the validation images; all 0 without any.
-        history: a report for each epoch.
+        weights: safetensors file of the trainable tensors, with BatchNorm statistics over all training images.
+        epoch: 1-based epoch whose weights were kept.
+        images: Number of samples (images, or cases) with at least one label that was used for training.
+        validation: Confusion matrix of these weights on the validation set; all zeros without one.
+        history: One report per epoch.
     """
 
     weights: Path
@@ -65,12 +73,12 @@ class TrainResult:
     history: tuple[EpochReport, ...]
 
     def tensors(self, base: BaseModel) -> dict[str, FloatArray]:
-        """The tuned weights by name."""
+        """Load the fine-tuned tensors by name."""
         with base.open_tuned(self.weights) as file:
             return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
 
 
-@in_words()
+@translate_device_errors()
 def train(
     base: BaseModel,
     train_set: Decoded,
@@ -78,124 +86,150 @@ def train(
     settings: TrainSettings,
     folder: Path,
     *,
-    fewest: int = MIN_TRAINING_IMAGES,
+    min_class_size: int = MIN_TRAINING_IMAGES,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
-    on_step: Progress = lambda _done, _all: None,
+    on_step: Progress = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> TrainResult:
-    """Fine-tunes `base`. If `folder` holds a checkpoint or the result of the same training, that is used.
+    """Fine-tune `base`. If `folder` holds a checkpoint or the result of the same run, resume or return it.
 
     Args:
-        val_set: decides whether an earlier epoch than the last is kept (`clearly_worse`); without it, the last is.
-        folder: for checkpoints and the tuned weights.
-        fewest: images that a class needs to teach anything.
-        on_epoch: called after each epoch's checkpoint.
-        on_step: called after each step with the number of steps done, and of all.
-        stop: ends the training once it is set.
+        val_set: Selects the epoch to keep; see `is_significantly_worse`. Without it, the last epoch is kept.
+        folder: Directory for checkpoints and the fine-tuned weights.
+        min_class_size: The labels of classes with fewer training samples are ignored.
+        on_epoch: Called after each epoch, once its checkpoint is on disk.
+        on_step: Called after each step with the completed and the total number of steps.
+        stop: When set, training stops before the next step.
+
     Raises:
-        Interrupted: `stop` was set. The same call resumes the training from where it was.
+        Interrupted: `stop` was set. The same call resumes at the same step.
     """
     if len(train_set) < 2:
-        raise DataError(f"{len(train_set)} training images", remedy="give at least two; some hundred make sense")
+        raise DataError(f"{len(train_set)} training images", remedy="provide at least two, and ideally a few hundred")
     device = choose_device(settings.device)
-    processes = min(count_processes(settings, device), len(train_set) // 2)
-    if settings.learning_rate > base.recipe.max_learning_rate:
-        print_line(
-            f"training.learning_rate is {settings.learning_rate:g}, above the limit of the base model {base.name}: "
-            f"training with {base.recipe.max_learning_rate:g}; remove the setting for its {base.recipe.learning_rate:g}"
-        )
-    min_steps = settings.min_steps(base.recipe)
-    settings = settings.complete(base.recipe).model_copy(update={"processes": processes})
-    settings = settings.of_cases() if base.classes.is_case_level else settings
-    images = train_set.images
-    labels = torch.from_numpy(mask_rare_classes(train_set.labels.numpy(), len(base.classes), fewest))
-    validation = (val_set.images, val_set.labels) if val_set else (images[:0], labels[:0])
-    sizes = train_set.sizes, val_set.sizes if val_set else ()
-    job = Job(base, images, labels, *validation, settings, folder, *sizes, min_steps=min_steps)
-    key = job.key()
-    if (result := _finished(job, key)) is not None:
-        return result
+    world_size = min(count_processes(settings, device), len(train_set) // 2)
+    labels = torch.from_numpy(mask_rare_classes(train_set.labels.numpy(), len(base.classes), min_class_size))
+    run = TrainingRun(
+        base=base,
+        images=train_set.images,
+        labels=labels,
+        val_images=val_set.images if val_set else train_set.images[:0],
+        val_labels=val_set.labels if val_set else labels[:0],
+        settings=_resolve_settings(settings, base, world_size),
+        folder=folder,
+        case_sizes=train_set.sizes,
+        val_case_sizes=val_set.sizes if val_set else (),
+        min_steps=settings.min_steps(base.recipe),
+    )
+    fingerprint = run.fingerprint()
+    previous_result = _load_result(run, fingerprint)
+    if previous_result is not None:
+        return previous_result
+
     stop = stop or threading.Event()
-    job, on_step = _prepare(job, key, device, on_step, stop)
-    # A checkpoint of another machine does not fit: with float16 it holds the state of a gradient scaler.
-    checkpoint = f"{key} {precision_of(device)} {processes}"
-    if processes > 1:
+    run, on_step = _precompute(run, fingerprint, device, on_step, stop)
+    # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.
+    checkpoint_key = f"{fingerprint} {precision_of(device)} {world_size}"
+    if world_size > 1:
         give_back_memory()
-        state = fit_together(job, checkpoint, on_epoch=on_epoch, on_step=on_step, stop=stop)
+        state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)
     else:
-        state = fit(job, checkpoint, Team(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
-    return _finish(job, key, state, device)
+        state = fit(run, checkpoint_key, DistributedContext(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
+    return _finalize(run, fingerprint, state, device)
 
 
-def _prepare(
-    job: Job, key: str, device: torch.device, on_step: Progress, stop: threading.Event
-) -> tuple[Job, Progress]:
-    """Run the forward pass that comes before the first step: for cached tokens, or for the starting head.
+def _resolve_settings(settings: TrainSettings, base: BaseModel, world_size: int) -> TrainSettings:
+    """Fill in the defaults of the base model's recipe, and apply its limits."""
+    if settings.learning_rate > base.recipe.max_learning_rate:
+        logger.warning(
+            "training.learning_rate is %g, above the limit of the base model %s: training with %g; "
+            "remove the setting to use the default, %g",
+            settings.learning_rate,
+            base.name,
+            base.recipe.max_learning_rate,
+            base.recipe.learning_rate,
+        )
+    settings = settings.complete(base.recipe).model_copy(update={"processes": world_size})
+    if base.classes.is_case_level:
+        return settings.with_case_batch_size()
+    return settings
+
+
+def _precompute(
+    run: TrainingRun, fingerprint: str, device: torch.device, on_step: Progress, stop: threading.Event
+) -> tuple[TrainingRun, Progress]:
+    """Cache the activations of the frozen blocks, or fit the initial head, if the base model calls for either.
 
     Returns:
-        The job with its result, and the progress callback for the training steps, which counts that pass as done.
+        The updated run, and a progress callback for the optimizer steps that counts this work as already done.
     """
-    batches = 0
-    steps = job.schedule.steps
+    num_batches = 0
+    num_train_steps = run.schedule.steps
 
     def on_batch(done: int, _total: int) -> None:
-        on_step(done, batches + steps)
+        on_step(done, num_batches + num_train_steps)
 
-    if job.base.caches_tokens and job.images.dtype == torch.uint8:
-        batches = count_batches(len(job.images) + len(job.val_images), device)
-        job = embed(job, key, device, on_step=on_batch, stop=stop)
-    elif job.base.recipe.refits_head:
-        batches = count_batches(len(choose_images(job.labels)), device)
-        head = fit_starting_head(job.base, job.images, job.labels, device, on_step=on_batch, stop=stop)
-        job = replace(job, starting_head=head)
-    return job, lambda done, total: on_step(batches + done, batches + total)
+    def on_train_step(done: int, total: int) -> None:
+        on_step(num_batches + done, num_batches + total)
+
+    if run.base.caches_tokens and run.images.dtype == torch.uint8:
+        num_batches = count_batches(len(run.images) + len(run.val_images), device)
+        run = with_cached_activations(run, fingerprint, device, on_step=on_batch, stop=stop)
+    elif run.base.recipe.refits_head:
+        num_batches = count_batches(len(choose_images(run.labels)), device)
+        head = fit_initial_head(run.base, run.images, run.labels, device, on_step=on_batch, stop=stop)
+        run = replace(run, initial_head=head)
+    return run, on_train_step
 
 
-def _finish(job: Job, key: str, state: TrainingState, device: torch.device) -> TrainResult:
-    """Measures the BatchNorm statistics of the best epoch, writes the result, and removes the checkpoint."""
-    network = build(job.base).to(device)
-    load_file(network, job.base, job.folder / BEST)
-    renew_statistics(network, job.base, job.images, device=device)
-    (job.folder / RESULT).unlink(missing_ok=True)  # of an earlier training, with other weights
-    write_weights(job.folder / TUNED, job.base, network)
-    answers = run_inference(network, job.base, job.val_images, sizes=job.val_sizes, device=device)
-    content = {
-        "key": key,
+def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device) -> TrainResult:
+    """Recompute the BatchNorm statistics of the best epoch, write the result, and delete the checkpoint and cache."""
+    weights_path = run.folder / TUNED_WEIGHTS_FILE
+    model = build(run.base).to(device)
+    load_file(model, run.base, run.folder / BEST_WEIGHTS_FILE)
+    renew_statistics(model, run.base, run.images, device=device)
+    (run.folder / RESULT).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
+    write_weights(weights_path, run.base, model)
+
+    outputs = run_inference(model, run.base, run.val_images, sizes=run.val_case_sizes, device=device)
+    labelled_samples, _ = known_labels(run.labels.numpy())
+    record = {
+        "key": fingerprint,
         "epoch": state.best,
-        "images": len(np.unique(known_labels(job.labels.numpy())[0])),
-        "validation": answers.confusion(job.val_labels).tolist(),
+        "images": len(np.unique(labelled_samples)),
+        "validation": outputs.confusion(run.val_labels).tolist(),
         "history": state.history,
-        "weights_sha256": sha256_file(job.folder / TUNED),
+        "weights_sha256": sha256_file(weights_path),
     }
-    write_json(job.folder / RESULT, content)
-    for file in (job.folder / CHECKPOINT, job.folder / BEST, *job.folder.glob(FROZEN.format("*"))):
-        file.unlink(missing_ok=True)
-    return _result(job.folder, content)
+    write_json(run.folder / RESULT, record)
+    for path in (run.folder / CHECKPOINT_FILE, run.folder / BEST_WEIGHTS_FILE, *run.folder.glob(FROZEN.format("*"))):
+        path.unlink(missing_ok=True)
+    return _parse_result(weights_path, record)
 
 
-def _finished(job: Job, key: str) -> TrainResult | None:
-    """The result of an earlier call with this key; None if there is none, or if a file of it is damaged."""
-    weights = job.folder / TUNED
+def _load_result(run: TrainingRun, fingerprint: str) -> TrainResult | None:
+    """Load the result of an earlier run with this fingerprint. Return None if it is missing or corrupt."""
+    weights_path = run.folder / TUNED_WEIGHTS_FILE
     try:
-        content = json.loads((job.folder / RESULT).read_bytes())
-        if content["key"] != key:
+        record = json.loads((run.folder / RESULT).read_bytes())
+        if record["key"] != fingerprint:
             return None
-        job.base.open_tuned(weights).close()
-        if content.get("weights_sha256") not in (None, sha256_file(weights)):  # older results have none
-            raise WrongLayout(f"{weights} is altered", remedy="train again")
-        return _result(job.folder, content)
+        run.base.open_tuned(weights_path).close()
+        if record.get("weights_sha256") not in (None, sha256_file(weights_path)):  # Older results have no checksum.
+            raise WrongLayout(f"{weights_path} does not match its checksum", remedy="train again")
+        return _parse_result(weights_path, record)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, WrongLayout) as error:
-        print_line(f"training again, as the last result is damaged ({error})")
+        logger.warning("training again, because the previous result is corrupt (%s)", error)
         return None
 
 
-def _result(folder: Path, content: Mapping[str, Any]) -> TrainResult:
+def _parse_result(weights_path: Path, record: Mapping[str, Any]) -> TrainResult:
     return TrainResult(
-        weights=folder / TUNED,
-        epoch=content["epoch"],
-        images=content["images"],
-        validation=np.array(content["validation"], dtype=np.int64),
-        history=tuple(EpochReport(**report) for report in content["history"]),
+        weights=weights_path,
+        epoch=record["epoch"],
+        images=record["images"],
+        validation=np.array(record["validation"], dtype=np.int64),
+        history=tuple(EpochReport(**report) for report in record["history"]),
     )

@@ -1,12 +1,16 @@
-"""The training loop: `fit`, and its checkpoints.
+"""Resumable, deterministic fine-tuning loop.
 
-Everything random is drawn from the seed and the number of the epoch, step or image, never from what was drawn before.
-So a training that is stopped anywhere and started again gives the same bits as one that was not.
+Every random number is derived from the seed and the epoch, step or sample index, never from earlier RNG state. A run
+that is interrupted at any step and resumed therefore produces bit-identical weights.
+
+A *sample* is the unit that carries a label: one image, or one *case*. A case is a bag of images in the sense of
+multiple-instance learning, such as the slices of a CT study. The images of a case are stored consecutively.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import math
 import os
 import threading
@@ -32,48 +36,85 @@ from datavector.case_pooling import Sizes
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.labels import UNKNOWN, count_labels, keep_classes
-from datavector.training.augment import change, draw, seed_from
-from datavector.training.device import in_words, precision_of, send
+from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
+from datavector.training.device import autocast, precision_of, to_device, translate_device_errors
 from datavector.training.inference import run_inference
-from datavector.training.lr_schedule import Schedule, learning_rate, parameter_groups
+from datavector.training.lr_schedule import Batch, Schedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import Progress
 from datavector.utils.fs import atomic_write, canonical_json, sha256_file
 
+logger = logging.getLogger(__name__)
+
 CHECKPOINT_FORMAT = "datavector-training/1"
-CHECKPOINT, BEST = "checkpoint.pt", "best.safetensors"
-TOGETHER = 64  # pictures of cases that pass through the network together: more would only take memory
-# Added to each class's number of images, so that the logarithm is finite for a class without any. With half an image
-# instead, training pushes absent classes down, which costs the merged model 8 points under label skew (.758 -> .676).
-SMOOTHING = 1e-9
+CHECKPOINT_FILE = "checkpoint.pt"
+BEST_WEIGHTS_FILE = "best.safetensors"
+RESUME_REMEDY = "start it again to go on"
+
+# Approximate number of images per forward pass when a batch of cases is split for gradient accumulation.
+MICRO_BATCH_IMAGES = 64
+# Pseudo-count that keeps the log prior of an absent class finite. It must stay tiny: with 0.5, training suppresses
+# absent classes, and the merged model drops from 0.758 to 0.676 under label skew.
+PRIOR_PSEUDO_COUNT = 1e-9
 
 
 @dataclass(frozen=True)
 class EpochReport:
-    """The figures of one epoch. Those of validation are NaN without validation images."""
+    """Metrics of one epoch. Validation metrics are NaN without a validation set.
 
-    epoch: int  # 1 for the first
+    The field names are stored in checkpoints and in `result.json`. Do not rename them.
+    """
+
+    epoch: int  # 1-based
     epochs: int
     train_loss: float
     val_loss: float
     val_accuracy: float
     val_balanced_accuracy: float
-    learning_rate: float
+    learning_rate: float  # at the epoch's last step, before the factors of the parameter groups
     images_per_second: float
 
 
-@dataclass(frozen=True)
-class Job:
-    """Everything that a training depends on.
+@dataclass
+class TrainingState:
+    """Position of a run. The field names are stored in checkpoints. Do not rename them.
 
     Attributes:
-        images, val_images: uint8, shape (images, 3, size, size); or the frozen layers' output for them, float16, shape
-            (images, tokens, width).
-        labels, val_labels: int64, as `datavector.labels.Labels`.
-        folder: for checkpoints.
-        sizes, val_sizes: as in `datavector.data.Decoded`.
-        min_steps: of the whole training; see `Schedule`.
-        starting_head: tensors that replace the network's head before the first step. They follow from the rest.
+        epoch: Number of completed epochs.
+        step: Number of completed steps in the current epoch.
+        loss: Sum of the losses of those steps.
+        best: 1-based epoch whose weights are kept; see `is_significantly_worse`.
+        best_score: Highest validation balanced accuracy so far.
+        history: One `EpochReport`, as a dict, per completed epoch.
+    """
+
+    epoch: int = 0
+    step: int = 0
+    loss: float = 0.0
+    best: int = 0
+    best_score: float = 0.0
+    history: list[dict[str, Any]] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class TrainingRun:
+    """Inputs of one fine-tuning run.
+
+    Attributes:
+        base: Model to fine-tune.
+        images: uint8 pixels `(num_images, 3, size, size)`, or cached float16 activations of the frozen blocks
+            `(num_images, num_tokens, width)`.
+        labels: int64. Multi-class: class indices `(num_samples,)`. Multi-label: 0 or 1 `(num_samples, num_findings)`.
+            Missing labels are `UNKNOWN`.
+        val_images: Validation images, in the format of `images`. May be empty.
+        val_labels: Validation labels, in the format of `labels`.
+        settings: Hyperparameters.
+        folder: Checkpoint directory.
+        case_sizes: Number of images in each training case. Empty if every image has its own label.
+        val_case_sizes: Number of images in each validation case.
+        min_steps: Minimum number of optimizer steps. Epochs on a small dataset are lengthened to reach it.
+        initial_head: Tensors that replace the model's head before the first step. They are computed from the other
+            attributes, so the fingerprint omits them.
     """
 
     base: BaseModel
@@ -83,338 +124,472 @@ class Job:
     val_labels: torch.Tensor
     settings: TrainSettings
     folder: Path
-    sizes: Sizes = ()
-    val_sizes: Sizes = ()
+    case_sizes: Sizes = ()
+    val_case_sizes: Sizes = ()
     min_steps: int = 0
-    starting_head: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    initial_head: Mapping[str, torch.Tensor] = field(default_factory=dict)
 
     @property
     def schedule(self) -> Schedule:
         return Schedule(len(self.labels), self.settings, self.min_steps)
 
     @cached_property
-    def starts(self) -> Sequence[int]:
-        """The place of each case's first image."""
-        return [0, *accumulate(self.sizes)]
+    def case_offsets(self) -> Sequence[int]:
+        """Case `i` is `images[case_offsets[i] : case_offsets[i + 1]]`."""
+        return [0, *accumulate(self.case_sizes)]
 
-    def key(self) -> str:
-        """A digest of everything that changes the result, except the machine. It takes all images: compute it once."""
-        fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
-        relevant = self.settings.model_dump(include=fields) | {"label_adjust": 1.0}  # which was a setting once
+    def fingerprint(self) -> str:
+        """Hash all inputs that affect the result, except the hardware. This reads every image, so call it once."""
+        hashed_fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
+        hyperparameters = self.settings.model_dump(include=hashed_fields)
+        hyperparameters["label_adjust"] = 1.0  # A removed setting. Dropping it would invalidate existing checkpoints.
         if self.min_steps:
-            relevant["min_steps"] = self.min_steps
-        shapes: list[Sizes] = [self.images.shape, self.val_images.shape]
-        shapes += [self.sizes, self.val_sizes] if self.sizes else []
-        start = [sha256_file(self.base.start)] if self.base.start else []
-        digest = hashlib.sha256(canonical_json([CHECKPOINT_FORMAT, self.base.digest, *start, relevant, *shapes]))
+            hyperparameters["min_steps"] = self.min_steps
+
+        header: list[Any] = [CHECKPOINT_FORMAT, self.base.digest]
+        if self.base.start:
+            header.append(sha256_file(self.base.start))
+        header += [hyperparameters, self.images.shape, self.val_images.shape]
+        if self.case_sizes:
+            header += [self.case_sizes, self.val_case_sizes]
+
+        digest = hashlib.sha256(canonical_json(header))
         for tensor in (self.labels, self.val_labels, self.images, self.val_images):
-            for part in torch.split(tensor, 256):
-                digest.update(np.ascontiguousarray(part.numpy()).data)
+            for chunk in torch.split(tensor, 256):
+                digest.update(np.ascontiguousarray(chunk.numpy()).data)
         return digest.hexdigest()
 
 
-@dataclass
-class TrainingState:
-    """The progress of a training: `epoch` epochs are done, and `step` steps of the next one."""
-
-    epoch: int = 0
-    step: int = 0
-    loss: float = 0.0  # sum over the steps of the current epoch
-    best: int = 0  # the epoch to keep: see `clearly_worse`
-    best_score: float = 0.0  # highest balanced accuracy on the validation images
-    history: list[dict[str, Any]] = field(default_factory=list)  # an EpochReport for each epoch
-
-
 @dataclass(frozen=True)
-class Team:
-    """One of the `world` processes of a training, and its device. All processes must call a method together."""
+class DistributedContext:
+    """This process's device and rank in a data-parallel run. Every method is a collective: all ranks must call it."""
 
     device: torch.device
     rank: int = 0
-    world: int = 1
+    world_size: int = 1
 
-    def average(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Replaces each tensor by its mean over all processes. An infinity in one process reaches all.
+    def all_reduce_mean(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Average tensors across ranks, in place. A non-finite value on one rank propagates to all.
 
-        DistributedDataParallel would sum tensors in groups that change after its first step. A resumed training would
-        then round differently. Here one sum runs over all tensors, always in the same order.
+        DistributedDataParallel is not used because it rebuilds its gradient buckets after the first step, so a resumed
+        run would round differently. Here, one all-reduce covers all tensors, always in the same order.
         """
-        if self.world == 1:
+        if self.world_size == 1:
             return
         flat = torch.cat([tensor.flatten() for tensor in tensors])
         distributed.all_reduce(flat)
-        flat /= self.world
-        for tensor, mean in zip(tensors, torch.split(flat, [tensor.numel() for tensor in tensors]), strict=True):
+        flat /= self.world_size
+        means = torch.split(flat, [tensor.numel() for tensor in tensors])
+        for tensor, mean in zip(tensors, means, strict=True):
             tensor.copy_(mean.view(tensor.shape))
 
-    def join(self, rows: torch.Tensor, first: int, count: int) -> torch.Tensor:
-        """All rows, of which each process has a part. This one's begin at `first`."""
-        if self.world == 1:
-            return rows
-        every = torch.zeros((count, *rows.shape[1:]), device=self.device)
-        every[first : first + len(rows)] = rows.to(self.device)
-        distributed.all_reduce(every)
-        return every.cpu()
+    def all_gather_rows(self, shard: torch.Tensor, offset: int, total_rows: int) -> torch.Tensor:
+        """Assemble a tensor from the row shards of all ranks. This rank's shard starts at row `offset`."""
+        if self.world_size == 1:
+            return shard
+        gathered = torch.zeros((total_rows, *shard.shape[1:]), device=self.device)
+        gathered[offset : offset + len(shard)] = shard.to(self.device)
+        distributed.all_reduce(gathered)
+        return gathered.cpu()
 
-    def any(self, condition: bool) -> bool:
-        """True if a condition holds in any process."""
-        if self.world == 1:
+    def any_rank(self, condition: bool) -> bool:
+        """Return whether `condition` is true on at least one rank."""
+        if self.world_size == 1:
             return condition
         count = torch.tensor(float(condition), device=self.device)
         distributed.all_reduce(count)
         return bool(count.item())
 
-    def write(self, action: Callable[[], None]) -> None:
-        """Runs an action in the first process. If it fails there, all processes raise, so that none waits forever."""
+    def run_on_rank_zero(self, action: Callable[[], None]) -> None:
+        """Run `action` on rank 0. If it raises a `DataVectorError`, raise on every rank so that none deadlocks."""
         failure: DataVectorError | None = None
         if self.rank == 0:
             try:
                 action()
             except DataVectorError as error:
                 failure = error
-        if self.any(failure is not None):
-            raise failure or DataVectorError("the first training process could not write", remedy="see what it says")
+        if self.any_rank(failure is not None):
+            raise failure or DataVectorError("the training process of rank 0 failed", remedy="see its error message")
 
 
-@in_words()
+@translate_device_errors()
 def fit(
-    job: Job, key: str, team: Team, *, on_epoch: Callable[[EpochReport], None], on_step: Progress, stop: threading.Event
+    run: TrainingRun,
+    checkpoint_key: str,
+    context: DistributedContext,
+    *,
+    on_epoch: Callable[[EpochReport], None],
+    on_step: Progress,
+    stop: threading.Event,
 ) -> TrainingState:
-    """Trains until the last epoch, from the checkpoint in `job.folder` if that has the same `key`.
+    """Train to the last epoch, resuming from the checkpoint in `run.folder` if it matches.
 
-    Leaves the kept epoch's weights in BEST, and everything that a resumed training needs in CHECKPOINT. The callbacks
-    and `stop` are those of `train`.
+    Writes the selected epoch's weights to `BEST_WEIGHTS_FILE` and the resumable state to `CHECKPOINT_FILE`.
+
+    Args:
+        run: Model, data and hyperparameters.
+        checkpoint_key: Identifies the run. A checkpoint with a different key is ignored and overwritten.
+        context: Device and rank of this process.
+        on_epoch: Called after each epoch, once its checkpoint is on disk.
+        on_step: Called after each optimizer step with the completed and the total number of steps.
+        stop: When set, a checkpoint is saved and training stops before the next step.
+
+    Returns:
+        The state after the last epoch.
+
+    Raises:
+        Interrupted: `stop` was set. Calling `fit` again resumes at the same step.
+        ArtifactError: The loss is not finite.
     """
-    settings, device = job.settings, team.device
-    recipe = job.base.recipe
-    model = build(job.base)
-    _load_tensors(model, job.starting_head)
-    be_deterministic(model, device)
-    model = model.to(device)
-    model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # a third faster, on CPUs too
-    if team.world > 1 and device.type == "cuda":
-        model = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
-    groups = parameter_groups(model, job.base, settings.weight_decay)
-    optimizer = torch.optim.AdamW(
-        [{"params": group.parameters, "weight_decay": group.weight_decay} for group in groups],
-        lr=settings.learning_rate,
-        fused=True,
-    )
-    learning = [parameter for group in groups for parameter in group.parameters]
-    precision = precision_of(device)
-    scaler = GradScaler(device.type, enabled=precision is torch.float16)
-    log_prior = class_log_prior(job.labels, len(job.base.classes)).to(device)
+    trainer = _Trainer(run, checkpoint_key, context)
+    trainer.restore_checkpoint()
+    while trainer.state.epoch < run.settings.epochs:
+        report = trainer.train_epoch(on_step, stop)
+        trainer.finish_epoch(report)
+        on_epoch(report)
+    return trainer.state
 
-    state = TrainingState()
-    if (saved := _load_checkpoint(job, key)) is not None:
-        _load_tensors(model, saved["network"])
-        for group in saved["optimizer"]["param_groups"]:
-            group["fused"] = True  # checkpoints of 0.12.0 and older say None
-        optimizer.load_state_dict(saved["optimizer"])
-        scaler.load_state_dict(saved["scaler"])
-        state = TrainingState(**saved["progress"])
 
-    def save(*, best: bool) -> None:
-        if best:
-            write_weights(job.folder / BEST, job.base, model)
-        network = {name: tensor for name, tensor in model.state_dict().items() if job.base.is_trained(name)}
-        parts = {"network": network, "optimizer": optimizer.state_dict(), "scaler": scaler.state_dict()}
-        with atomic_write(job.folder / CHECKPOINT, mode=0o600) as file:
-            save_file({"format": CHECKPOINT_FORMAT, "key": key, "progress": asdict(state), **parts}, file)
+class _Trainer:
+    """Model, optimizer and progress of one call to `fit`."""
 
-    steps = job.schedule.steps_per_epoch
-    while state.epoch < settings.epochs:
-        epoch, started = state.epoch, time.monotonic()
-        total_loss, seen = torch.tensor(state.loss, dtype=torch.float64, device=device), 0
-        model.train()
-        for batch in job.schedule.batches(epoch)[state.step :]:
-            if team.any(stop.is_set()):
-                state.loss = total_loss.item()
-                team.write(partial(save, best=False))
+    def __init__(self, run: TrainingRun, checkpoint_key: str, context: DistributedContext) -> None:
+        self.run = run
+        self.checkpoint_key = checkpoint_key
+        self.context = context
+        self.settings = run.settings
+        self.schedule = run.schedule
+        self.device = context.device
+
+        self.model = _setup_model(run, context)
+        self.param_groups = parameter_groups(self.model, run.base, self.settings.weight_decay)
+        self.optimizer = torch.optim.AdamW(
+            [{"params": group.parameters, "weight_decay": group.weight_decay} for group in self.param_groups],
+            lr=self.settings.learning_rate,
+            fused=True,
+        )
+        self.trainable_params = [param for group in self.param_groups for param in group.parameters]
+        self.dtype = precision_of(self.device)
+        self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
+        self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
+        self.state = TrainingState()
+
+    @property
+    def global_step(self) -> int:
+        return self.state.epoch * self.schedule.steps_per_epoch + self.state.step
+
+    def train_epoch(self, on_step: Progress, stop: threading.Event) -> EpochReport:
+        """Run the remaining steps of the current epoch, then validate."""
+        state = self.state
+        start_time = time.monotonic()
+        # Accumulated on the device: reading it back at every step would synchronize the GPU.
+        epoch_loss = torch.tensor(state.loss, dtype=torch.float64, device=self.device)
+        num_images = 0
+
+        self.model.train()
+        for batch in self.schedule.batches(state.epoch)[state.step :]:
+            if self.context.any_rank(stop.is_set()):
+                state.loss = epoch_loss.item()
+                self.save_checkpoint(is_best=False)
                 raise Interrupted(
-                    f"training stopped in epoch {epoch + 1} of {settings.epochs}", remedy="start it again to go on"
+                    f"training stopped in epoch {state.epoch + 1} of {self.settings.epochs}", remedy=RESUME_REMEDY
                 )
-            rate = learning_rate(epoch * steps + state.step, settings.epochs * steps, settings.learning_rate)
-            for options, group in zip(optimizer.param_groups, groups, strict=True):
-                options["lr"] = rate * group.rate_factor
-            torch.manual_seed(seed_from(settings.seed, "step", epoch, state.step, team.rank))  # for dropout
-            optimizer.zero_grad(set_to_none=True)
-            own = batch.indices[team.rank :: team.world]
-            loss, known = torch.zeros((), device=device), (job.labels[own] != UNKNOWN).sum()
-            for chosen in _parts(own, job.sizes, team):
-                images, sizes = _pictures(job, chosen, batch.data_pass, device)
-                answers = answer(model, job.base, images, sizes, precision)
-                part = loss_of(answers + log_prior, send(job.labels[chosen], device), known)
-                scaler.scale(part).backward()  # type: ignore[no-untyped-call]
-                loss += part.detach()
-                seen += team.world * len(images)
-            team.average([loss, *(each.grad for each in learning if each.grad is not None)])
-            if recipe.max_gradient_norm:
-                scaler.unscale_(optimizer)
-                nn.utils.clip_grad_norm_(learning, recipe.max_gradient_norm)
-            scaler.step(optimizer)
-            scaler.update()
-            total_loss += loss
+            loss, num_step_images = self._train_step(batch)
+            epoch_loss += loss
+            num_images += num_step_images
             state.step += 1
-            on_step(epoch * steps + state.step, settings.epochs * steps)
-        if not total_loss.isfinite():
-            raise ArtifactError(f"training diverged in epoch {epoch + 1}", remedy="lower learning_rate and train again")
+            on_step(self.global_step, self.schedule.steps)
 
-        confusion, val_loss = _validate(model, job, log_prior, team, precision)
-        report = EpochReport(
-            epoch=epoch + 1,
-            epochs=settings.epochs,
-            train_loss=total_loss.item() / steps,
+        if not epoch_loss.isfinite():
+            raise ArtifactError(
+                f"training diverged in epoch {state.epoch + 1}", remedy="lower learning_rate and train again"
+            )
+
+        confusion, val_loss = self._validate()
+        return EpochReport(
+            epoch=state.epoch + 1,
+            epochs=self.settings.epochs,
+            train_loss=epoch_loss.item() / self.schedule.steps_per_epoch,
             val_loss=val_loss,
             val_accuracy=accuracy(confusion),
             val_balanced_accuracy=balanced_accuracy(confusion),
-            learning_rate=rate,
-            images_per_second=seen / (time.monotonic() - started),
+            learning_rate=self._learning_rate(self.global_step - 1),
+            images_per_second=num_images / (time.monotonic() - start_time),
         )
+
+    def finish_epoch(self, report: EpochReport) -> None:
+        """Record the epoch, decide whether to keep its weights, and save a checkpoint."""
+        state = self.state
+        score = report.val_balanced_accuracy
         state.history.append(asdict(report))
-        state.best_score = max(state.best_score, report.val_balanced_accuracy)  # a NaN changes nothing
-        if not clearly_worse(report.val_balanced_accuracy, state.best_score, len(job.val_labels)):
-            state.best = epoch + 1
-        state.epoch, state.step, state.loss = epoch + 1, 0, 0.0
-        team.write(partial(save, best=state.best == state.epoch))
-        on_epoch(report)
-    return state
+        state.best_score = max(state.best_score, score)  # In this argument order, a NaN score is ignored.
+        is_best = not is_significantly_worse(score, state.best_score, len(self.run.val_labels))
+        if is_best:
+            state.best = report.epoch
+        state.epoch = report.epoch
+        state.step = 0
+        state.loss = 0.0
+        self.save_checkpoint(is_best=is_best)
+
+    def restore_checkpoint(self) -> None:
+        """Load the matching checkpoint, if there is one."""
+        checkpoint = _load_checkpoint(self.run, self.checkpoint_key)
+        if checkpoint is None:
+            return
+        _load_partial_state(self.model, checkpoint["network"])  # Frozen tensors are not saved.
+        for group in checkpoint["optimizer"]["param_groups"]:
+            group["fused"] = True  # Checkpoints of 0.12.0 and earlier store None.
+        self.optimizer.load_state_dict(checkpoint["optimizer"])
+        self.grad_scaler.load_state_dict(checkpoint["scaler"])
+        self.state = TrainingState(**checkpoint["progress"])
+
+    def save_checkpoint(self, *, is_best: bool) -> None:
+        """Save the checkpoint, and with `is_best` also the weights. This is a collective; only rank 0 writes."""
+        self.context.run_on_rank_zero(partial(self._write_checkpoint, is_best=is_best))
+
+    def _write_checkpoint(self, *, is_best: bool) -> None:
+        base = self.run.base
+        if is_best:
+            write_weights(self.run.folder / BEST_WEIGHTS_FILE, base, self.model)
+        checkpoint = {
+            "format": CHECKPOINT_FORMAT,
+            "key": self.checkpoint_key,
+            "progress": asdict(self.state),
+            "network": {name: tensor for name, tensor in self.model.state_dict().items() if base.is_trained(name)},
+            "optimizer": self.optimizer.state_dict(),
+            "scaler": self.grad_scaler.state_dict(),
+        }
+        with atomic_write(self.run.folder / CHECKPOINT_FILE, mode=0o600) as file:
+            torch_save(checkpoint, file)
+
+    def _learning_rate(self, global_step: int) -> float:
+        return warmup_cosine_lr(global_step, self.schedule.steps, self.settings.learning_rate)
+
+    def _train_step(self, batch: Batch) -> tuple[torch.Tensor, int]:
+        """Take one optimizer step on a global batch.
+
+        Returns:
+            The loss averaged over ranks, and the number of images processed (this rank's times the world size).
+        """
+        run = self.run
+        context = self.context
+        lr = self._learning_rate(self.global_step)
+        for optimizer_group, group in zip(self.optimizer.param_groups, self.param_groups, strict=True):
+            optimizer_group["lr"] = lr * group.lr_scale
+        # Seeds dropout and patch dropout.
+        torch.manual_seed(derive_seed(self.settings.seed, "step", self.state.epoch, self.state.step, context.rank))
+        self.optimizer.zero_grad(set_to_none=True)
+
+        local_batch = batch.indices[context.rank :: context.world_size]
+        num_labels = (run.labels[local_batch] != UNKNOWN).sum()
+        loss = torch.zeros((), device=self.device)
+        num_images = 0
+        for indices in _micro_batches(local_batch, run.case_sizes, context.world_size):
+            images, case_sizes = _load_batch(run, indices, batch.data_pass, self.device)
+            logits = forward_logits(self.model, run.base, images, case_sizes, self.dtype)
+            labels = to_device(run.labels[indices], self.device)
+            micro_loss = masked_cross_entropy(logits + self.log_prior, labels, num_labels)
+            self.grad_scaler.scale(micro_loss).backward()  # type: ignore[no-untyped-call]
+            loss += micro_loss.detach()
+            num_images += context.world_size * len(images)
+
+        gradients = [param.grad for param in self.trainable_params if param.grad is not None]
+        context.all_reduce_mean([loss, *gradients])
+        if run.base.recipe.max_gradient_norm:
+            self.grad_scaler.unscale_(self.optimizer)
+            nn.utils.clip_grad_norm_(self.trainable_params, run.base.recipe.max_gradient_norm)
+        self.grad_scaler.step(self.optimizer)
+        self.grad_scaler.update()
+        return loss, num_images
+
+    def _validate(self) -> tuple[Confusion, float]:
+        """Evaluate on the validation set, sharded across ranks.
+
+        Returns:
+            The confusion matrix over all classes, and the loss over the classes that occur in the training labels.
+        """
+        run = self.run
+        context = self.context
+        num_classes = len(run.base.classes)
+        num_samples = len(run.val_labels)
+        if num_samples == 0:
+            return np.zeros((num_classes, num_classes), dtype=np.int64), math.nan
+
+        start = num_samples * context.rank // context.world_size
+        end = num_samples * (context.rank + 1) // context.world_size
+        case_sizes = run.val_case_sizes
+        if case_sizes:
+            images = run.val_images[sum(case_sizes[:start]) : sum(case_sizes[:end])]
+        else:
+            images = run.val_images[start:end]
+        with autocast(self.device, self.dtype):
+            outputs = run_inference(self.model, run.base, images, sizes=case_sizes[start:end], device=self.device)
+        outputs = replace(outputs, logits=context.all_gather_rows(outputs.logits, start, num_samples))
+
+        is_trained_class = count_labels(run.labels.numpy(), num_classes) > 0
+        labels = torch.from_numpy(keep_classes(run.val_labels.numpy(), is_trained_class))
+        loss = masked_cross_entropy(outputs.logits + self.log_prior.cpu(), labels)
+        return outputs.confusion(run.val_labels), float(loss)
 
 
-def _load_tensors(network: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
-    """Replace some of a network's tensors."""
-    state = network.state_dict()  # it has the layers' versions, without which MNASNet loads nothing
-    state.update(tensors)
-    network.load_state_dict(state)
+# --- Model -------------------------------------------------------------------------------------------------------
 
 
-def be_deterministic(network: nn.Module, device: torch.device) -> None:
-    """Makes a GPU give the same bits for the same input, at some cost of speed.
+def enable_determinism(model: nn.Module, device: torch.device) -> None:
+    """Make CUDA kernels deterministic, at some cost in speed. This changes process-wide torch settings.
 
-    torch's fused attention gives the same bits only if torch also refuses operations that cannot. Vision transformers
-    have no such operation. Some other networks do, so there torch only warns.
+    Fused attention is deterministic only in strict mode, where non-deterministic operators raise. Vision transformers
+    use no such operator. Some other architectures do, so they run with `warn_only=True`.
     """
-    if device.type == "cuda":
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-        torch.backends.cudnn.benchmark = False
-        torch.use_deterministic_algorithms(True, warn_only=not isinstance(network, VisionTransformer))
-        # Else each allocation is filled with NaN.
-        torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+    if device.type != "cuda":
+        return
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.backends.cudnn.benchmark = False
+    torch.use_deterministic_algorithms(True, warn_only=not isinstance(model, VisionTransformer))
+    # Deterministic mode would otherwise fill every new allocation with NaN.
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
 
 
-def _parts(chosen: Sequence[int], sizes: Sizes, team: Team) -> Iterator[Sequence[int]]:
-    """The parts of a step that pass through the network together.
-
-    Several processes have one part each, as layers may wait there for those of the others.
-
-    Args:
-        chosen: the places of the step's labels.
-        sizes: of all cases, or empty.
-    """
-    pictures = sum(sizes[place] for place in chosen) if sizes and team.world == 1 else 0
-    for part in np.array_split(chosen, min(max(pictures // TOGETHER, 1), len(chosen))):
-        yield part.tolist()
+def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
+    model = build(run.base)
+    _load_partial_state(model, run.initial_head)
+    enable_determinism(model, context.device)
+    model.to(context.device)
+    model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # About a third faster, also on CPUs.
+    if context.world_size > 1 and context.device.type == "cuda":
+        synced: nn.Module = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
+        return synced
+    return model
 
 
-def _pictures(job: Job, chosen: Sequence[int], data_pass: int, device: torch.device) -> tuple[torch.Tensor, Sizes]:
-    """The images with these labels, changed at random, on the device; and the number of images of each case.
-
-    The output of frozen layers is left as it is.
-    """
-    sizes = tuple(job.sizes[place] for place in chosen) if job.sizes else ()
-    if sizes:
-        images = torch.cat([job.images[job.starts[place] :][: job.sizes[place]] for place in chosen])
-    else:
-        images = job.images[chosen]
-    if images.dtype == torch.float16:
-        return send(images, device), sizes
-    draws = draw(job.settings.seed, data_pass, chosen)
-    draws = draws.repeat_interleave(torch.tensor(sizes), dim=0) if sizes else draws  # images of a case change alike
-    base = job.base
-    return change(send(images, device), send(draws, device), base.input.mirror, base.recipe.augmentation), sizes
+def _load_partial_state(model: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Overwrite some of the model's tensors."""
+    state_dict = model.state_dict()  # Carries the version metadata, without which MNASNet refuses to load.
+    state_dict.update(tensors)
+    model.load_state_dict(state_dict)
 
 
-def answer(
-    model: nn.Module, base: BaseModel, images: torch.Tensor, sizes: Sizes, precision: torch.dtype
+def forward_logits(
+    model: nn.Module, base: BaseModel, images: torch.Tensor, case_sizes: Sizes, dtype: torch.dtype
 ) -> torch.Tensor:
-    """The logits of a step in training, float32, for images on the network's device."""
-    with torch.autocast(images.device.type, precision, enabled=precision is not torch.float32):
-        logits = model(preprocess(images, base.input))
-    return _of_cases(logits.float(), sizes, base)
+    """Run a forward pass under autocast and pool the image logits of each case.
 
-
-def _of_cases(logits: torch.Tensor, sizes: Sizes, base: BaseModel) -> torch.Tensor:
-    """The logits of cases from those of their pictures, or the logits as they are if each image has its own label."""
-    if not sizes:
+    Returns:
+        float32 logits `(num_samples, num_classes)`.
+    """
+    with autocast(images.device, dtype):
+        logits: torch.Tensor = model(preprocess(images, base.input))
+    logits = logits.float()
+    if not case_sizes:
         return logits
-    if base.classes.is_multilabel:  # what counts is the difference between "there" and "not there"
+    if base.classes.is_multilabel:
+        # Multi-label columns are (absent, present) pairs. Pool the log-odds of each pair, not the raw logits.
         logits = logits - logits[:, ::2].repeat_interleave(2, dim=1)
-    return torch.cat([soft_maximum(each) for each in torch.split(logits, list(sizes))])
+    return torch.cat([soft_maximum(case_logits) for case_logits in torch.split(logits, list(case_sizes))])
 
 
-def loss_of(logits: torch.Tensor, labels: torch.Tensor, of: torch.Tensor | None = None) -> torch.Tensor:
-    """The mean cross-entropy over the labels that are known; 0 if there are none.
+# --- Batches -----------------------------------------------------------------------------------------------------
+
+
+def _micro_batches(indices: Sequence[int], case_sizes: Sizes, world_size: int) -> Iterator[Sequence[int]]:
+    """Split a batch of cases for gradient accumulation.
+
+    Distributed runs never split: SyncBatchNorm requires the same number of forward passes on every rank.
+    """
+    num_splits = 1
+    if case_sizes and world_size == 1:
+        num_images = sum(case_sizes[index] for index in indices)
+        num_splits = max(num_images // MICRO_BATCH_IMAGES, 1)
+    for split in np.array_split(indices, min(num_splits, len(indices))):
+        yield split.tolist()
+
+
+def _load_batch(
+    run: TrainingRun, indices: Sequence[int], data_pass: int, device: torch.device
+) -> tuple[torch.Tensor, Sizes]:
+    """Move the images of the given samples to the device and augment them.
+
+    Returns:
+        The images, and the number of images in each case (empty without cases).
+    """
+    case_sizes: Sizes = ()
+    if run.case_sizes:
+        offsets = run.case_offsets
+        case_sizes = tuple(run.case_sizes[index] for index in indices)
+        images = torch.cat([run.images[offsets[index] : offsets[index + 1]] for index in indices])
+    else:
+        images = run.images[indices]
+    images = to_device(images, device)
+    if images.dtype == torch.float16:  # Cached activations cannot be augmented.
+        return images, case_sizes
+
+    params = sample_augmentation_params(run.settings.seed, data_pass, indices)
+    if case_sizes:  # All images of a case get the same transform.
+        params = params.repeat_interleave(torch.tensor(case_sizes), dim=0)
+    augmented = augment_batch(images, to_device(params, device), run.base.input.mirror, run.base.recipe.augmentation)
+    return augmented, case_sizes
+
+
+# --- Loss and model selection ------------------------------------------------------------------------------------
+
+
+def masked_cross_entropy(
+    logits: torch.Tensor, labels: torch.Tensor, num_labels: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Compute the mean cross-entropy over all labels other than `UNKNOWN`, or 0 if there are none.
 
     Args:
-        logits: float32, shape (images, classes).
-        labels: as in a Job.
-        of: the number of known labels over which the mean is taken, if these are a part of them.
+        logits: float32 `(num_samples, num_classes)`. Multi-label models have two columns per finding.
+        labels: `(num_samples,)` for multi-class, `(num_samples, num_findings)` for multi-label.
+        num_labels: Denominator of the mean. With gradient accumulation, pass the count for the whole batch.
     """
-    competing = logits if labels.ndim == 1 else logits.view(-1, 2)
-    total = functional.cross_entropy(competing, labels.view(-1), ignore_index=UNKNOWN, reduction="sum")
-    return total / ((labels != UNKNOWN).sum() if of is None else of).clamp(min=1)
+    if labels.ndim != 1:
+        logits = logits.view(-1, 2)
+    if num_labels is None:
+        num_labels = (labels != UNKNOWN).sum()
+    total = functional.cross_entropy(logits, labels.view(-1), ignore_index=UNKNOWN, reduction="sum")
+    return total / num_labels.clamp(min=1)
 
 
-def class_log_prior(labels: torch.Tensor, classes: int) -> torch.Tensor:
-    """Logarithms of the class frequencies among the training images: float32, shape (classes,); always finite.
+def class_log_prior(labels: torch.Tensor, num_classes: int) -> torch.Tensor:
+    """Compute the log class frequencies for logit adjustment (arXiv 2007.07314).
 
-    They are added to the logits, so that a rare class is learnt like the others (logit adjustment, arXiv 2007.07314).
+    Adding them to the logits during training compensates for class imbalance.
+
+    Returns:
+        Finite float32 values `(num_classes,)`.
     """
-    counts = torch.from_numpy(count_labels(labels.numpy(), classes)).double() + SMOOTHING
+    counts = torch.from_numpy(count_labels(labels.numpy(), num_classes)).double() + PRIOR_PSEUDO_COUNT
     return (counts / counts.sum()).log().float()
 
 
-def clearly_worse(score: float, best: float, images: int) -> bool:
-    """True if an epoch's balanced accuracy is more than two standard errors below the best one.
+def is_significantly_worse(score: float, best_score: float, num_samples: int) -> bool:
+    """Return whether a balanced accuracy is more than two standard errors below the best one.
 
-    Only then is the earlier epoch kept. With few validation images, the later epoch is the better guess, because its
-    learning rate was lower: with 18 of them at each hospital and label skew, the merged model has .758 this way, and
-    .699 if each hospital keeps the epoch of the lowest validation loss.
+    The latest epoch, whose learning rate was the lowest, is kept unless this is true: small validation sets are too
+    noisy to select on. With 18 validation images per hospital and label skew, the merged model reaches 0.758 with this
+    rule, and 0.699 if every hospital keeps the epoch with the lowest validation loss.
     """
-    if not images:
+    if num_samples == 0:
         return False
-    share = (best * images + 1) / (images + 2)  # Agresti and Coull: few images never give certainty
-    return best - score > 2 * math.sqrt(share * (1 - share) / images)
+    # Shrink towards 0.5, as Agresti and Coull do, so that a perfect score still has a positive standard error.
+    proportion = (best_score * num_samples + 1) / (num_samples + 2)
+    standard_error = math.sqrt(proportion * (1 - proportion) / num_samples)
+    return best_score - score > 2 * standard_error
 
 
-def _validate(
-    network: nn.Module, job: Job, log_prior: torch.Tensor, team: Team, precision: torch.dtype
-) -> tuple[Confusion, float]:
-    """Confusion matrix on the validation images, and training loss on those of the classes that teach.
-
-    Each process asks about its share of them.
-    """
-    classes, sizes = len(job.base.classes), job.val_sizes
-    if not len(job.val_labels):
-        return np.zeros((classes, classes), dtype=np.int64), math.nan
-    first, last = (len(job.val_labels) * rank // team.world for rank in (team.rank, team.rank + 1))
-    images = job.val_images[sum(sizes[:first]) : sum(sizes[:last])] if sizes else job.val_images[first:last]
-    with torch.autocast(team.device.type, precision, enabled=precision is not torch.float32):
-        answers = run_inference(network, job.base, images, sizes=sizes[first:last], device=team.device)
-    answers = replace(answers, logits=team.join(answers.logits, first, len(job.val_labels)))
-    taught = count_labels(job.labels.numpy(), classes) > 0
-    loss = loss_of(answers.logits + log_prior.cpu(), torch.from_numpy(keep_classes(job.val_labels.numpy(), taught)))
-    return answers.confusion(job.val_labels), float(loss)
+# --- Files -------------------------------------------------------------------------------------------------------
 
 
-def write_weights(path: Path, base: BaseModel, network: nn.Module) -> None:
-    tensors = export_tensors(network)
+def write_weights(path: Path, base: BaseModel, model: nn.Module) -> None:
+    """Write the model's trainable tensors as a safetensors file that only its owner can read."""
+    tensors = export_tensors(model)
     layout = base.tuned_layout
     write_tensors(path, layout, (tensors[spec.name] for spec in layout.tensors), mode=0o600)
 
 
-def save_file(content: object, file: IO[bytes]) -> None:
-    """As torch.save, but raises errors of the operating system, such as a full disk, where torch has RuntimeError."""
+def torch_save(content: object, file: IO[bytes]) -> None:
+    """Call `torch.save`, but re-raise the `OSError` (such as a full disk) that torch wraps in a `RuntimeError`."""
     try:
         torch.save(content, file)
     except RuntimeError as error:
@@ -423,23 +598,33 @@ def save_file(content: object, file: IO[bytes]) -> None:
         raise
 
 
-def _load_checkpoint(job: Job, key: str) -> dict[str, Any] | None:
-    """The checkpoint with this key, on the CPU; None if it is absent, damaged, or of another training.
+def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | None:
+    """Load the checkpoint onto the CPU.
 
-    Without the weights of the best epoch it does not count.
+    I/O errors and out-of-memory errors propagate, so that a transient fault never discards a valid checkpoint.
+
+    Returns:
+        None if the checkpoint is missing, corrupt or from another run, or if the best epoch's weights are unusable.
     """
+    path = run.folder / CHECKPOINT_FILE
     try:
-        with (job.folder / CHECKPOINT).open("rb") as file:
-            saved = torch.load(file, map_location="cpu", weights_only=True)
-        if saved["progress"]["best"]:
-            job.base.open_tuned(job.folder / BEST).close()
+        with path.open("rb") as file:
+            checkpoint = torch.load(file, map_location="cpu", weights_only=True)
+        if checkpoint["progress"]["best"]:
+            run.base.open_tuned(run.folder / BEST_WEIGHTS_FILE).close()
     except FileNotFoundError:
         return None
     except (OSError, MemoryError):
         raise
-    except Exception as error:  # unpickling damaged or foreign bytes raises nearly anything
-        if "can't allocate memory" in str(error):  # torch raises a plain RuntimeError
+    except Exception as error:  # Unpickling corrupt data can raise almost any exception.
+        if "can't allocate memory" in str(error):  # torch reports this as a plain RuntimeError.
             raise
+        logger.debug("ignoring the corrupt checkpoint %s: %r", path, error)
         return None
-    fits = isinstance(saved, dict) and saved.get("format") == CHECKPOINT_FORMAT and saved.get("key") == key
-    return saved if fits else None
+
+    if not isinstance(checkpoint, dict):
+        return None
+    if checkpoint.get("format") != CHECKPOINT_FORMAT or checkpoint.get("key") != checkpoint_key:
+        logger.debug("ignoring the checkpoint %s: it belongs to another run", path)
+        return None
+    return checkpoint

@@ -1,14 +1,16 @@
-"""Teaches a base model the task, with labelled images that the aggregation site may use."""
+"""Warm-start a base model on the task, using the aggregator's reference set of labelled images."""
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
 from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel, Input
 from datavector.artifacts.reference_images import FEWEST_IMAGES, Reference, save_reference
@@ -25,131 +27,147 @@ from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import Progress
 
-# With 128 brain MRI slices the base model then recognises .790 of 400 others; with half the learning rate .775, with 32
-# epochs .792.
+# Trained on 128 brain MRI slices, the base model scores 0.790 on 400 others. With half the learning rate it scores
+# 0.775, and with 32 epochs 0.792.
 EPOCHS = 16
-LEARNING_RATE = 1e-3  # more than at hospitals, because the head begins with random weights
-BEGINNING = 1.0  # how strongly the first head is drawn to zero
-PASSES = 4  # in which the first head of a model of cases finds out what counts
-HELD_OUT = 0.2  # share of the images that only measure the base model
+RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head starts from random weights.
+RIDGE_PENALTY = 1.0  # Shrinks the first head towards zero. In units of the mean feature variance.
+CASE_HEAD_ITERATIONS = 4  # Alternations between pooling the features of each case and solving the head.
+HELD_OUT_FRACTION = 0.2
 
 
 @dataclass(frozen=True)
 class Lesson:
-    """Labelled images: those that teach, and those held out to measure the result."""
+    """Labelled images, split into a training set and a held-out set that only evaluates the result."""
 
     teaching: Decoded
     held_out: Decoded
 
 
-def read_labelled(source: Path, table: Table) -> Images:
-    """The images of a folder or table with FEWEST_IMAGES labelled ones or more.
+def read_labelled(source: Path, options: Table) -> Images:
+    """Index and check the labelled images of a folder or manifest.
 
     Args:
-        table: the meaning of its labels. If it names classes, no others are allowed.
+        options: How to interpret the labels. If it names classes, no others are allowed.
+
+    Raises:
+        DataError: There are too few images, or they fail the data check.
     """
-    images = Images.read(source, table)
-    if len(images) < FEWEST_IMAGES:
+    dataset = Images.read(source, options)
+    if len(dataset) < FEWEST_IMAGES:
         raise DataError(
-            f"{source} has {len(images)} images",
+            f"{source} has {len(dataset)} images",
             remedy=f"give {FEWEST_IMAGES} or more, or leave --images out: the base model is then the pretrained "
-            "network, and hospitals teach it alone",
+            "backbone, and only the hospitals train it",
         )
-    images.summary().demand()
-    return images
+    dataset.summary().demand()
+    return dataset
 
 
-def read_lesson(source: Path, table: Table, input: Input, *, progress: Progress | None = None) -> Lesson:
-    """Reads and decodes labelled images of the table's classes, and holds some out."""
-    images = read_labelled(source, table).divided(validation=HELD_OUT, seed=0)
-    found = images.decoded(input, progress=progress)
-    held_out = np.array([record.split != "train" for record in found.records])
-    return Lesson(_part(found, ~held_out), _part(found, held_out))
+def read_lesson(source: Path, options: Table, input: Input, *, progress: Progress | None = None) -> Lesson:
+    """Read and decode the labelled images of a folder or manifest, and hold some out."""
+    dataset = read_labelled(source, options).divided(validation=HELD_OUT_FRACTION, seed=0)
+    decoded = dataset.decoded(input, progress=progress)
+    is_held_out = np.array([record.split != "train" for record in decoded.records])
+    return Lesson(_select_samples(decoded, ~is_held_out), _select_samples(decoded, is_held_out))
 
 
 def teach(
-    untaught: BaseModel,
-    lesson: Lesson,
+    base: BaseModel,
+    split: Lesson,
     output: Path,
     *,
     settings: TrainSettings | None,
     folder: Path,
-    on_step: Progress = lambda _done, _all: None,
+    on_step: Progress = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> BaseModel:
-    """Trains `untaught` as a hospital does, and writes the result as a new base model, with the images beside it.
+    """Fine-tune `base` as a hospital would, and write the result as a new base model with its reference set.
 
     Args:
-        output: folder of the new base model.
-        settings: of the training; None only fits the head.
-        folder: for checkpoints, from which the same call resumes, and the result.
+        base: Pretrained backbone with an untrained head.
+        split: The aggregator's labelled images.
+        output: Directory of the new base model.
+        settings: Hyperparameters. None skips fine-tuning and only fits the head.
+        folder: Working directory for checkpoints. The same call resumes from them.
     """
-    fewest = 1  # a head of random weights knows no class yet, so that each image teaches
-    if untaught.trained:
-        untaught, fewest = _with_head(untaught, lesson.teaching, folder / "begun"), MIN_TRAINING_IMAGES
-    network = build(untaught)
-    tuned: dict[str, FloatArray] = {}
+    if base.trained:
+        base = _with_ridge_head(base, split.teaching, folder / "begun")
+        min_class_size = MIN_TRAINING_IMAGES
+    else:
+        min_class_size = 1  # A random head knows no class yet, so even a single image helps.
+
+    model = build(base)
+    tuned_tensors: dict[str, FloatArray] = {}
     if settings is not None:
-        result = train(untaught, lesson.teaching, None, settings, folder, fewest=fewest, on_step=on_step, stop=stop)
-        load_file(network, untaught, result.weights)
-        tuned = result.tensors(untaught)
-    answers = run_inference(network, untaught, lesson.held_out.images, sizes=lesson.held_out.sizes)
-    confusion = answers.confusion(lesson.held_out.labels)
-    labels = Counter(known_labels(lesson.teaching.labels)[1].tolist())
-    taught: dict[str, Any] = {
-        "images": {label: labels[index] for index, label in enumerate(untaught.classes)},
+        result = train(
+            base, split.teaching, None, settings, folder, min_class_size=min_class_size, on_step=on_step, stop=stop
+        )
+        load_file(model, base, result.weights)
+        tuned_tensors = result.tensors(base)
+
+    outputs = run_inference(model, base, split.held_out.images, sizes=split.held_out.sizes)
+    confusion = outputs.confusion(split.held_out.labels)
+    _, class_indices = known_labels(split.teaching.labels)
+    class_counts = Counter(class_indices.tolist())
+    summary: dict[str, Any] = {
+        "images": {name: class_counts[index] for index, name in enumerate(base.classes)},
         "held_out": {
-            "images": len(lesson.held_out),
+            "images": len(split.held_out),
             "accuracy": accuracy(confusion),
             "balanced_accuracy": balanced_accuracy(confusion),
         },
     }
-    base = untaught.with_weights(output, tuned, taught=taught)
-    save_reference(output, _reference(lesson))
-    return base
+    warm_started = base.with_weights(output, tuned_tensors, taught=summary)
+    save_reference(output, _to_reference_set(split))
+    return warm_started
 
 
 def teaching_settings(base: BaseModel, epochs: int | None, seed: int) -> TrainSettings | None:
-    """The settings with which the aggregator trains a new base model; None if it only fits the head.
+    """Return the hyperparameters for warm-starting `base`, or None if only its head is to be fitted.
 
     Args:
-        epochs: None is EPOCHS, but no training at all for a base model that hospitals fully fine-tune.
+        epochs: None selects the default: `WARM_START_EPOCHS`, or no fine-tuning if hospitals fully fine-tune `base`.
     """
     if epochs is None and base.recipe.refits_head:
         return None
-    rate = base.recipe.learning_rate if base.trained else LEARNING_RATE
-    return TrainSettings(epochs=epochs or EPOCHS, learning_rate=rate, seed=seed)
+    learning_rate = base.recipe.learning_rate if base.trained else RANDOM_HEAD_LEARNING_RATE
+    return TrainSettings(epochs=epochs or EPOCHS, learning_rate=learning_rate, seed=seed)
 
 
-def _with_head(untaught: BaseModel, teaching: Decoded, path: Path) -> BaseModel:
-    """The base model with a head that is solved from the images' features: good features need little teaching.
+def _with_ridge_head(base: BaseModel, train_set: Decoded, output: Path) -> BaseModel:
+    """Write a copy of `base` whose head is a ridge classifier on its pretrained features.
 
-    What counts of a case depends on the head before. The first one takes all its pictures to be alike.
+    A case's features are pooled with weights that depend on the head, so case-level models iterate. The first
+    iteration starts from a zero head, which weights all images of a case equally.
     """
-    classes, of = untaught.classes, apart(untaught.classes)
-    features, labels = (
-        run_inference(build(untaught), untaught, teaching.images).features.numpy(),
-        teaching.labels.numpy(),
-    )
-    zeros: FloatArray = np.zeros((len(of), untaught.features), dtype=np.float32)
-    nothing = layer = Layer(zeros, zeros[:, 0], classes)
-    for _ in range(PASSES if of.is_case_level else 1):
-        labels_of = labels_apart(labels, classes)
-        known = features_by_label(features, labels_of, teaching.sizes, layer.logits(features), classes)
-        layer = nothing.solved(sum_values(*known, len(of)), strength=BEGINNING)
-    return untaught.with_weights(path, layer.tensors(untaught))
+    classes = base.classes
+    head_classes = apart(classes)
+    features = run_inference(build(base), base, train_set.images).features.numpy()
+    labels = labels_apart(train_set.labels.numpy(), classes)
+
+    zero_weight: FloatArray = np.zeros((len(head_classes), base.features), dtype=np.float32)
+    zero_head = Layer(zero_weight, zero_weight[:, 0], classes)
+    head = zero_head
+    num_iterations = CASE_HEAD_ITERATIONS if classes.is_case_level else 1
+    for _ in range(num_iterations):
+        rows, class_indices = features_by_label(features, labels, train_set.sizes, head.logits(features), classes)
+        statistics = sum_values(rows, class_indices, len(head_classes))
+        head = zero_head.solved(statistics, strength=RIDGE_PENALTY)
+    return base.with_weights(output, head.tensors(base))
 
 
-def _part(images: Decoded, chosen: np.ndarray[Any, np.dtype[np.bool_]]) -> Decoded:
-    records = tuple(record for record, one in zip(images.records, chosen, strict=True) if one)
-    sizes = tuple(size for size, one in zip(images.sizes, chosen, strict=False) if one)
-    pictures = np.repeat(chosen, images.sizes) if images.sizes else chosen
-    return Decoded(images.images[pictures], images.labels[chosen], records, (), sizes)
+def _select_samples(decoded: Decoded, sample_mask: NDArray[np.bool_]) -> Decoded:
+    records = tuple(compress(decoded.records, sample_mask))
+    case_sizes = tuple(compress(decoded.sizes, sample_mask))
+    image_mask = np.repeat(sample_mask, decoded.sizes) if decoded.sizes else sample_mask
+    return Decoded(decoded.images[image_mask], decoded.labels[sample_mask], records, (), case_sizes)
 
 
-def _reference(lesson: Lesson) -> Reference:
-    images = [each.images.permute(0, 2, 3, 1).numpy() for each in (lesson.teaching, lesson.held_out)]
-    labels = [each.labels.numpy() for each in (lesson.teaching, lesson.held_out)]
-    held_out = np.arange(sum(map(len, labels))) >= len(labels[0])
-    sizes = np.array([*lesson.teaching.sizes, *lesson.held_out.sizes], dtype=np.int64)
-    return Reference(np.concatenate(images), np.concatenate(labels), held_out, sizes)
+def _to_reference_set(split: Lesson) -> Reference:
+    subsets = (split.teaching, split.held_out)
+    images = np.concatenate([subset.images.permute(0, 2, 3, 1).numpy() for subset in subsets])
+    labels = np.concatenate([subset.labels.numpy() for subset in subsets])
+    is_held_out = np.arange(len(labels)) >= len(split.teaching.labels)
+    case_sizes = np.array([*split.teaching.sizes, *split.held_out.sizes], dtype=np.int64)
+    return Reference(images, labels, is_held_out, case_sizes)

@@ -11,23 +11,24 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import SHAPES, Shape
 from datavector.backbones.factory import create_base
 
-ARCHITECTURE, FORM = "dinov2_tiny", Shape(width=24, blocks=3, heads=2)
+ARCHITECTURE = "dinov2_tiny"
+FORM = Shape(width=24, blocks=3, heads=2)
 
 
 def small_dinov2(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the architecture known for a test."""
+    """Register the tiny architecture for the duration of a test."""
     monkeypatch.setitem(SHAPES, ARCHITECTURE, FORM)
 
 
 def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = 2) -> BaseModel:
-    """Its last two blocks are trained; with `blocks=None` it is fully fine-tuned."""
+    """Create a base model whose last `blocks` blocks are trainable. With `blocks=None`, all are."""
     return create_base(
         path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=blocks
     )
 
 
 def published() -> dict[str, torch.Tensor]:
-    """Random weights by the names that transformers has, for images of 70 pixels."""
+    """Return a random state dict with the tensor names of `transformers`, for 70-pixel images."""
     shapes = {
         "embeddings.cls_token": (1, 1, FORM.width),
         "embeddings.mask_token": (1, FORM.width),
@@ -38,7 +39,9 @@ def published() -> dict[str, torch.Tensor]:
         "layernorm.bias": (FORM.width,),
     }
     for index in range(FORM.blocks):
-        linear = {f"attention.attention.{each}": (FORM.width, FORM.width) for each in ("query", "key", "value")}
+        linear = {
+            f"attention.attention.{projection}": (FORM.width, FORM.width) for projection in ("query", "key", "value")
+        }
         linear |= {"attention.output.dense": (FORM.width, FORM.width)}
         linear |= {"mlp.fc1": (4 * FORM.width, FORM.width), "mlp.fc2": (FORM.width, 4 * FORM.width)}
         for name, shape in linear.items():

@@ -17,14 +17,15 @@ COLOURS = ((40, 40, 40), (200, 40, 40), (200, 200, 200))
 
 
 def colour_base(folder: Path) -> BaseModel:
-    """MobileNetV3: BatchNorm, dropout, and quick at 32 pixels."""
+    """Create a MobileNetV3 base model: it has BatchNorm and dropout, and is fast at 32 pixels."""
     return create_base(folder, name="colours", architecture="mobilenet_v3_small", classes=CLASSES, size=SIZE, seed=0)
 
 
-def noisy_colours(images: int, seed: int, size: int = SIZE) -> Decoded:
+def noisy_colours(num_images: int, seed: int, size: int = SIZE) -> Decoded:
+    """Generate images of one colour plus uniform noise. The labels cycle through the classes."""
     generator = torch.Generator().manual_seed(seed)
-    labels = torch.arange(images) % len(CLASSES)
-    noise = torch.randint(-40, 41, (images, 3, size, size), generator=generator)
+    labels = torch.arange(num_images) % len(CLASSES)
+    noise = torch.randint(-40, 41, (num_images, 3, size, size), generator=generator)
     pixels = (torch.tensor(COLOURS)[labels][:, :, None, None] + noise).clamp(0, 255).to(torch.uint8)
     records = tuple(Record(Path(f"{index}.png"), (CLASSES[label],)) for index, label in enumerate(labels.tolist()))
     return Decoded(pixels, labels, records, ())

@@ -11,7 +11,7 @@ from datavector.backbones.factory import build
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.apply_vector import write_whole
-from datavector.training import activation_cache as frozen
+from datavector.training import activation_cache
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
@@ -53,7 +53,7 @@ def test_output_that_a_power_cut_has_damaged_is_computed_again(base, tmp_path):
     file, images = tmp_path / "output", noisy_colours(26, 1, 42).images
 
     def embed() -> torch.Tensor:
-        return frozen.embed_images(base, images, file, torch.device("cpu")).clone()
+        return activation_cache.embed_images(base, images, file, torch.device("cpu")).clone()
 
     expected = embed()
     for damage in damages(file):
@@ -62,11 +62,13 @@ def test_output_that_a_power_cut_has_damaged_is_computed_again(base, tmp_path):
 
 def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_path, monkeypatch):
     images = noisy_colours(26, 1, 42), noisy_colours(9, 2, 42)
-    looks: list[int] = []
-    expected = train(base, *images, SETTINGS, tmp_path / "once", on_step=lambda done, total: looks.append(total - done))
-    assert looks == list(reversed(range(frozen.count_batches(26 + 9, torch.device("cpu")) + 2 * 3)))
+    remaining: list[int] = []
+    expected = train(
+        base, *images, SETTINGS, tmp_path / "once", on_step=lambda done, total: remaining.append(total - done)
+    )
+    assert remaining == list(reversed(range(activation_cache.count_batches(26 + 9, torch.device("cpu")) + 2 * 3)))
     stop, again = threading.Event(), None
-    for _ in looks:
+    for _ in remaining:
         stop.clear()
         try:
             again = train(base, *images, SETTINGS, tmp_path / "run", stop=stop, on_step=lambda *_: stop.set())
@@ -80,10 +82,10 @@ def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_pat
 def test_what_all_networks_see_gives_each_the_same_answers_and_leaves_no_file(base, tmp_path):
     images = noisy_colours(5, 1, 42).images
     (tmp_path / "here").mkdir()
-    seen = frozen.seen_by_all(base, images, tmp_path / "here", torch.device("cpu"))
-    assert seen.dtype == torch.float16
+    activations = activation_cache.seen_by_all(base, images, tmp_path / "here", torch.device("cpu"))
+    assert activations.dtype == torch.float16
     assert list((tmp_path / "here").iterdir()) == []
     network = build(base)
     torch.testing.assert_close(
-        run_inference(network, base, seen).logits, run_inference(network, base, images).logits, atol=1e-2, rtol=0
+        run_inference(network, base, activations).logits, run_inference(network, base, images).logits, atol=1e-2, rtol=0
     )

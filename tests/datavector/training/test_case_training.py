@@ -1,4 +1,4 @@
-"""Training where several pictures have one label together."""
+"""Training where the label belongs to a case of several images."""
 
 from __future__ import annotations
 
@@ -32,35 +32,41 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
 
 
 def cases(count: int, seed: int) -> Decoded:
-    """Cases of two, three and four pictures, of which one has the colour that is the label. The others are dark."""
+    """Cases of two, three and four pictures, of which one has the colour that is the label. The test_set are dark."""
     pictures, sizes = noisy_colours(12 * count, seed), [2 + index % 3 for index in range(count)]
     dark, labels, chosen = np.flatnonzero(pictures.labels == 0).tolist(), [], []
     for index, size in enumerate(sizes):
-        own = [dark.pop() for _ in range(size)]
+        case_indices = [dark.pop() for _ in range(size)]
         labels.append(index // 3 % 2)
-        own[index % size] = int(np.flatnonzero(pictures.labels == labels[-1] + 1)[index])
-        chosen += own
+        case_indices[index % size] = int(np.flatnonzero(pictures.labels == labels[-1] + 1)[index])
+        chosen += case_indices
     records = pictures.records[:count]
     return Decoded(pictures.images[chosen], torch.tensor(labels), records, (), tuple(sizes))
 
 
 def test_a_network_learns_from_the_one_picture_that_tells(base: BaseModel, tmp_path: Path) -> None:
     result = train(base, cases(48, 0), cases(12, 1), SETTINGS, tmp_path)
-    network, others = build(base), cases(48, 2)
+    network, test_set = build(base), cases(48, 2)
     load_file(network, base, result.weights)
-    answers = run_inference(network, base, others.images, sizes=others.sizes)
-    assert answers.logits.shape == (48, 2)
-    assert len(answers.of_pictures) == sum(others.sizes)
-    assert (answers.logits.argmax(dim=1) == others.labels).float().mean() > 0.9
+    outputs = run_inference(network, base, test_set.images, sizes=test_set.sizes)
+    assert outputs.logits.shape == (48, 2)
+    assert len(outputs.of_pictures) == sum(test_set.sizes)
+    assert (outputs.logits.argmax(dim=1) == test_set.labels).float().mean() > 0.9
     assert result.images == 48
     assert result.validation.sum() == 12
 
 
 def test_a_training_that_was_stopped_gives_the_same_weights(base: BaseModel, tmp_path: Path) -> None:
-    settings, given, stop = SETTINGS.model_copy(update={"epochs": 2}), cases(24, 0), threading.Event()
-    whole = sha256_file(train(base, given, None, settings, tmp_path / "whole").weights)
+    settings, train_set, stop = SETTINGS.model_copy(update={"epochs": 2}), cases(24, 0), threading.Event()
+    whole = sha256_file(train(base, train_set, None, settings, tmp_path / "whole").weights)
     with pytest.raises(Interrupted):
         train(
-            base, given, None, settings, tmp_path / "cut", on_step=lambda done, _: done == 3 and stop.set(), stop=stop
+            base,
+            train_set,
+            None,
+            settings,
+            tmp_path / "cut",
+            on_step=lambda done, _: done == 3 and stop.set(),
+            stop=stop,
         )
-    assert sha256_file(train(base, given, None, settings, tmp_path / "cut").weights) == whole
+    assert sha256_file(train(base, train_set, None, settings, tmp_path / "cut").weights) == whole

@@ -1,4 +1,4 @@
-"""GPUs, though there is none here: torch's answers about them are stand-ins."""
+"""GPU handling, tested without a GPU by faking what torch reports."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build
 from datavector.errors import DataVectorError, UsageError
 from datavector.training import device
-from datavector.training.augment import change, draw
-from datavector.training.device import choose_device, find_cards, in_words, precision_of
+from datavector.training.augment import augment_batch, sample_augmentation_params
+from datavector.training.device import choose_device, find_cards, precision_of, translate_device_errors
 from datavector.training.settings import TrainSettings
-from datavector.training.trainer import answer, loss_of
+from datavector.training.trainer import forward_logits, masked_cross_entropy
 from tests.datavector.training.samples import noisy_colours
 
 TOO_OLD = (
@@ -29,7 +29,7 @@ TOO_OLD = (
 
 
 @pytest.fixture(autouse=True)
-def _asked_anew() -> Iterator[None]:
+def _clear_driver_cache() -> Iterator[None]:
     device.unusable.cache_clear()
     yield
     device.unusable.cache_clear()
@@ -45,20 +45,22 @@ def test_a_step_of_training_leaves_no_tensor_on_the_cpu(
     """Tensors on a GPU that is not there have no values, and refuse to meet others on the CPU."""
     monkeypatch.setattr(torch.__future__, "_overwrite_module_params_on_conversion", True)
     network, images = build(base).train(), noisy_colours(8, 1)
-    own = images.labels[: len(sizes) or 8]
+    sample_labels = images.labels[: len(sizes) or 8]
     with FakeTensorMode() as fake:
         network._apply(lambda tensor: fake.from_tensor(tensor).to("cuda"))
-        given = (images.images, draw(0, 0, range(8)), own)
-        pictures, draws, labels = (fake.from_tensor(each).to("cuda") for each in given)
-        logits = answer(network, base, change(pictures, draws, "both", base.recipe.augmentation), sizes, precision)
-        assert (logits.device.type, logits.dtype, len(logits)) == ("cuda", torch.float32, len(own))
-        assert loss_of(logits + torch.zeros(3, device="cuda"), labels).device.type == "cuda"
+        inputs = (images.images, sample_augmentation_params(0, 0, range(8)), sample_labels)
+        pictures, draws, labels = (fake.from_tensor(tensor).to("cuda") for tensor in inputs)
+        logits = forward_logits(
+            network, base, augment_batch(pictures, draws, "both", base.recipe.augmentation), sizes, precision
+        )
+        assert (logits.device.type, logits.dtype, len(logits)) == ("cuda", torch.float32, len(sample_labels))
+        assert masked_cross_entropy(logits + torch.zeros(3, device="cuda"), labels).device.type == "cuda"
         with pytest.raises(RuntimeError, match="two different devices"):
-            loss_of(logits + torch.zeros(3), labels)
+            masked_cross_entropy(logits + torch.zeros(3), labels)
 
 
-def give(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
-    """Gives this machine GPUs. With a fault, none can compute."""
+def fake_gpus(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
+    """Make torch report these GPUs. With a `fault`, computing on them raises it."""
 
     def compute(*_: object, **__: object) -> torch.Tensor:
         if fault:
@@ -71,70 +73,70 @@ def give(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
     monkeypatch.setattr(torch, "ones", compute)
 
 
-def checked(wanted: str = "auto", images: int = 32) -> str:
+def check_device(wanted: str = "auto", images: int = 32) -> str:
     training = SimpleNamespace(device=wanted, hours="", processes=0, batch_size=images)
     return preflight.device(AgentSettings.model_construct(training=training))
 
 
 def test_only_gpus_like_the_first_one_train_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    give(monkeypatch, "NVIDIA RTX A6000", "NVIDIA T400", "NVIDIA RTX A6000")
+    fake_gpus(monkeypatch, "NVIDIA RTX A6000", "NVIDIA T400", "NVIDIA RTX A6000")
     assert find_cards() == [0, 2]
-    said = checked()
-    assert said.startswith("2 x NVIDIA RTX A6000, ")
-    assert said.endswith("; left out: NVIDIA T400")
-    give(monkeypatch, "NVIDIA H100")
-    assert "left out" not in checked()
+    message = check_device()
+    assert message.startswith("2 x NVIDIA RTX A6000, ")
+    assert message.endswith("; left out: NVIDIA T400")
+    fake_gpus(monkeypatch, "NVIDIA H100")
+    assert "left out" not in check_device()
 
 
 def test_a_gpu_trains_alone_if_each_would_get_few_images(monkeypatch: pytest.MonkeyPatch) -> None:
-    give(monkeypatch, *["NVIDIA H100"] * 8)
-    assert checked(images=16).startswith("1 x NVIDIA H100, ")
-    assert "; 7 more left free" in checked(images=16)
-    assert checked(images=128).startswith("8 x NVIDIA H100, ")
+    fake_gpus(monkeypatch, *["NVIDIA H100"] * 8)
+    assert check_device(images=16).startswith("1 x NVIDIA H100, ")
+    assert "; 7 more left free" in check_device(images=16)
+    assert check_device(images=128).startswith("8 x NVIDIA H100, ")
     for wanted, trained in ((4, 4), (9, 8)):  # by training.processes
         settings = TrainSettings(batch_size=16, processes=wanted)
         assert device.count_processes(settings, torch.device("cuda")) == trained
 
 
 @pytest.mark.parametrize(
-    ("fault", "said"),
+    ("fault", "message"),
     [
         ("CUDA error: no kernel image is available for execution on the device", "this GPU is too old"),
-        ("CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity", "not enough free memory"),
+        ("CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity", "the GPU is out of memory"),
         ("CUDA error: CUDA-capable device(s) is/are busy or unavailable", "another process holds the GPU"),
     ],
 )
 def test_a_gpu_that_cannot_compute_is_named_before_anything_begins(
-    monkeypatch: pytest.MonkeyPatch, fault: str, said: str
+    monkeypatch: pytest.MonkeyPatch, fault: str, message: str
 ) -> None:
-    give(monkeypatch, "Tesla V100", fault=fault)
-    with pytest.raises(DataVectorError, match=said):
-        checked()
+    fake_gpus(monkeypatch, "Tesla V100", fault=fault)
+    with pytest.raises(DataVectorError, match=message):
+        check_device()
     monkeypatch.setattr(preflight, "are_now", lambda _hours: False)
-    assert checked().startswith("1 x Tesla V100"), "outside of the hours of training others may have it"
+    assert check_device().startswith("1 x Tesla V100"), "outside of the hours of training others may have it"
     assert choose_device("cpu").type == "cpu"
-    with pytest.raises(RuntimeError, match="another fault"), in_words():
+    with pytest.raises(RuntimeError, match="another fault"), translate_device_errors():
         raise RuntimeError("another fault")
 
 
 def test_a_driver_that_is_too_old_is_named_where_the_cpu_computes_instead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told = []
+    warned = []
 
     def available() -> bool:
-        if not told:  # torch says it only once
-            told.append(True)
+        if not warned:  # torch says it only once
+            warned.append(True)
             warnings.warn(TOO_OLD, stacklevel=1)
         return False
 
     monkeypatch.setattr(torch.cuda, "is_available", available)
-    said = checked()
-    assert said.startswith("CPU, ")
-    assert said.endswith("; no GPU is used, as the NVIDIA driver on your system is too old (found version 12080)")
-    assert "driver" not in checked("cpu")
+    message = check_device()
+    assert message.startswith("CPU, ")
+    assert message.endswith("; no GPU is used, as the NVIDIA driver on your system is too old (found version 12080)")
+    assert "driver" not in check_device("cpu")
     with pytest.raises(UsageError, match=r"is cuda, but the NVIDIA driver .* too old .*; .* driver 580 or newer"):
-        checked("cuda")
+        check_device("cuda")
 
 
 @pytest.mark.parametrize(("generation", "precision"), [(7, torch.float16), (8, torch.bfloat16)])

@@ -80,14 +80,14 @@ def test_epochs_in_a_hospitals_settings_replace_the_minimum_of_steps(base, tmp_p
     assert totals == {2 + 2 * 3}
 
 
-def test_a_learning_rate_for_the_last_blocks_is_lowered_to_the_recipes_limit(base, tmp_path, capsys):
+def test_a_learning_rate_for_the_last_blocks_is_lowered_to_the_recipes_limit(base, tmp_path, caplog):
     results = [
         train(base, IMAGES, None, SETTINGS.model_copy(update={"learning_rate": rate}), tmp_path / str(rate))
         for rate in (1e-4, 2e-4)
     ]
     assert results[0].weights.read_bytes() == results[1].weights.read_bytes()
-    printed = capsys.readouterr()
-    assert (printed.out + printed.err).count("training.learning_rate") == 1
+    levels = [record.levelname for record in caplog.records if "training.learning_rate" in record.getMessage()]
+    assert levels == ["WARNING"]
 
 
 def test_gradients_are_clipped_to_the_recipes_norm(base, tmp_path, monkeypatch):

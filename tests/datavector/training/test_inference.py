@@ -15,19 +15,19 @@ def network(base, train_set):
 
 
 def test_features_times_the_head_are_the_logits(network, base, train_set):
-    found = run_inference(network, base, train_set.images, batch=7)
-    assert found.features.shape == (len(train_set), base.features)
+    outputs = run_inference(network, base, train_set.images, batch=7)
+    assert outputs.features.shape == (len(train_set), base.features)
     with torch.no_grad():
         expected = network(preprocess(train_set.images, base.input))
-        torch.testing.assert_close(network.get_submodule(base.head)(found.features), found.logits)
+        torch.testing.assert_close(network.get_submodule(base.head)(outputs.features), outputs.logits)
     assert expected.std(0).min() > 1e-3
-    torch.testing.assert_close(found.logits, expected, rtol=0, atol=1e-5)
+    torch.testing.assert_close(outputs.logits, expected, rtol=0, atol=1e-5)
     assert not any(layer._forward_pre_hooks for layer in network.modules())
 
 
 def test_no_images_have_no_answers(network, base, val_set):
-    found = run_inference(network, base, val_set.images[:0])
-    assert (found.logits.shape, found.features.shape) == ((0, 3), (0, base.features))
+    outputs = run_inference(network, base, val_set.images[:0])
+    assert (outputs.logits.shape, outputs.features.shape) == ((0, 3), (0, base.features))
 
 
 def test_renewed_statistics_are_those_of_one_batch_of_all_images(base, train_set):
@@ -40,9 +40,9 @@ def test_renewed_statistics_are_those_of_one_batch_of_all_images(base, train_set
     with torch.no_grad():
         expected(preprocess(train_set.images, base.input))
     renew_statistics(network, base, train_set.images)
-    found = export_tensors(network)
+    actual = export_tensors(network)
     for name, tensor in export_tensors(expected).items():
-        np.testing.assert_allclose(found[name], tensor, rtol=1e-4, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(actual[name], tensor, rtol=1e-4, atol=1e-5, err_msg=name)
     assert not network.training
-    changed = {name for name in before if not np.array_equal(before[name], found[name])}
+    changed = {name for name in before if not np.array_equal(before[name], actual[name])}
     assert changed == {name for name in before if "running" in name}

@@ -3,7 +3,7 @@
 import pytest
 
 from datavector.backbones.factory import build
-from datavector.training.lr_schedule import Schedule, learning_rate, parameter_groups
+from datavector.training.lr_schedule import Schedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
 from tests.datavector.training.dinov2 import small_base, small_dinov2
 
@@ -34,7 +34,7 @@ def test_passes_go_on_across_epochs_and_no_image_comes_twice_in_one():
 
 
 def test_the_learning_rate_rises_then_falls_to_nothing():
-    rates = [learning_rate(step, 100, 1e-3) for step in range(100)]
+    rates = [warmup_cosine_lr(step, 100, 1e-3) for step in range(100)]
     assert max(rates) == pytest.approx(1e-3)
     assert rates.index(max(rates)) < 15
     assert rates[-1] < 1e-5
@@ -49,6 +49,6 @@ def test_each_block_learns_more_slowly_than_the_one_above_and_the_head_fastest(t
     by_name = {name: groups[id(tensor)] for name, tensor in network.named_parameters() if id(tensor) in groups}
     assert by_name.keys() == base.tuned_layout.by_name.keys()
     blocks = [by_name[f"encoder.layers.encoder_layer_{index}.mlp.0.weight"] for index in range(3)]
-    assert [group.rate_factor for group in blocks] == pytest.approx([0.81, 0.9, 1])
+    assert [group.lr_scale for group in blocks] == pytest.approx([0.81, 0.9, 1])
     assert by_name["encoder.ln.weight"][1:] == (0, 1)
     assert by_name["heads.head.weight"][1:] == (0.01, 6)

@@ -22,7 +22,7 @@ from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.training.trainer import (
     class_log_prior,
-    clearly_worse,
+    is_significantly_worse,
 )
 from tests.datavector.training.samples import CLASSES, SIZE
 from tests.forking import popen, start
@@ -43,7 +43,7 @@ def expected(result):
 
 @pytest.fixture(scope="module")
 def brief(base, train_set, val_set, tmp_path_factory):
-    """What one epoch ends in."""
+    """The weights after one epoch."""
     return train(base, train_set, val_set, BRIEF, tmp_path_factory.mktemp("brief")).weights.read_bytes()
 
 
@@ -88,13 +88,16 @@ def test_a_training_that_is_stopped_at_every_step_ends_in_the_same_bits_whatever
         with nullcontext() if number == 8 else pytest.raises(Interrupted):  # after the last, nothing is left to stop
             train(base, train_set, val_set, SETTINGS, tmp_path, stop=stop, on_step=step)
     assert steps == [1, 2, 3, 4, 5, 6, 7, 8, 9]
-    assert (tmp_path / training.TUNED).read_bytes() == expected
+    assert (tmp_path / training.TUNED_WEIGHTS_FILE).read_bytes() == expected
 
 
 def test_a_finished_training_is_not_done_again(base, train_set, val_set, result):
     again = train(base, train_set, val_set, SETTINGS, result.weights.parent, on_epoch=pytest.fail)
     assert again.history == result.history
-    assert sorted(path.name for path in result.weights.parent.iterdir()) == [training.RESULT, training.TUNED]
+    assert sorted(path.name for path in result.weights.parent.iterdir()) == [
+        training.RESULT,
+        training.TUNED_WEIGHTS_FILE,
+    ]
 
 
 def test_what_training_leaves_is_its_owners_alone(base, train_set, val_set, tmp_path, result):
@@ -102,7 +105,7 @@ def test_what_training_leaves_is_its_owners_alone(base, train_set, val_set, tmp_
     with pytest.raises(Interrupted):
         train(base, train_set, val_set, SETTINGS, tmp_path, stop=stop, on_epoch=lambda _: stop.set())
     half = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
-    assert half == {training.CHECKPOINT: 0o600, training.BEST: 0o600}
+    assert half == {training.CHECKPOINT_FILE: 0o600, training.BEST_WEIGHTS_FILE: 0o600}
     assert result.weights.stat().st_mode & 0o777 == 0o600
 
 
@@ -115,7 +118,7 @@ def test_a_kill_while_the_result_is_written_never_leaves_an_old_one_with_new_wei
         patch.setattr(training, "write_json", interrupt)
         with pytest.raises(KeyboardInterrupt):
             train(base, train_set, val_set, BRIEF.model_copy(update={"seed": 1}), tmp_path)
-    assert (tmp_path / training.TUNED).read_bytes() != brief, "another seed gives other weights"
+    assert (tmp_path / training.TUNED_WEIGHTS_FILE).read_bytes() != brief, "another seed gives other weights"
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
@@ -124,8 +127,10 @@ def interrupt(*_):
 
 
 def test_the_images_are_hashed_once(base, train_set, val_set, tmp_path, monkeypatch):
-    asked, key = [], training.Job.key
-    monkeypatch.setattr(training.Job, "key", lambda *arguments: asked.append(arguments) or key(*arguments))
+    asked, key = [], training.TrainingRun.fingerprint
+    monkeypatch.setattr(
+        training.TrainingRun, "fingerprint", lambda *arguments: asked.append(arguments) or key(*arguments)
+    )
     train(base, train_set, val_set, BRIEF, tmp_path)
     assert len(asked) == 1
 
@@ -156,7 +161,7 @@ def test_a_damaged_checkpoint_is_not_gone_on_with(base, train_set, val_set, tmp_
     torch.save([1, 2, 3], tmp_path / "foreign")
     whole = (tmp_path / "foreign").read_bytes()
     content = {"half": b"half a checkpoint", "cut": whole[:-100], "empty": b"", "foreign": whole}[damage]
-    (tmp_path / training.CHECKPOINT).write_bytes(content)
+    (tmp_path / training.CHECKPOINT_FILE).write_bytes(content)
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
@@ -165,7 +170,7 @@ def test_a_checkpoint_whose_best_weights_are_damaged_is_not_gone_on_with(base, t
     stop = threading.Event()
     with pytest.raises(Interrupted):
         train(base, train_set, val_set, SETTINGS, tmp_path, stop=stop, on_epoch=lambda _: stop.set())
-    (tmp_path / training.BEST).write_bytes(b"")
+    (tmp_path / training.BEST_WEIGHTS_FILE).write_bytes(b"")
     steps = []
     again = train(base, train_set, val_set, SETTINGS, tmp_path, on_step=lambda done, _: steps.append(done))
     assert (steps[0], again.weights.read_bytes()) == (1, expected)
@@ -173,7 +178,7 @@ def test_a_checkpoint_whose_best_weights_are_damaged_is_not_gone_on_with(base, t
 
 @pytest.mark.skipif(not Path("/proc/self/mem").exists(), reason="this system has no file that cannot be read")
 def test_a_checkpoint_that_cannot_be_read_is_not_taken_for_a_damaged_one(base, train_set, val_set, tmp_path):
-    (tmp_path / training.CHECKPOINT).symlink_to("/proc/self/mem")  # reading its begin is an I/O error
+    (tmp_path / training.CHECKPOINT_FILE).symlink_to("/proc/self/mem")  # reading its begin is an I/O error
     with pytest.raises(OSError, match="Input/output error"):
         train(base, train_set, val_set, SETTINGS, tmp_path)
 
@@ -185,7 +190,7 @@ def test_a_checkpoint_for_which_memory_lacks_is_not_taken_for_a_damaged_one(
     def no_memory(*_, **__):
         raise error
 
-    torch.save({}, tmp_path / training.CHECKPOINT)
+    torch.save({}, tmp_path / training.CHECKPOINT_FILE)
     monkeypatch.setattr(torch, "load", no_memory)
     with pytest.raises(type(error)):
         train(base, train_set, val_set, SETTINGS, tmp_path)
@@ -199,11 +204,11 @@ def test_without_validation_images_the_last_epoch_is_kept(base, train_set, tmp_p
 
 
 def test_an_earlier_epoch_is_kept_only_where_the_later_one_is_clearly_worse():
-    assert not clearly_worse(0.8, 0.9, 18)
-    assert clearly_worse(0.5, 0.9, 18)
-    assert clearly_worse(0.87, 0.9, 2000)
-    assert not clearly_worse(0.9, 0.9, 2000)
-    assert not clearly_worse(float("nan"), 0.0, 0)
+    assert not is_significantly_worse(0.8, 0.9, 18)
+    assert is_significantly_worse(0.5, 0.9, 18)
+    assert is_significantly_worse(0.87, 0.9, 2000)
+    assert not is_significantly_worse(0.9, 0.9, 2000)
+    assert not is_significantly_worse(float("nan"), 0.0, 0)
 
 
 @pytest.mark.slow
@@ -236,7 +241,7 @@ def test_a_disk_that_the_checkpoint_fills_is_said_to_be_full(base, train_set, va
     small_disk(tmp_path / "disk", 2 * base.layout.size >> 20)  # a checkpoint has three times the weights
     with pytest.raises(DiskFull, match=r"on the disk of .*checkpoint\.pt"):
         train(base, train_set, val_set, SETTINGS, tmp_path / "disk")
-    assert [path.name for path in (tmp_path / "disk").iterdir()] == [training.BEST]
+    assert [path.name for path in (tmp_path / "disk").iterdir()] == [training.BEST_WEIGHTS_FILE]
 
 
 def test_a_disk_that_the_images_for_several_processes_fill_is_said_to_be_full(
@@ -250,12 +255,14 @@ def test_a_disk_that_the_images_for_several_processes_fill_is_said_to_be_full(
 
 
 def test_too_little_shared_memory_is_told_with_the_setting(base, train_set, val_set, tmp_path, monkeypatch):
-    said = "Error while creating shared memory segment /dev/shm/nccl-1 (size 9637), error: No space left on device (28)"
+    message = (
+        "Error while creating shared memory segment /dev/shm/nccl-1 (size 9637), error: No space left on device (28)"
+    )
 
     def full(*_, **__):
-        raise RuntimeError(said)
+        raise RuntimeError(message)
 
-    monkeypatch.setattr(trainer, "answer", full)
+    monkeypatch.setattr(trainer, "forward_logits", full)
     with pytest.raises(DataVectorError, match=r"more shared memory than /dev/shm has; .* --shm-size"):
         train(base, train_set, val_set, SETTINGS, tmp_path)
 
@@ -286,12 +293,12 @@ def test_a_gpu_that_is_not_there_is_named(base, train_set, val_set, tmp_path):
 
 @pytest.fixture
 def forked(monkeypatch):
-    """Has the processes forked."""
+    """Fork the workers instead of starting new interpreters."""
     monkeypatch.setattr(subprocess, "Popen", popen)
 
 
 @pytest.fixture
-def several():
+def two_processes():
     return SETTINGS.model_copy(update={"processes": 2})
 
 
@@ -301,11 +308,14 @@ def test_three_processes_that_were_stopped_go_on_to_the_same_bits(base, train_se
     done = train(base, train_set, val_set, settings, tmp_path / "whole", on_epoch=reports.append)
     assert [report.epoch for report in reports] == [1, 2, 3]
     assert done.history == tuple(reports)
-    assert sorted(path.name for path in done.weights.parent.iterdir()) == [training.RESULT, training.TUNED]
+    assert sorted(path.name for path in done.weights.parent.iterdir()) == [training.RESULT, training.TUNED_WEIGHTS_FILE]
     with pytest.raises(Interrupted):
         train(base, train_set, val_set, settings, tmp_path / "parts", stop=stop, on_epoch=lambda _: stop.set())
     assert "Traceback" not in capfd.readouterr().err
-    assert sorted(path.name for path in (tmp_path / "parts").iterdir()) == [training.BEST, training.CHECKPOINT]
+    assert sorted(path.name for path in (tmp_path / "parts").iterdir()) == [
+        training.BEST_WEIGHTS_FILE,
+        training.CHECKPOINT_FILE,
+    ]
     resumed = train(base, train_set, val_set, settings, tmp_path / "parts")
     assert resumed.weights.read_bytes() == done.weights.read_bytes()
     assert [report.train_loss for report in resumed.history] == [report.train_loss for report in done.history]
@@ -316,34 +326,34 @@ def test_a_checkpoint_of_an_optimiser_that_was_not_fused_goes_on_fused(base, tra
     stop = threading.Event()
     with pytest.raises(Interrupted):
         train(base, train_set, val_set, SETTINGS, tmp_path, stop=stop, on_step=lambda *_: stop.set())
-    saved = torch.load(tmp_path / training.CHECKPOINT, weights_only=True)
+    saved = torch.load(tmp_path / training.CHECKPOINT_FILE, weights_only=True)
     for group in saved["optimizer"]["param_groups"]:
         group["fused"] = None
-    torch.save(saved, tmp_path / training.CHECKPOINT)
+    torch.save(saved, tmp_path / training.CHECKPOINT_FILE)
     assert train(base, train_set, val_set, SETTINGS, tmp_path).weights.read_bytes() == expected
 
 
 @pytest.mark.slow
-def test_several_processes_that_diverge_say_so(base, train_set, val_set, tmp_path, several, forked, capfd):
+def test_several_processes_that_diverge_say_so(base, train_set, val_set, tmp_path, two_processes, forked, capfd):
     with pytest.raises(ArtifactError, match="diverged in epoch 1; lower learning_rate"):
-        train(base, train_set, val_set, several.model_copy(update={"weight_decay": 1e30}), tmp_path)
+        train(base, train_set, val_set, two_processes.model_copy(update={"weight_decay": 1e30}), tmp_path)
     assert "Traceback" not in capfd.readouterr().err
 
 
 @pytest.mark.slow
 def test_a_disk_that_the_first_of_several_processes_fills_is_said_to_be_full_and_nobody_waits_for_it(
-    base, train_set, val_set, tmp_path, several, forked, small_disk, capfd
+    base, train_set, val_set, tmp_path, two_processes, forked, small_disk, capfd
 ):
     small_disk(tmp_path / "disk", 2 * base.layout.size >> 20)
     with pytest.raises(DiskFull, match=r"on the disk of .*checkpoint\.pt"):
-        train(base, train_set, val_set, several, tmp_path / "disk")
+        train(base, train_set, val_set, two_processes, tmp_path / "disk")
     assert "Traceback" not in capfd.readouterr().err
-    assert [path.name for path in (tmp_path / "disk").iterdir()] == [training.BEST]
+    assert [path.name for path in (tmp_path / "disk").iterdir()] == [training.BEST_WEIGHTS_FILE]
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="processes are found in /proc")
-def test_one_of_several_processes_that_is_killed_ends_the_others(base, train_set, val_set, tmp_path, several):
+def test_one_of_several_processes_that_is_killed_ends_the_others(base, train_set, val_set, tmp_path, two_processes):
     def kill_the_second(_):
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
@@ -351,19 +361,26 @@ def test_one_of_several_processes_that_is_killed_ends_the_others(base, train_set
                 if str(tmp_path).encode() in command and command.endswith(b"\x001\0"):
                     os.kill(int(process.name), signal.SIGKILL)
 
-    with pytest.raises(DataVectorError, match=r"ended with exit code -9; .* go on from the last checkpoint"):
-        train(base, train_set, val_set, several.model_copy(update={"epochs": 50}), tmp_path, on_epoch=kill_the_second)
-    assert sorted(path.name for path in tmp_path.iterdir()) == [training.BEST, training.CHECKPOINT]
+    with pytest.raises(DataVectorError, match=r"ended with exit code -9; .* resume from the last checkpoint"):
+        train(
+            base,
+            train_set,
+            val_set,
+            two_processes.model_copy(update={"epochs": 50}),
+            tmp_path,
+            on_epoch=kill_the_second,
+        )
+    assert sorted(path.name for path in tmp_path.iterdir()) == [training.BEST_WEIGHTS_FILE, training.CHECKPOINT_FILE]
 
 
 @pytest.fixture(scope="module")
-def together(base, train_set, tmp_path_factory):
-    """What `tests.datavector.training.together` leaves, with three processes."""
+def worker_output(base, train_set, tmp_path_factory):
+    """The folder that three ranks of `distributed_worker` have written to."""
     folder = tmp_path_factory.mktemp("together")
     torch.save((train_set.images, train_set.labels), folder / "set.pt")
     processes = [
         start(
-            "tests.datavector.training.together", base.path, folder, str(rank),
+            "tests.datavector.training.distributed_worker", base.path, folder, str(rank),
             code=Path(__file__).parents[3], output=folder / f"{rank}.log", environment=os.environ,
         )
         for rank in range(3)
@@ -374,9 +391,9 @@ def together(base, train_set, tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(together):
+def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(worker_output):
     for rank in range(3):
-        mean, not_finite = torch.load(together / f"averages-{rank}.pt", weights_only=True)
+        mean, not_finite = torch.load(worker_output / f"averages-{rank}.pt", weights_only=True)
         assert torch.equal(mean[0], torch.full((2, 3), 1.0))
         assert torch.equal(mean[1], torch.arange(4.0).reshape(2, 2).T)
         assert not_finite[0].isinf().all()
@@ -384,9 +401,9 @@ def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(togethe
 
 
 @pytest.mark.slow
-def test_every_processs_images_change_the_weights(base, together):
+def test_every_processs_images_change_the_weights(base, worker_output):
     def trained(name):
-        with TensorFile(together / name / training.BEST, base.layout) as file:
+        with TensorFile(worker_output / name / training.BEST_WEIGHTS_FILE, base.layout) as file:
             return {spec.name: file.read(spec.name) for spec in base.layout.tensors if not is_statistic(spec.name)}
 
     usual = trained("usual")

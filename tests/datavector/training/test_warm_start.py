@@ -188,8 +188,8 @@ def test_without_images_and_classes_there_is_nothing_to_make(create, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("there", ['{"format": "datavector-base/1"}', "damaged"])
-def test_an_older_base_model_is_not_replaced(tmp_path, there):
-    (tmp_path / "base.json").write_text(there)
+@pytest.mark.parametrize("description", ['{"format": "datavector-base/1"}', "damaged"])
+def test_an_older_base_model_is_not_replaced(tmp_path, description):
+    (tmp_path / "base.json").write_text(description)
     with pytest.raises(UsageError, match="holds an older base model, or a damaged one; give another folder"):
         create_base.create(tmp_path, architecture="efficientnet_lite0")
