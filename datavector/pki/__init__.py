@@ -1,4 +1,4 @@
-"""Certificates: reading and checking them, renewing them in a running process, and issuing them.
+"""Public key infrastructure: issuing, validating and reloading X.509 certificates, and encrypted offline bundles.
 
-`agent.transport` and `aggregator.receiver` decide what the holder of a certificate may do.
+This package only authenticates. `agent.transport` and `aggregator.receiver` decide what an identity may do.
 """

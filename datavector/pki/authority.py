@@ -1,4 +1,4 @@
-"""A small certificate authority for tests, demos and small collaborations. In production, use your own."""
+"""A minimal certificate authority (CA) for tests, demos and small collaborations. In production, use your own CA."""
 
 from __future__ import annotations
 
@@ -18,92 +18,98 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from datavector.errors import CertificateError, UsageError
 from datavector.pki.certificate import (
     AGGREGATOR,
+    DEFAULT_TRUST_DOMAIN,
     HOSPITAL,
     READER,
     RELEASES,
-    TRUST_DOMAIN,
-    TRUST_DOMAIN_NAME,
+    TRUST_DOMAIN_PATTERN,
     Bearer,
     identity_of,
     load_certificates,
     load_key,
-    require_name,
     uris_of,
+    validate_name,
     write_key,
 )
-from datavector.pki.signing_request import PublicKey, requested_key
+from datavector.pki.signing_request import PublicKey, load_requested_key
 from datavector.utils.fs import atomic_write
 
-AUTHORITY_DAYS = 3650
-CERTIFICATE_DAYS = 365
-_BACKDATE = timedelta(minutes=5)  # certificates begin earlier, because the other side's clock may be slow
-_USAGE = {AGGREGATOR: ExtendedKeyUsageOID.SERVER_AUTH, RELEASES: ExtendedKeyUsageOID.CODE_SIGNING}  # others dial
+CA_VALIDITY_DAYS = 3650
+CERTIFICATE_VALIDITY_DAYS = 365
+_BACKDATE = timedelta(minutes=5)  # tolerates a peer whose clock is slow
+# Extended key usage by role. All other roles get client authentication.
+_EXTENDED_KEY_USAGE = {AGGREGATOR: ExtendedKeyUsageOID.SERVER_AUTH, RELEASES: ExtendedKeyUsageOID.CODE_SIGNING}
 
 
-def init_authority(folder: Path, *, trust_domain: str = TRUST_DOMAIN) -> Path:
-    """Makes an authority in `folder`: `ca.crt`, and `ca.key` with mode 0600 (ECDSA P-256).
+def init_authority(folder: Path, *, trust_domain: str = DEFAULT_TRUST_DOMAIN) -> Path:
+    """Create a self-signed CA in `folder`: `ca.crt`, and `ca.key` with mode 0600 (ECDSA P-256).
 
     Returns:
-        Path of the authority's certificate.
+        Path of the CA certificate.
     """
-    if not TRUST_DOMAIN_NAME.fullmatch(trust_domain):
-        raise UsageError(f"{trust_domain!r} is no trust domain", remedy="use lower-case letters, digits, dots, dashes")
+    if not TRUST_DOMAIN_PATTERN.fullmatch(trust_domain):
+        raise UsageError(
+            f"{trust_domain!r} is not a valid trust domain", remedy="use lower-case letters, digits, dots and dashes"
+        )
     if (folder / "ca.key").exists() or (folder / "ca.crt").exists():
-        raise UsageError(f"{folder} has an authority already", remedy="issue from it, or give another folder")
+        raise UsageError(f"{folder} already contains a CA", remedy="issue certificates from it, or use another folder")
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"DataVector authority of {trust_domain}")
     builder = (
-        _builder(name, key.public_key(), AUTHORITY_DAYS, issuer=name, ca=True)
+        _certificate_builder(name, key.public_key(), CA_VALIDITY_DAYS, issuer=name, ca=True)
         .add_extension(
             x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")]), critical=False
         )
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
-    return _write(folder / "ca.crt", builder.sign(key, hashes.SHA256()), key)
+    return _write_certificate(folder / "ca.crt", builder.sign(key, hashes.SHA256()), key)
 
 
-def issue_hospital(folder: Path, hospital: str, *, days: float = CERTIFICATE_DAYS) -> Path:
-    """Makes a hospital's key and certificate, for tests and demos: `<hospital>.crt`, and `.key` with mode 0600.
+def issue_hospital(folder: Path, hospital: str, *, days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
+    """Issue `<hospital>.crt` and `<hospital>.key` (mode 0600). For tests and demos: real hospitals send a request.
 
     Args:
-        days: how long the certificate is valid; negative for an expired one.
+        folder: the CA's folder, which also receives the files.
+        days: validity period; negative for an expired certificate.
+
     Returns:
         Path of the certificate.
     """
     return issue(folder, HOSPITAL, hospital, days=days)
 
 
-def issue_reader(folder: Path, reader: str, *, days: float = CERTIFICATE_DAYS) -> Path:
-    """Issues a certificate that may only read releases: `<reader>.crt`, and `.key`; otherwise as `issue_hospital`."""
+def issue_reader(folder: Path, reader: str, *, days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
+    """Issue `<reader>.crt` and `.key` for a read-only client from the CA in `folder`; return the certificate's path."""
     return issue(folder, READER, reader, days=days)
 
 
-def issue_releases(folder: Path, *, days: float = AUTHORITY_DAYS) -> Path:
-    """Issues the certificate that signs releases: `releases.crt`, and `releases.key`; otherwise as `issue_hospital`."""
+def issue_releases(folder: Path, *, days: float = CA_VALIDITY_DAYS) -> Path:
+    """Issue the release-signing `releases.crt` and `.key` from the CA in `folder`; return the certificate's path."""
     return issue(folder, RELEASES, days=days)
 
 
-def sign_request(folder: Path, request: Path, hospital: str, *, days: float = CERTIFICATE_DAYS) -> Path:
-    """Issues a certificate for the key that a hospital made itself: `<hospital>.crt`.
+def sign_request(folder: Path, request: Path, hospital: str, *, days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
+    """Issue `<hospital>.crt` for the public key in a certificate signing request (CSR).
 
     Args:
-        folder: the authority's folder.
-        request: the hospital's PKCS #10 request, in PEM. Only its key counts, not the names in it.
-        hospital: name of the hospital for which the certificate speaks.
-        days: as in `issue_hospital`.
+        folder: the CA's folder, which also receives the certificate.
+        request: the hospital's PKCS #10 request, in PEM. Only its key is used; its subject is ignored.
+        hospital: the hospital that the certificate identifies.
+        days: validity period.
 
     Returns:
         The certificate's path.
     """
-    return issue(folder, HOSPITAL, hospital, days=days, public=requested_key(request))
+    return issue(folder, HOSPITAL, hospital, days=days, public_key=load_requested_key(request))
 
 
-def issue_aggregator(folder: Path, *, server_names: Sequence[str], days: float = CERTIFICATE_DAYS) -> Path:
-    """Issues the aggregator's certificate from the authority in `folder`: `aggregator.crt`, `aggregator.key`.
+def issue_aggregator(folder: Path, *, server_names: Sequence[str], days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
+    """Issue `aggregator.crt` and `aggregator.key` from the CA in `folder`.
 
     Args:
-        server_names: DNS names and IP addresses that agents dial.
-        days: as in `issue_hospital`.
+        server_names: DNS names and IP addresses that agents connect to.
+        days: validity period.
+
     Returns:
         Path of the certificate.
     """
@@ -111,16 +117,16 @@ def issue_aggregator(folder: Path, *, server_names: Sequence[str], days: float =
 
 
 def server_names(certificate: Path) -> list[str]:
-    """The DNS names and addresses in an aggregator's certificate, for issuing the next one."""
+    """Return the DNS names and IP addresses in the aggregator's certificate, so that a renewal can keep them."""
     names = load_certificates(certificate)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     addresses = names.get_values_for_type(x509.IPAddress)
     return [*names.get_values_for_type(x509.DNSName), *(str(address) for address in addresses)]
 
 
-def require_server_names(names: Sequence[str]) -> None:
-    """Raises UsageError if one of the names is neither a DNS name nor an address."""
+def validate_server_names(names: Sequence[str]) -> None:
+    """Raise UsageError unless every name is a DNS name or an IP address."""
     for name in names:
-        _server_name(name)
+        _parse_server_name(name)
 
 
 def issue(
@@ -130,45 +136,59 @@ def issue(
     *,
     server_names: Sequence[str] = (),
     days: float,
-    public: PublicKey | None = None,
+    public_key: PublicKey | None = None,
 ) -> Path:
-    """Writes a certificate for the key `public`. Without one, makes a new key, and writes it beside the certificate."""
+    """Issue a certificate from the CA in `folder`, write it there, and return its path.
+
+    Args:
+        role: HOSPITAL, READER, AGGREGATOR or RELEASES.
+        name: name of the hospital or reader; empty for the other roles.
+        server_names: DNS names and IP addresses for the subject alternative names.
+        days: validity period.
+        public_key: the key to certify. By default a new key is generated and written next to the certificate.
+    """
     if role in (HOSPITAL, READER):
-        require_name(name, role)
-    authority, authority_key = load_certificates(folder / "ca.crt")[0], load_key(folder / "ca.key")
-    identity = Bearer(_authority_domain(folder / "ca.crt", authority), role, name)
+        validate_name(name, role)
+    authority = load_certificates(folder / "ca.crt")[0]
+    authority_key = load_key(folder / "ca.key")
+    identity = Bearer(_trust_domain(folder / "ca.crt", authority), role, name)
     stem = name or role
     path = folder / f"{stem}.crt"
-    if path.exists() and (other := identity_of(load_certificates(path)[0])).role != role:
-        raise UsageError(f"{path} is the certificate of {other.uri}", remedy="take another name")
+    if path.exists():
+        existing = identity_of(load_certificates(path)[0])
+        if existing.role != role:
+            raise UsageError(f"{path} is the certificate of {existing.uri}", remedy="choose another name")
     key = None
-    if public is None:
+    if public_key is None:
         key = ec.generate_private_key(ec.SECP256R1())
-        public = key.public_key()
-    names = [x509.UniformResourceIdentifier(identity.uri), *(_server_name(name) for name in server_names)]
+        public_key = key.public_key()
+    names = [x509.UniformResourceIdentifier(identity.uri), *(_parse_server_name(name) for name in server_names)]
     builder = (
-        _builder(_common_name(stem), public, days, issuer=authority.subject, ca=False)
-        .add_extension(x509.ExtendedKeyUsage([_USAGE.get(role, ExtendedKeyUsageOID.CLIENT_AUTH)]), critical=False)
+        _certificate_builder(_common_name(stem), public_key, days, issuer=authority.subject, ca=False)
+        .add_extension(
+            x509.ExtendedKeyUsage([_EXTENDED_KEY_USAGE.get(role, ExtendedKeyUsageOID.CLIENT_AUTH)]), critical=False
+        )
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()),  # type: ignore[arg-type]
             critical=False,
         )
     )
-    return _write(path, builder.sign(authority_key, hashes.SHA256()), key)
+    return _write_certificate(path, builder.sign(authority_key, hashes.SHA256()), key)
 
 
-def _authority_domain(path: Path, authority: x509.Certificate) -> str:
+def _trust_domain(path: Path, authority: x509.Certificate) -> str:
     for uri in uris_of(authority):
         if uri.startswith("spiffe://"):
             return urlsplit(uri).netloc
     raise CertificateError(
-        f"{path} names no trust domain", remedy="make the authority with `datavector certs init`, or issue elsewhere"
+        f"{path} has no trust domain",
+        remedy="create the CA with `datavector certs init`, or issue the certificate with the CA's own tools",
     )
 
 
-def _write(path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey | None) -> Path:
-    """Writes a certificate. Its key, if one is given, is written beside it."""
+def _write_certificate(path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey | None) -> Path:
+    """Write a certificate and, if given, its private key next to it."""
     if key is not None:
         write_key(path.with_suffix(".key"), key)
     with atomic_write(path) as file:
@@ -180,12 +200,12 @@ def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _builder(
-    subject: x509.Name, public: PublicKey, days: float, *, issuer: x509.Name, ca: bool
+def _certificate_builder(
+    subject: x509.Name, public_key: PublicKey, days: float, *, issuer: x509.Name, ca: bool
 ) -> x509.CertificateBuilder:
-    """A certificate, of an authority or not, with the extensions that every one has."""
+    """Start a CA or leaf certificate with its validity period, basic constraints and key usage."""
     now = datetime.now(UTC)
-    begin = min(now, now + timedelta(days=days)) - _BACKDATE
+    not_before = min(now, now + timedelta(days=days)) - _BACKDATE
     usage = x509.KeyUsage(
         digital_signature=not ca,
         key_cert_sign=ca,
@@ -200,9 +220,9 @@ def _builder(
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .public_key(public)
+        .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begin)
+        .not_valid_before(not_before)
         .not_valid_after(now + timedelta(days=days))
         .issuer_name(issuer)
         .add_extension(x509.BasicConstraints(ca=ca, path_length=0 if ca else None), critical=True)
@@ -210,13 +230,13 @@ def _builder(
     )
 
 
-def _server_name(name: str) -> x509.GeneralName:
+def _parse_server_name(name: str) -> x509.GeneralName:
     with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(name))
     try:
         return x509.DNSName(name)
     except ValueError as error:
         raise UsageError(
-            f"{name!r} is neither a DNS name nor an address",
-            remedy="give e.g. --server-name host.example, in its ASCII form (xn--...) where it has other letters",
+            f"{name!r} is neither a DNS name nor an IP address",
+            remedy="use a name such as --server-name host.example; write non-ASCII names in Punycode (xn--...)",
         ) from error

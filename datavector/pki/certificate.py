@@ -1,11 +1,11 @@
-"""Reads and checks certificates. Each has one URI SAN, a SPIFFE ID, which names its bearer:
+"""Loading and validation of certificates. Each has exactly one URI SAN, a SPIFFE ID, which is its identity:
 
-- `spiffe://<trust-domain>/hospital/<name>`: a hospital. The certificate is for clients only and has no DNS name, so no
-  hospital can pose as the aggregator.
-- `spiffe://<trust-domain>/reader/<name>`: a program or team that may only fetch releases.
-- `spiffe://<trust-domain>/aggregator`: the aggregator. The certificate also has the DNS names and addresses that agents
-  dial.
-- `spiffe://<trust-domain>/releases`: the signer of releases.
+- `spiffe://<trust-domain>/hospital/<name>`: a hospital. This is a client certificate without a DNS name, so a hospital
+  cannot impersonate the aggregator.
+- `spiffe://<trust-domain>/reader/<name>`: a read-only client, which may only fetch releases.
+- `spiffe://<trust-domain>/aggregator`: the aggregator. The certificate also has the DNS names and IP addresses that
+  agents connect to.
+- `spiffe://<trust-domain>/releases`: the key that signs releases.
 
 SPIFFE IDs are described at https://github.com/spiffe/spiffe/blob/main/standards/SPIFFE-ID.md.
 """
@@ -31,14 +31,18 @@ from datavector.errors import CertificateError, UsageError
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
 
-TRUST_DOMAIN = "datavector.local"
-WARN_DAYS = 14  # before a certificate ends; cert-manager renews it 30 days before
+DEFAULT_TRUST_DOMAIN = "datavector.local"
+EXPIRY_WARNING_DAYS = 14  # before a certificate expires; cert-manager renews 30 days before
 
-HOSPITAL, READER = "hospital", "reader"  # roles of many, who have names
-AGGREGATOR, RELEASES = "aggregator", "releases"  # roles of one
+# Roles with many members, each of which has a name.
+HOSPITAL = "hospital"
+READER = "reader"
+# Roles with one member.
+AGGREGATOR = "aggregator"
+RELEASES = "releases"
 
 HOSPITAL_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-TRUST_DOMAIN_NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
+TRUST_DOMAIN_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----(?:(?!-----).)*-----END [A-Z0-9 ]+-----", re.DOTALL)
 _DER_SEQUENCE = b"\x30\x82"  # the first bytes of a certificate in DER
@@ -46,7 +50,7 @@ _DER_SEQUENCE = b"\x30\x82"  # the first bytes of a certificate in DER
 
 @dataclass(frozen=True)
 class Bearer:
-    """The bearer of a certificate.
+    """The SPIFFE identity in a certificate.
 
     Attributes:
         role: HOSPITAL, READER, AGGREGATOR or RELEASES.
@@ -63,21 +67,25 @@ class Bearer:
 
     @property
     def hospital(self) -> str | None:
-        """The hospital's name; None for anybody else."""
+        """The hospital's name; None for other roles."""
         return self.name if self.role == HOSPITAL else None
 
     def __str__(self) -> str:
-        return self.hospital or {READER: f"reader {self.name}", AGGREGATOR: "the aggregator"}.get(self.role, self.role)
+        if self.hospital:
+            return self.hospital
+        if self.role == READER:
+            return f"reader {self.name}"
+        return "the aggregator" if self.role == AGGREGATOR else self.role
 
 
 @dataclass(frozen=True)
 class CertificateReport:
-    """The facts that are read from a certificate.
+    """Identity, validity period and identifiers of a certificate.
 
     Attributes:
-        serial: the number that its authority gave it, hexadecimal. Unlike a fingerprint, nobody else can change it.
+        serial: serial number, hexadecimal. The CA signs it, so unlike a fingerprint the holder cannot change it.
         fingerprint: SHA-256 of the whole certificate, 64 hexadecimal digits.
-        thumbprint: its SHA-1, 40 hexadecimal digits, which browsers and Windows show.
+        thumbprint: SHA-1 of the whole certificate, 40 hexadecimal digits, as browsers and Windows show it.
     """
 
     identity: Bearer
@@ -97,11 +105,11 @@ class CertificateReport:
 
 @dataclass(frozen=True)
 class Credentials:
-    """Certificate, key and trusted authorities of one side of mutual TLS, in PEM. They were checked together.
+    """Certificate, private key and CA bundle for mutual TLS, in PEM, validated against each other.
 
     Attributes:
-        ends: when the other side stops to accept them: the end of the certificate, or of an authority above it.
-        ending: the file with the certificate that ends first.
+        expires_at: the earliest expiry in the chain, including the CA.
+        expiring_file: the file with the certificate that expires first.
     """
 
     certificate: bytes
@@ -112,65 +120,70 @@ class Credentials:
     ending: Path
 
     def warning(self) -> str:
-        """A sentence if they end within WARN_DAYS, another one each day; else ""."""
-        if (days := days_until(self.ends)) >= WARN_DAYS:
+        """Return a warning if the chain expires within EXPIRY_WARNING_DAYS, otherwise "". The text changes daily."""
+        days = days_until(self.ends)
+        if days >= EXPIRY_WARNING_DAYS:
             return ""
-        when = (
-            f"ends in {format_count(days, 'day')}, on {minute(self.ends)}"
-            if days >= 0
-            else f"ended on {minute(self.ends)}"
-        )
-        return f"{self.ending} {when}; renew it: new files are taken without a restart"
+        if days >= 0:
+            expiry_text = f"expires in {format_count(days, 'day')}, on {minute(self.ends)}"
+        else:
+            expiry_text = f"expired on {minute(self.ends)}"
+        return f"{self.ending} {expiry_text}; renew it: new files are loaded without a restart"
 
 
-# --- Reading and checking -------------------------------------------------------------------------------------
+# --- Validation -----------------------------------------------------------------------------------------------
 
 
 def read_report(certificate: bytes) -> CertificateReport:
-    """Reads a certificate in PEM, without checking its dates or issuer."""
-    return _report(_parse_all(certificate, "the file")[0])
+    """Parse a PEM certificate without validating its dates or issuer."""
+    return _describe(_parse_certificates(certificate, "the file")[0])
 
 
 def read_credentials(certificate: Path, key: Path, ca: Path, *, now: datetime | None = None) -> Credentials:
-    """Reads the three files, and checks dates, issuer, key and identity of the certificate, as the other side will.
+    """Load certificate, key and CA bundle, and validate dates, issuer, key and identity as the TLS peer will.
 
     Raises:
-        CertificateError: a file is missing or unreadable; the certificate or its authority's has expired, or is not yet
-            valid; it was issued by another authority, or names nobody; or the key does not belong to it.
+        CertificateError: a file is missing or unreadable; the certificate or its CA is expired or not yet valid; the
+            certificate is from another CA or has no SPIFFE ID; or the key does not match.
     """
-    content = {path: _read(path) for path in (certificate, key, ca)}
-    chain, authorities = (_parse_all(content[path], path) for path in (certificate, ca))
+    pem = {path: _read_pem(path) for path in (certificate, key, ca)}
+    chain = _parse_certificates(pem[certificate], certificate)
+    authorities = _parse_certificates(pem[ca], ca)
     leaf = chain[0]
-    _require_usable(leaf, certificate, _parse_key(content[key], key), key, now or datetime.now(UTC))
-    issuers = [authority for link in chain for authority in authorities if _issued_by(link, authority)]
+    now = now or datetime.now(UTC)
+    _require_usable(leaf, certificate, _parse_key(pem[key], key), key, now)
+
+    issuers = [authority for link in chain for authority in authorities if _is_directly_issued_by(link, authority)]
     if not issuers:
         raise CertificateError(
-            f"{certificate} was issued by {leaf.issuer.rfc4514_string()!r}, which is not the authority in {ca}",
-            remedy="give the authority file that came with the certificate, or ask for a certificate of this authority",
+            f"{certificate} was issued by {leaf.issuer.rfc4514_string()!r}, which is not the CA in {ca}",
+            remedy="use the CA file that came with the certificate, or request a certificate from this CA",
         )
-    now = now or datetime.now(UTC)
-    valid = [each for each in issuers if each.not_valid_before_utc <= now < each.not_valid_after_utc]
-    # Of an old and a renewed authority the new one counts.
-    authority = max(valid or issuers, key=lambda each: each.not_valid_after_utc)
-    require_current(authority, ca, now, renewal="put the authority's new certificate there")
-    links = [(each.not_valid_after_utc, certificate) for each in chain]
-    ends, ending = min([*links, (authority.not_valid_after_utc, ca)])
-    return Credentials(content[certificate], content[key], content[ca], _report(leaf), ends, ending)
+    valid_issuers = [issuer for issuer in issuers if issuer.not_valid_before_utc <= now < issuer.not_valid_after_utc]
+    # If the bundle holds both an old and a renewed CA certificate, use the renewed one.
+    authority = max(valid_issuers or issuers, key=lambda issuer: issuer.not_valid_after_utc)
+    require_current(authority, ca, now, renewal="replace it with the CA's new certificate")
+
+    expiries = [(link.not_valid_after_utc, certificate) for link in chain]
+    expiries.append((authority.not_valid_after_utc, ca))
+    expires_at, expiring_file = min(expiries)
+    return Credentials(pem[certificate], pem[key], pem[ca], _describe(leaf), expires_at, expiring_file)
 
 
 def load_pair(certificate: Path, key: Path) -> tuple[list[x509.Certificate], ec.EllipticCurvePrivateKey]:
-    """A certificate that can be used now, with what follows it in its file, and its private key.
+    """Load a certificate chain, leaf first, and the leaf's private key. The issuer is not validated.
 
     Raises:
-        CertificateError: a file is missing or unreadable, the certificate is not valid now, or the key is another's.
+        CertificateError: a file is missing or unreadable, the leaf is not valid now, or the key does not match.
     """
-    chain, private = load_certificates(certificate), load_key(key)
-    _require_usable(chain[0], certificate, private, key, datetime.now(UTC))
-    return chain, private
+    chain = load_certificates(certificate)
+    private_key = load_key(key)
+    _require_usable(chain[0], certificate, private_key, key, datetime.now(UTC))
+    return chain, private_key
 
 
-def expiry(certificate: Path) -> float:
-    """The expiry of the certificate in a file, in Unix time; NaN if no certificate can be read."""
+def expiry_timestamp(certificate: Path) -> float:
+    """Return the expiry of a certificate file in Unix time, or NaN if the file is unreadable."""
     try:
         return load_certificates(certificate)[0].not_valid_after_utc.timestamp()
     except CertificateError:
@@ -178,28 +191,32 @@ def expiry(certificate: Path) -> float:
 
 
 def _require_usable(
-    leaf: x509.Certificate, certificate: Path, private: ec.EllipticCurvePrivateKey, key: Path, now: datetime
+    leaf: x509.Certificate, certificate: Path, private_key: ec.EllipticCurvePrivateKey, key: Path, now: datetime
 ) -> None:
-    require_current(leaf, certificate, now, renewal="put a new certificate there, which the aggregation site issues")
-    if private.public_key() != leaf.public_key():
-        raise CertificateError(f"{key} is not the key of {certificate}", remedy="give the key that belongs to it")
+    require_current(leaf, certificate, now, renewal="replace it with a new certificate from the aggregator's team")
+    if private_key.public_key() != leaf.public_key():
+        raise CertificateError(f"{key} is not the key of {certificate}", remedy="use the matching private key")
 
 
 def require_current(leaf: x509.Certificate, name: Path | str, now: datetime, *, renewal: str) -> None:
-    """Raises CertificateError if a certificate is not valid `now`. The error has all times, as the clock may be wrong.
+    """Raise CertificateError unless a certificate is valid at `now`.
+
+    The error shows both bounds and the current time, because the local clock may be the fault.
 
     Args:
-        renewal: what to do about an expired certificate.
+        name: what the error calls the certificate.
+        renewal: the remedy for an expired certificate.
     """
-    begins, ends = leaf.not_valid_before_utc, leaf.not_valid_after_utc
-    if now < begins:
+    not_before = leaf.not_valid_before_utc
+    not_after = leaf.not_valid_after_utc
+    if now < not_before:
         raise CertificateError(
-            f"{name} is valid only from {minute(begins)} on, until {minute(ends)}",
+            f"{name} is valid only from {minute(not_before)} until {minute(not_after)}",
             remedy=f"set this machine's clock, if {minute(now)} is wrong, or wait",
         )
-    if now >= ends:
+    if now >= not_after:
         raise CertificateError(
-            f"{name} expired on {minute(ends)}, and was valid from {minute(begins)} on",
+            f"{name} expired on {minute(not_after)}, and was valid from {minute(not_before)}",
             remedy=f"{renewal}; or set this machine's clock, if {minute(now)} is wrong",
         )
 
@@ -209,42 +226,47 @@ def days_until(time: datetime) -> int:
 
 
 def minute(time: datetime) -> str:
-    """A time in UTC for messages: 2026-12-22 04:09Z."""
+    """Format a UTC time for messages: 2026-12-22 04:09Z."""
     return f"{time:%Y-%m-%d %H:%M}Z"
 
 
-def require_name(name: str, role: str = HOSPITAL) -> None:
-    """Raises UsageError for a name that a certificate or a file beside `ca.crt` cannot have."""
+def validate_name(name: str, role: str = HOSPITAL) -> None:
+    """Raise UsageError unless `name` is a DNS label that does not collide with a file of the CA's folder."""
     if not HOSPITAL_NAME.fullmatch(name) or name in ("ca", AGGREGATOR, RELEASES):
         raise UsageError(
-            f"{name!r} is no {role}'s name", remedy="use up to 63 lower-case letters, digits and inner dashes"
+            f"{name!r} is not a valid {role} name", remedy="use up to 63 lower-case letters, digits and inner dashes"
         )
 
 
-def _report(leaf: x509.Certificate) -> CertificateReport:
-    fingerprint, thumbprint = (leaf.fingerprint(kind).hex() for kind in (hashes.SHA256(), hashes.SHA1()))  # noqa: S303
-    dates = leaf.not_valid_before_utc, leaf.not_valid_after_utc
-    return CertificateReport(identity_of(leaf), *dates, f"{leaf.serial_number:x}", fingerprint, thumbprint)
+def _describe(leaf: x509.Certificate) -> CertificateReport:
+    return CertificateReport(
+        identity=identity_of(leaf),
+        not_before=leaf.not_valid_before_utc,
+        not_after=leaf.not_valid_after_utc,
+        serial=f"{leaf.serial_number:x}",
+        fingerprint=leaf.fingerprint(hashes.SHA256()).hex(),
+        thumbprint=leaf.fingerprint(hashes.SHA1()).hex(),  # noqa: S303
+    )
 
 
 def identity_of(leaf: x509.Certificate) -> Bearer:
-    """The bearer of a certificate.
+    """Parse the SPIFFE ID of a certificate.
 
     Raises:
-        CertificateError: the certificate does not have exactly one SPIFFE ID, of a known role.
+        CertificateError: the certificate does not have exactly one SPIFFE ID with a known role.
     """
     uris = uris_of(leaf)
     if len(uris) == 1:
         uri = urlsplit(uris[0])
         role, _, name = uri.path.removeprefix("/").partition("/")
-        if uri.scheme == "spiffe" and TRUST_DOMAIN_NAME.fullmatch(uri.netloc) and not uri.query and not uri.fragment:
+        if uri.scheme == "spiffe" and TRUST_DOMAIN_PATTERN.fullmatch(uri.netloc) and not uri.query and not uri.fragment:
             if role in (HOSPITAL, READER) and HOSPITAL_NAME.fullmatch(name):
                 return Bearer(uri.netloc, role, name)
             if uri.path in (f"/{AGGREGATOR}", f"/{RELEASES}"):
                 return Bearer(uri.netloc, role)
     raise CertificateError(
-        f"the certificate names {uris or 'nobody'} in its URI SAN",
-        remedy="use one with exactly one URI, spiffe://<trust-domain>/hospital/<name>",
+        f"the certificate has {uris or 'no identity'} in its URI SAN",
+        remedy="use a certificate with exactly one URI, spiffe://<trust-domain>/hospital/<name>",
     )
 
 
@@ -256,7 +278,7 @@ def uris_of(certificate: x509.Certificate) -> list[str]:
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def _issued_by(leaf: x509.Certificate, authority: x509.Certificate) -> bool:
+def _is_directly_issued_by(leaf: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
@@ -268,38 +290,38 @@ def _issued_by(leaf: x509.Certificate, authority: x509.Certificate) -> bool:
 
 
 def load_certificates(path: Path) -> list[x509.Certificate]:
-    return _parse_all(_read(path), path)
+    return _parse_certificates(_read_pem(path), path)
 
 
 def load_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    return _parse_key(_read(path), path)
+    return _parse_key(_read_pem(path), path)
 
 
 def write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
-    """Writes a private key that only its owner may read (mode 0600)."""
+    """Write an unencrypted private key with mode 0600."""
     with atomic_write(path, mode=0o600) as file:
         file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
-def _parse_all(content: bytes, name: Path | str) -> list[x509.Certificate]:
+def _parse_certificates(content: bytes, name: Path | str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(content)
     except ValueError as error:
-        raise _unreadable(name, "certificate") from error
+        raise _unreadable_error(name, "certificate") from error
 
 
 def _parse_key(content: bytes, path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(content, password=None)
     except (ValueError, TypeError) as error:
-        raise _unreadable(path, "private key") from error
-    return key  # type: ignore[return-value]  # keys of other authorities may be RSA or Ed25519, which also work
+        raise _unreadable_error(path, "private key") from error
+    return key  # type: ignore[return-value]  # keys from other CAs may be RSA or Ed25519, which also work
 
 
-def _plain_pem(content: bytes) -> bytes:
-    """The PEM blocks of a file, in the one form that every TLS library reads.
+def _normalize_pem(content: bytes) -> bytes:
+    """Extract the PEM blocks of a file, in a form that every TLS library accepts.
 
-    Tools put text around the blocks (RFC 7468, section 2), save them in UTF-16, or export a certificate as DER.
+    Some tools add text around the blocks (RFC 7468, section 2), save them as UTF-16, or export DER.
     """
     if content.startswith(_DER_SEQUENCE):
         return ssl.DER_cert_to_PEM_cert(content).encode()
@@ -308,14 +330,14 @@ def _plain_pem(content: bytes) -> bytes:
     return b"".join(line.strip() + b"\n" for block in _PEM_BLOCK.findall(content) for line in block.splitlines())
 
 
-def _read(path: Path) -> bytes:
+def _read_pem(path: Path) -> bytes:
     try:
-        return _plain_pem(path.read_bytes())
+        return _normalize_pem(path.read_bytes())
     except OSError as error:
         raise CertificateError(
             f"{path} cannot be read ({error.strerror})", remedy="check the path and the file's permissions"
         ) from error
 
 
-def _unreadable(name: Path | str, kind: str) -> CertificateError:
-    return CertificateError(f"{name} holds no readable {kind}", remedy="give a PEM file, without a passphrase")
+def _unreadable_error(name: Path | str, kind: str) -> CertificateError:
+    return CertificateError(f"{name} holds no readable {kind}", remedy="use a PEM file without a passphrase")

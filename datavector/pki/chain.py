@@ -1,4 +1,4 @@
-"""Whether an authority has issued a certificate, itself or through others between them."""
+"""Certificate path validation: whether a certificate chains up to a CA."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from cryptography.x509.verification import Criticality, ExtensionPolicy, Policy,
 
 
 def is_issued(chain: Sequence[x509.Certificate], authority: x509.Certificate, time: datetime) -> bool:
-    """True if the authority vouches for the first certificate of a chain, as of a time.
+    """Return whether `chain[0]` was issued by `authority`, directly or through intermediate CAs, and valid at `time`.
 
     Args:
-        chain: the certificate, and any others that may lie between it and the authority. Whose they are proves nothing.
+        chain: the leaf certificate, followed by untrusted candidates for intermediates.
     """
-    anything = ExtensionPolicy.permit_all()
-    issuers = anything.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, _require_authority)
+    any_extensions = ExtensionPolicy.permit_all()
+    ca_policy = any_extensions.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, _require_ca)
     policy = PolicyBuilder().store(Store([authority])).time(time)
-    verifier = policy.extension_policies(ca_policy=issuers, ee_policy=anything).build_client_verifier()
+    verifier = policy.extension_policies(ca_policy=ca_policy, ee_policy=any_extensions).build_client_verifier()
     try:
         verifier.verify(chain[0], list(chain[1:]))
     except VerificationError:
@@ -26,6 +26,6 @@ def is_issued(chain: Sequence[x509.Certificate], authority: x509.Certificate, ti
     return True
 
 
-def _require_authority(_policy: Policy, _certificate: x509.Certificate, constraints: x509.BasicConstraints) -> None:
+def _require_ca(_policy: Policy, _certificate: x509.Certificate, constraints: x509.BasicConstraints) -> None:
     if not constraints.ca:
-        raise ValueError("it may not issue certificates")
+        raise ValueError("the issuer is not a CA")

@@ -24,14 +24,14 @@ _IMAGE = re.compile(
 
 @dataclass(frozen=True)
 class AgentValues:
-    """Values of the agent's chart. Empty ones are left to the chart's defaults.
+    """Values for the agent's Helm chart. Empty fields keep the chart's defaults.
 
     Attributes:
         address: the aggregator's host:port.
         image: the agent's image, as REPOSITORY[:TAG][@DIGEST].
 
     Raises:
-        UsageError: the chart would refuse one of them.
+        UsageError: the chart would reject a value.
     """
 
     hospital: str
@@ -51,10 +51,10 @@ class AgentValues:
             ("--policy", self.policy, _POLICY, "brain-mri"),
         ):
             if value and not pattern.fullmatch(value):
-                raise UsageError(f"{option} {value!r} has the wrong form", remedy=f"write it like {example}")
+                raise UsageError(f"{option} {value!r} is malformed", remedy=f"write it like {example}")
 
     def as_yaml(self) -> str:
-        """The values file. It is written as JSON values, because `certs` also runs where PyYAML is not installed."""
+        """Render the values file. Values use JSON syntax, because `certs` must also run without PyYAML."""
         image = _IMAGE.fullmatch(self.image)
         values = {
             "aggregator": self.address,
@@ -68,9 +68,9 @@ class AgentValues:
 
 
 def default_address(server_names: Sequence[str]) -> str:
-    """The address that hospitals most likely dial, given the names in the aggregator's certificate; empty without any.
+    """Guess the address that hospitals connect to from the aggregator's server names; empty if there are none.
 
-    A public name is preferred to that of a Service, and that to loopback.
+    Public names are preferred, then Kubernetes Service names, then loopback.
     """
     if not server_names:
         return ""

@@ -1,4 +1,4 @@
-"""Writes a certificate as a Kubernetes Secret, as cert-manager does."""
+"""Rendering of certificates as Kubernetes TLS Secrets, in cert-manager's layout."""
 
 from __future__ import annotations
 
@@ -15,55 +15,61 @@ Manifest = dict[str, Any]
 
 
 def tls_secret(
-    folder: Path, role: str, bearer: str = "", *, name: str | None = None, namespace: str | None = None
+    folder: Path, role: str, subject: str = "", *, name: str | None = None, namespace: str | None = None
 ) -> Manifest:
-    """A Secret of the type kubernetes.io/tls with ca.crt, tls.crt and tls.key. It holds the private key.
+    """Build a Secret of type kubernetes.io/tls with ca.crt, tls.crt and tls.key. It contains the private key.
 
     Args:
-        folder: with the three files, named as `datavector certs` names them.
-        role, bearer: role and name in the certificate, as in `Identity`: `"hospital", "north"`, or `"aggregator"`.
-        name: name of the Secret; by default `north-tls`, `aggregator-tls` or `releases-tls`.
-        namespace: namespace of the Secret; by default none is named.
+        folder: contains certificate, key and CA, named as `datavector certs` names them.
+        role: the role that the certificate must have, such as "hospital" or "aggregator".
+        subject: the hospital or reader that it must identify, such as "north"; empty for the other roles.
+        name: name of the Secret; by default `<subject>-tls`, or `<role>-tls` without a subject.
+        namespace: namespace of the Secret; omitted by default.
     """
-    stem = bearer or role
-    certificate, key, ca = folder / f"{stem}.crt", folder / f"{stem}.key", folder / "ca.crt"
-    if absent := next((path for path in (key, certificate, ca) if not path.is_file()), None):
-        raise UsageError(f"{absent} is not there", remedy=_way_to(absent, role, bearer))
+    stem = subject or role
+    certificate = folder / f"{stem}.crt"
+    key = folder / f"{stem}.key"
+    ca = folder / "ca.crt"
+    for path in (key, certificate, ca):
+        if not path.is_file():
+            raise UsageError(f"{path} does not exist", remedy=_missing_file_remedy(path, role, subject))
     credentials = read_credentials(certificate, key, ca)
     identity = credentials.report.identity
-    if (identity.role, identity.name) != (role, bearer):
+    if (identity.role, identity.name) != (role, subject):
         raise WrongHospital(certificate=str(identity), claimed=stem)
-    metadata = {"name": name or f"{stem}-tls"} | ({"namespace": namespace} if namespace else {})
+    metadata = {"name": name or f"{stem}-tls"}
+    if namespace:
+        metadata["namespace"] = namespace
     files = {"ca.crt": credentials.ca, "tls.crt": credentials.certificate, "tls.key": credentials.key}
     return {
         "apiVersion": "v1",
         "kind": "Secret",
         "type": "kubernetes.io/tls",
         "metadata": metadata,
-        "data": {name: b64encode(file).decode() for name, file in files.items()},
+        "data": {file_name: b64encode(content).decode() for file_name, content in files.items()},
     }
 
 
 def restricted_namespace(name: str) -> Manifest:
-    """A Namespace that enforces the Pod Security Standard `restricted`, which all Pods of the charts meet."""
+    """Build a Namespace that enforces the Pod Security Standard `restricted`, which the charts' Pods meet."""
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
     return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
 
 
 def as_json(manifests: Sequence[Manifest]) -> str:
-    """One object as it is, several as a List, which kubectl applies in order."""
+    """Serialise one manifest as it is, or several as a List, which kubectl applies in order."""
     document = manifests[0] if len(manifests) == 1 else {"apiVersion": "v1", "kind": "List", "items": manifests}
     return json.dumps(document, indent=2)
 
 
-def _way_to(absent: Path, role: str, bearer: str) -> str:
-    """The remedy for a missing file."""
-    if role == HOSPITAL and absent.suffix == ".key":
-        return f"make it first: datavector certs request --hospital {bearer} --output {absent.parent}"
+def _missing_file_remedy(missing: Path, role: str, subject: str) -> str:
+    """Explain how to obtain a missing certificate or key file."""
+    if role == HOSPITAL and missing.suffix == ".key":
+        return f"create it first: datavector certs request --hospital {subject} --output {missing.parent}"
     if role == HOSPITAL:
-        return f"put it there: the aggregation site sends it, once it has {bearer}.csr"
-    if (absent.parent / "ca.key").exists():
-        return f"make it first: datavector certs issue --authority {absent.parent} --{role} {bearer}".rstrip()
+        return f"copy it there: the aggregator's team sends it in reply to {subject}.csr"
+    if (missing.parent / "ca.key").exists():
+        return f"create it first: datavector certs issue --authority {missing.parent} --{role} {subject}".rstrip()
     if role == READER:
-        return "put it there: the aggregation site makes and sends it"
-    return f"make it first: datavector certs init --output {absent.parent} --server-name HOST"
+        return "copy it there: the aggregator's team issues and sends it"
+    return f"create it first: datavector certs init --output {missing.parent} --server-name HOST"

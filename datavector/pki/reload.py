@@ -1,4 +1,4 @@
-"""Uses renewed certificate files without a restart, such as those of a mounted Kubernetes Secret."""
+"""Hot reloading of renewed certificate files, such as those of a mounted Kubernetes Secret."""
 
 from __future__ import annotations
 
@@ -10,58 +10,60 @@ from pathlib import Path
 from datavector.errors import DataVectorError
 from datavector.pki.certificate import CertificateReport, Credentials, read_credentials
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Renewable:
-    """The credentials in three files, which may change. They must be usable at first. Threads may share an object.
+    """TLS credentials that follow changes to their files. Thread-safe. The initial files must be valid.
 
     Args:
-        demand: called with each new certificate; raises an error if it is a wrong one, such as another hospital's.
+        validate: called with each new certificate; raises DataVectorError to reject it, e.g. for another hospital.
+
     Attributes:
-        current: the newest credentials that could be used.
+        current: the most recent valid credentials.
     """
 
     def __init__(self, certificate: Path, key: Path, ca: Path, demand: Callable[[CertificateReport], None]) -> None:
         self._paths = (certificate, key, ca)
-        self._demand = demand
+        self._validate = demand
         self._lock = threading.Lock()
-        self._seen = self._look()
-        self._refused = ""  # the error for which the newest files are not used
-        self.current = self._read()
+        self._file_stamps = self._stat_files()
+        self._last_error = ""  # why the files on disk are rejected; empty if they are in use
+        self.current = self._load()
 
     def renew(self) -> bool:
-        """Reads the files again if they have changed. If they cannot be used, logs why and keeps the old credentials.
+        """Reload the files if they have changed. If they are invalid, log why and keep the previous credentials.
 
         Returns:
-            True if `current` is new.
+            True if `current` was replaced.
         """
         with self._lock:
-            found = self._look()
-            if found == self._seen and not self._refused:
+            stamps = self._stat_files()
+            if stamps == self._file_stamps and not self._last_error:
                 return False
-            self._seen = found  # set before the files are read, so that a change while reading is noticed next time
+            self._file_stamps = stamps  # set before reading, so that a change during the read is noticed next time
             try:
-                self.current = self._read()
+                self.current = self._load()
             except DataVectorError as error:
-                if error.message != self._refused:  # log once, but try each time: the certificate may not be valid yet
-                    self._refused = error.message  # the remedy may have the time
-                    log.error("renewed certificate files are not used, those before them stay in use: %s", error)
+                # Log once, but retry on every call: the certificate may not be valid yet.
+                if error.message != self._last_error:
+                    self._last_error = error.message  # without the remedy, which may contain the current time
+                    logger.error("renewed certificate files are not used, the previous ones stay in use: %s", error)
                 return False
-            self._refused = ""
+            self._last_error = ""
             return True
 
-    def _read(self) -> Credentials:
+    def _load(self) -> Credentials:
         credentials = read_credentials(*self._paths)
-        self._demand(credentials.report)
+        self._validate(credentials.report)
         return credentials
 
-    def _look(self) -> tuple[tuple[int, int, int] | None, ...]:
-        return tuple(_state(path) for path in self._paths)
+    def _stat_files(self) -> tuple[tuple[int, int, int] | None, ...]:
+        return tuple(_file_stamp(path) for path in self._paths)
 
 
-def _state(path: Path) -> tuple[int, int, int] | None:
-    """Time, size and inode of a file: one differs if the file, or a symbolic link on its path, has changed."""
+def _file_stamp(path: Path) -> tuple[int, int, int] | None:
+    """Return mtime, size and inode, one of which changes with the file or with a symlink on its path."""
     try:
         status = path.stat()
     except OSError:

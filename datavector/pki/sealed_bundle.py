@@ -1,8 +1,11 @@
-"""Letters: what one side signs, and seals for the other. Whoever carries one can neither read nor change it.
+"""The file format of offline bundles (`*.letter`): signed by the sender and encrypted for the recipient.
 
-a line of JSON    who wrote the letter, its number, and the keys for which it and its answer are sealed
-parts             each after its length, sealed with HPKE (RFC 9180)
-a length of 0     and the signature of all that comes before
+A relay that carries a bundle can neither read nor modify its parts. The layout is:
+
+    header       one line of JSON: sender's certificate, sequence number, recipient's key digest, key for the reply
+    parts        each a 4-byte big-endian length, then the part encrypted with HPKE (RFC 9180)
+    terminator   a length of 0
+    signature    over the SHA-256 of everything above
 """
 
 from __future__ import annotations
@@ -39,17 +42,19 @@ from datavector.pki.chain import is_issued
 
 FORMAT = "datavector-letter/1"
 SUITE = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
-LENGTH = 4  # bytes of a part's length
-MOST_HEAD, MOST_PART, MOST_SIGNATURE = 1 << 16, 2 << 20, 1 << 12  # bytes
-MOST_PARTS = 10_000
-MOST_CERTIFICATE = 1 << 18  # bytes of a chain with its description as text
-DAMAGED = "the letter was changed or cut short on its way"
-COPY = "copy it again from where it was written"
+LENGTH_PREFIX_BYTES = 4
+MAX_HEADER_BYTES = 1 << 16
+MAX_PART_BYTES = 2 << 20
+MAX_SIGNATURE_BYTES = 1 << 12
+MAX_PARTS = 10_000
+MAX_CERTIFICATE_FILE_BYTES = 1 << 18  # enough for a chain with its text dump
+DAMAGED_MESSAGE = "the bundle was modified or truncated in transit"
+RECOPY_REMEDY = "copy it again from where it was written"
 
 
 @dataclass(frozen=True)
 class Envelope:
-    """What the first line of a letter claims, before its signature is verified. Attributes are as in `Letter`."""
+    """The unverified header of a bundle: its claimed sender, sequence number and recipient's key digest."""
 
     path: Path
     bearer: Bearer
@@ -59,14 +64,17 @@ class Envelope:
 
 @dataclass(frozen=True)
 class Letter:
-    """A letter whose signature is good, by somebody whom the authority knows.
+    """An offline bundle with a valid signature from a sender that the CA has certified.
 
     Attributes:
-        certificate: of who wrote it, in PEM.
-        number: higher in each later letter of the same writer; 0 if there is no letter, but only a certificate.
-        answers: the number of the letter that the writer had from the reader last; 0 if there was none.
-        reply_to: the key for which an answer is sealed.
-        sealed_for: the digest of the key that opens it; "" if the writer knew none, and there are no parts.
+        certificate: the sender's certificate, in PEM.
+        sender: the identity in that certificate.
+        sequence: increases with each bundle of a sender; 0 if a bare certificate stands in for the first bundle.
+        reply_to: the public key for which a reply must be encrypted.
+        acknowledged: sequence number of the last bundle that the sender received from the recipient; 0 for none.
+        recipient_key_digest: digest of the key that the parts are encrypted for; "" if the sender knew no key, in
+            which case there are no parts.
+        parts_offset: byte offset of the first part in the file.
     """
 
     path: Path
@@ -82,18 +90,20 @@ class Letter:
         return self.sealed_for == digest_of(key.public_key())
 
     def parts(self, key: ec.EllipticCurvePrivateKey) -> Iterator[bytes]:
-        """The parts, one after the other.
+        """Decrypt and yield the parts in order.
 
         Raises:
-            ArtifactError: somebody else has sealed them, or for another key.
+            ArtifactError: a part was encrypted by another sender, or for another key.
         """
         with self.path.open("rb") as file:
             file.seek(self.begin)
-            for sealed in _sealed(file):
+            for ciphertext in _read_encrypted_parts(file):
                 try:
-                    yield SUITE.decrypt(sealed, key, info=_bound_to(self.certificate))
+                    yield SUITE.decrypt(ciphertext, key, info=_hpke_info(self.certificate))
                 except (InvalidTag, ValueError) as error:
-                    raise ArtifactError("the letter is sealed for somebody else", remedy=COPY) from error
+                    raise ArtifactError(
+                        "the bundle is encrypted for another recipient", remedy=RECOPY_REMEDY
+                    ) from error
 
 
 @contextmanager
@@ -107,125 +117,129 @@ def write_letter(
     to: ec.EllipticCurvePublicKey | None,
     reply_to: ec.EllipticCurvePublicKey,
 ) -> Iterator[Callable[[bytes], None]]:
-    """Writes a letter, of which the block adds the parts. Without `to` there can be none.
+    """Write a bundle. Yields a function that appends one part; the signature is written when the block ends.
 
     Args:
-        certificate, key: PEM files of who writes it.
-        number: as `next_number` gives it.
-        answers: as `Letter` has it.
+        certificate, key: the sender's PEM files.
+        sequence: this bundle's number, from `next_sequence_number`.
+        acknowledged: sequence number of the last bundle received from the recipient; 0 for none.
+        recipient_key: the public key to encrypt for. With None, no parts may be added.
+        reply_to: the public key for which the recipient must encrypt its reply.
     """
-    (leaf, *others), private = load_pair(certificate, key)
-    pem = leaf.public_bytes(Encoding.PEM)
+    chain, private_key = load_pair(certificate, key)
+    pem = chain[0].public_bytes(Encoding.PEM)
     digest = hashlib.sha256()
 
     def write(data: bytes) -> None:
         digest.update(data)
         file.write(data)
 
-    def add(part: bytes) -> None:
+    def add_part(part: bytes) -> None:
         assert to is not None  # noqa: S101
-        sealed = SUITE.encrypt(part, to, info=_bound_to(pem))
-        write(len(sealed).to_bytes(LENGTH, "big") + sealed)
+        ciphertext = SUITE.encrypt(part, to, info=_hpke_info(pem))
+        write(len(ciphertext).to_bytes(LENGTH_PREFIX_BYTES, "big") + ciphertext)
 
-    head = {
+    header = {
         "format": FORMAT,
         "number": number,
         "answers": answers,
-        "from": [each.public_bytes(Encoding.PEM).decode() for each in (leaf, *others)],
+        "from": [link.public_bytes(Encoding.PEM).decode() for link in chain],
         "sealed_for": digest_of(to) if to else "",
         "reply_to": pack_key(reply_to),
     }
-    write(json.dumps(head).encode() + b"\n")
-    yield add
-    write(bytes(LENGTH))
-    file.write(private.sign(digest.digest(), *_scheme(private.public_key())))
+    write(json.dumps(header).encode() + b"\n")
+    yield add_part
+    write(bytes(LENGTH_PREFIX_BYTES))
+    file.write(private_key.sign(digest.digest(), *_signature_arguments(private_key.public_key())))
 
 
 def read_letter(path: Path, ca: Path) -> Letter:
-    """Checks who wrote a letter, and that nobody changed it.
+    """Verify the signature and the sender of a bundle. The parts are not decrypted.
 
     Args:
-        ca: PEM file of the authorities that are trusted.
+        ca: PEM file of the trusted CAs.
+
     Raises:
-        ArtifactError: it was changed or cut short.
-        CertificateError: it is by somebody whom no authority knows now.
+        ArtifactError: the bundle was modified or truncated.
+        CertificateError: the sender's certificate is not valid now, or not from a trusted CA.
     """
-    head, begin = _read_head(path)
+    header, parts_offset = _read_header(path)
     digest = hashlib.sha256()
     try:
         with path.open("rb") as file:
-            digest.update(file.read(begin))
-            for sealed in _sealed(file):
-                digest.update(len(sealed).to_bytes(LENGTH, "big") + sealed)
-            digest.update(bytes(LENGTH))
-            signature = file.read(MOST_SIGNATURE)
-        chain = x509.load_pem_x509_certificates("".join(head["from"]).encode())
-        public: Any = chain[0].public_key()
-        public.verify(signature, digest.digest(), *_scheme(public))
-        letter = Letter(
+            digest.update(file.read(parts_offset))
+            for ciphertext in _read_encrypted_parts(file):
+                digest.update(len(ciphertext).to_bytes(LENGTH_PREFIX_BYTES, "big") + ciphertext)
+            digest.update(bytes(LENGTH_PREFIX_BYTES))
+            signature = file.read(MAX_SIGNATURE_BYTES)
+        chain = x509.load_pem_x509_certificates("".join(header["from"]).encode())
+        public_key: Any = chain[0].public_key()
+        public_key.verify(signature, digest.digest(), *_signature_arguments(public_key))
+        bundle = Letter(
             path,
             chain[0].public_bytes(Encoding.PEM),
-            _require_known(chain, ca),
-            int(head["number"]),
-            unpack_key(head["reply_to"]),
-            int(head["answers"]),
-            str(head["sealed_for"]),
-            begin,
+            _verify_sender(chain, ca),
+            int(header["number"]),
+            unpack_key(header["reply_to"]),
+            int(header["answers"]),
+            str(header["sealed_for"]),
+            parts_offset,
         )
     except (ValueError, KeyError, TypeError, InvalidSignature) as error:
-        raise ArtifactError(DAMAGED, remedy=COPY) from error
-    return letter
+        raise ArtifactError(DAMAGED_MESSAGE, remedy=RECOPY_REMEDY) from error
+    return bundle
 
 
 def read_as_letter(path: Path, ca: Path) -> Letter:
-    """A hospital's certificate in place of its first letter. Its own key opens the answer.
+    """Treat a hospital's certificate as its first, empty bundle. The reply is encrypted for the certificate's key.
 
     Raises:
-        CertificateError: no authority knows it now, or its key can open nothing.
+        CertificateError: the certificate is not valid now, is not from a trusted CA, or has no P-256 key.
     """
     chain = load_certificates(path)
-    bearer, public = _require_known(chain, ca), chain[0].public_key()
-    if not isinstance(public, ec.EllipticCurvePublicKey) or not isinstance(public.curve, ec.SECP256R1):
+    sender = _verify_sender(chain, ca)
+    public_key = chain[0].public_key()
+    if not isinstance(public_key, ec.EllipticCurvePublicKey) or not isinstance(public_key.curve, ec.SECP256R1):
         raise CertificateError(
-            "nothing can be sealed for this certificate, as its key is not of the kind P-256",
-            remedy="let the hospital write first: `datavector agent --once` with `post`",
+            "no bundle can be encrypted for this certificate, because it has no P-256 key",
+            remedy="have the hospital write the first bundle: `datavector agent --once` in offline mode",
         )
-    return Letter(path, chain[0].public_bytes(Encoding.PEM), bearer, 0, public)
+    return Letter(path, chain[0].public_bytes(Encoding.PEM), sender, 0, public_key)
 
 
 def read_envelope(path: Path) -> Envelope:
-    """Read the first line of a letter, and verify nothing.
+    """Parse the header of a bundle without verifying it.
 
     Raises:
-        ArtifactError: the file does not begin like a letter.
+        ArtifactError: the file has no valid header.
     """
-    head, _ = _read_head(path)
+    header, _ = _read_header(path)
     try:
-        writer = x509.load_pem_x509_certificate(head["from"][0].encode())
-        return Envelope(path, identity_of(writer), int(head["number"]), str(head["sealed_for"]))
+        certificate = x509.load_pem_x509_certificate(header["from"][0].encode())
+        return Envelope(path, identity_of(certificate), int(header["number"]), str(header["sealed_for"]))
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, CertificateError) as error:
-        raise ArtifactError(DAMAGED, remedy=COPY) from error
+        raise ArtifactError(DAMAGED_MESSAGE, remedy=RECOPY_REMEDY) from error
 
 
 def certificates_in(path: Path) -> list[x509.Certificate]:
-    """The certificates of a file that may stand in for a first letter; none for a letter, or any other file."""
-    if path.stat().st_size > MOST_CERTIFICATE:
+    """Load the certificates of a file that may stand in for a first bundle; empty for a bundle or any other file."""
+    if path.stat().st_size > MAX_CERTIFICATE_FILE_BYTES:
         return []
     try:
         return load_certificates(path)
-    except CertificateError:  # also of a letter, whose certificates are escaped as JSON
+    except CertificateError:  # also raised for a bundle, whose certificates are JSON-escaped
         return []
 
 
 def next_number(last: int) -> int:
-    """The number of the next letter: the time, which goes on where all is lost, but always more than the `last` one."""
+    """Return the next sequence number: the Unix time, so that it still increases after state is lost, or `last + 1`."""
     return max(last + 1, int(time.time()))
 
 
 def own_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """The key that opens letters to this side, which is made when first needed.
+    """Load the key that decrypts incoming bundles, creating it on first use.
 
-    Unlike the certificate's, it stays the same while letters travel.
+    It is separate from the TLS key, which may be renewed while bundles are in transit.
     """
     if not path.is_file():
         write_key(path, ec.generate_private_key(ec.SECP256R1()))
@@ -243,61 +257,66 @@ def pack_key(key: ec.EllipticCurvePublicKey) -> str:
 def unpack_key(text: str) -> ec.EllipticCurvePublicKey:
     key = serialization.load_der_public_key(b64decode(text))
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise ValueError("it is no key of the kind P-256")
+        raise ValueError("not a P-256 key")
     return key
 
 
-def _read_head(path: Path) -> tuple[dict[str, Any], int]:
-    """The first line, and where it ends."""
+def _read_header(path: Path) -> tuple[dict[str, Any], int]:
+    """Return the parsed header and its length in bytes."""
     try:
         with path.open("rb") as file:
-            line = file.readline(MOST_HEAD)
-        head = json.loads(line)
-        found = head["format"]
+            line = file.readline(MAX_HEADER_BYTES)
+        header = json.loads(line)
+        file_format = header["format"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ArtifactError(DAMAGED, remedy=COPY) from error
-    if found != FORMAT:
-        raise ArtifactError(f"the letter has the format {found!r}", remedy="use the same DataVector on both sides")
-    return head, len(line)
+        raise ArtifactError(DAMAGED_MESSAGE, remedy=RECOPY_REMEDY) from error
+    if file_format != FORMAT:
+        raise ArtifactError(
+            f"the bundle has the format {file_format!r}", remedy="use the same DataVector version on both sides"
+        )
+    return header, len(line)
 
 
-def _sealed(file: BinaryIO) -> Iterator[bytes]:
-    """The sealed parts from here on, up to the length of 0."""
-    for _ in range(MOST_PARTS):
-        size = int.from_bytes(_read(file, LENGTH), "big")
+def _read_encrypted_parts(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the encrypted parts from the current file position up to the terminator."""
+    for _ in range(MAX_PARTS):
+        size = int.from_bytes(_read_exactly(file, LENGTH_PREFIX_BYTES), "big")
         if size == 0:
             return
-        if size > MOST_PART:
+        if size > MAX_PART_BYTES:
             raise ValueError("a part is too long")
-        yield _read(file, size)
+        yield _read_exactly(file, size)
     raise ValueError("there are too many parts")
 
 
-def _read(file: BinaryIO, size: int) -> bytes:
-    if len(data := file.read(size)) < size:
-        raise ValueError("it is cut short")
+def _read_exactly(file: BinaryIO, size: int) -> bytes:
+    data = file.read(size)
+    if len(data) < size:
+        raise ValueError("the file is truncated")
     return data
 
 
-def _require_known(chain: Sequence[x509.Certificate], ca: Path) -> Bearer:
-    """Whose certificate the first one is. An authority must have issued it, itself or through the others."""
+def _verify_sender(chain: Sequence[x509.Certificate], ca: Path) -> Bearer:
+    """Validate a sender's certificate chain against the CAs in `ca`, and return the sender's identity."""
     now = datetime.now(UTC)
-    require_current(chain[0], "the certificate behind this letter", now, renewal="have it written again with a new one")
+    require_current(
+        chain[0], "the certificate of this bundle", now, renewal="have the bundle written again with a new certificate"
+    )
     if not any(is_issued(chain, authority, now) for authority in load_certificates(ca)):
         raise CertificateError(
-            f"the letter is signed by {chain[0].issuer.rfc4514_string()!r}, whom {ca.name} does not vouch for",
-            remedy="do not trust it: ask who has written it",
+            f"the bundle is signed by {chain[0].issuer.rfc4514_string()!r}, which is not a CA in {ca.name}",
+            remedy="do not trust it: find out who wrote it",
         )
     return identity_of(chain[0])
 
 
-def _bound_to(certificate: bytes) -> bytes:
-    """Binds sealed parts to who wrote them: nobody else can put them into a letter of his own."""
+def _hpke_info(certificate: bytes) -> bytes:
+    """Return the HPKE `info`. It binds parts to their sender, so they cannot be replayed in another's bundle."""
     return FORMAT.encode() + hashlib.sha256(certificate).digest()
 
 
-def _scheme(key: object) -> tuple[Any, ...]:
-    """How a certificate's key signs, in the arguments of `sign` and `verify`."""
+def _signature_arguments(key: object) -> tuple[Any, ...]:
+    """Return the extra arguments that `sign` and `verify` need for this type of key."""
     match key:
         case ec.EllipticCurvePublicKey():
             return (ec.ECDSA(hashes.SHA256()),)

@@ -1,7 +1,7 @@
-"""Certificate requests (PKCS #10): a hospital makes its own key, which stays there, and sends only a request.
+"""Certificate signing requests (CSR, PKCS #10). A hospital generates its private key and sends only the request.
 
-At the hospital, `make_request(folder, "north")` makes north.key and north.csr. At the aggregation site,
-`requested_key(folder / "north.csr")` is the public key to certify.
+At the hospital, `create_request(folder, "north")` writes north.key and north.csr. At the aggregator,
+`load_requested_key(folder / "north.csr")` returns the public key to certify.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from datavector.errors import CertificateError
-from datavector.pki.certificate import load_key, require_name, write_key
+from datavector.pki.certificate import load_key, validate_name, write_key
 from datavector.utils.fs import atomic_write, sha256_file
 
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
-CURVES = ("secp256r1", "secp384r1")  # curves that gRPC takes in a certificate
-RSA_BITS = 2048
+SUPPORTED_CURVES = ("secp256r1", "secp384r1")  # the curves that gRPC accepts in a certificate
+MIN_RSA_BITS = 2048
 
 
-def make_request(folder: Path, hospital: str) -> Path:
-    """Makes `<hospital>.csr`, and `<hospital>.key` with mode 0600 (ECDSA P-256) if there is none yet.
+def create_request(folder: Path, hospital: str) -> Path:
+    """Write `<hospital>.csr`, and `<hospital>.key` (ECDSA P-256, mode 0600) unless it exists.
 
-    A key that is there is kept: it must fit the certificate in use until the next one has come.
+    An existing key is reused: it must match the current certificate until the new one arrives.
 
     Returns:
         The request's path.
     """
-    require_name(hospital)
+    validate_name(hospital)
     path = folder / f"{hospital}.key"
     if path.exists():
         key = load_key(path)
@@ -48,7 +48,7 @@ def make_request(folder: Path, hospital: str) -> Path:
 
 
 def require_fingerprint(path: Path, fingerprint: str) -> None:
-    """Raise CertificateError unless a request file has this SHA-256. Case, spaces and colons do not count."""
+    """Raise CertificateError unless a request file has this SHA-256. Case, spaces and colons are ignored."""
     expected = "".join(fingerprint.lower().replace(":", " ").split())
     if sha256_file(path) != expected:
         raise CertificateError(
@@ -57,27 +57,28 @@ def require_fingerprint(path: Path, fingerprint: str) -> None:
         )
 
 
-def requested_key(path: Path) -> PublicKey:
-    """The public key of a request. The request's signature proves that its sender has the private key.
+def load_requested_key(path: Path) -> PublicKey:
+    """Return the public key of a request, whose signature proves possession of the private key.
 
-    Weak keys, and kinds that gRPC does not take in a certificate, are refused.
+    Weak keys, and key types that gRPC does not accept, are rejected.
     """
     try:
         request = x509.load_pem_x509_csr(path.read_bytes())
-        key, signed = request.public_key(), request.is_signature_valid
+        key = request.public_key()
+        is_signature_valid = request.is_signature_valid
     except (ValueError, UnsupportedAlgorithm) as error:
         raise CertificateError(
-            f"{path} holds no readable certificate request", remedy="give the .csr that `datavector certs request` made"
+            f"{path} holds no readable certificate request", remedy="use the .csr from `datavector certs request`"
         ) from error
-    if not signed:
+    if not is_signature_valid:
         raise CertificateError(
-            f"{path} is not signed with the key that it names", remedy="have the hospital make and send it again"
+            f"{path} is not signed with the key that it contains", remedy="have the hospital create and send it again"
         )
-    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in CURVES:
+    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in SUPPORTED_CURVES:
         return key
-    if isinstance(key, rsa.RSAPublicKey) and key.key_size >= RSA_BITS:
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size >= MIN_RSA_BITS:
         return key
     raise CertificateError(
-        f"the key of {path} is too weak, or of a kind that TLS does not take here",
-        remedy=f"have the hospital make one on the curve P-256 or P-384, or for RSA with at least {RSA_BITS} bits",
+        f"the key of {path} is too weak, or of an unsupported type",
+        remedy=f"have the hospital create a P-256 or P-384 key, or an RSA key with at least {MIN_RSA_BITS} bits",
     )

@@ -1,4 +1,4 @@
-"""Times that a wrong clock may have written."""
+"""Checks of stored timestamps that tolerate a wrong clock."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ DAY = timedelta(days=1)
 
 
 def is_of_late(time: datetime) -> bool:
-    """True for a time within the last 24 hours. One that is still to come does not count: a wrong clock wrote it."""
+    """Return whether `time` is within the last 24 hours. A future time is not: a wrong clock wrote it."""
     return timedelta() <= datetime.now(UTC) - time < DAY

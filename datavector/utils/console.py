@@ -1,4 +1,4 @@
-"""Shows text and progress to people: as a bar on a terminal, and as a line now and then in a log."""
+"""Command output and progress: live displays on a terminal, periodic lines when redirected to a log."""
 
 from __future__ import annotations
 
@@ -14,22 +14,24 @@ from datavector.utils.log import FORMATTER, printable
 if TYPE_CHECKING:
     from rich.console import Console
 
-FIRST_SECONDS, LINE_SECONDS = 5.0, 10.0  # until the first line of `progress` in a log, and between two
-LIVE_SECONDS = 30.0  # between two lines of `live` in a log
-LOG_WIDTH = 2000  # more than any table has
+# Without a terminal:
+FIRST_PROGRESS_DELAY_SECONDS = 5.0
+PROGRESS_INTERVAL_SECONDS = 10.0
+STATUS_INTERVAL_SECONDS = 30.0
+LOG_WIDTH = 2000  # columns; wider than any table
 
 Progress = Callable[[int, int], None]
 """Called with the amount done and the total, in any unit."""
 
 
 def print_line(text: str) -> None:
-    """Prints a line. Without a terminal, the line has the form of the log."""
+    """Print one line of a command's output. Without a terminal, it is formatted like a log line."""
     line = printable(text) if sys.stdout.isatty() else FORMATTER.format_text(printable(text))
     print(f"{line}\n", end="", flush=True)  # in one write, so that threads do not mix their lines
 
 
 def wide_console() -> Console:
-    """A console for tables. A pipe or a log has no width of its own, so nothing is cut there."""
+    """Return a rich console for tables, which does not wrap or truncate when the output is a pipe or a log."""
     from rich.console import Console
 
     console = Console()
@@ -37,17 +39,17 @@ def wide_console() -> Console:
 
 
 def format_list(names: Sequence[str], limit: int = 5) -> str:
-    """The first names, and how many more there are: "north, south and 3 more"."""
+    """Join at most `limit` names and count the rest: "north, south and 3 more"."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
 def format_count(number: int, singular: str, plural: str = "") -> str:
-    """A number with its noun: "1 image", "2,870 images"."""
+    """Format a number with its noun: "1 image", "2,870 images"."""
     return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
 
 
 def format_duration(seconds: float) -> str:
-    """A rounded time, such as "about 5 min"."""
+    """Format a rounded duration, such as "about 5 min"."""
     if seconds < 90:
         return f"about {max(seconds, 1):.0f} s"
     return f"about {seconds / 60:.0f} min" if seconds < 5400 else f"about {seconds / 3600:.1f} h"
@@ -55,9 +57,9 @@ def format_duration(seconds: float) -> str:
 
 @contextmanager
 def progress(label: str) -> Iterator[Progress]:
-    """Shows the progress of long work while the block runs: `with progress("decoding") as show: show(3, 10)`."""
+    """Show a progress bar while the block runs: `with progress("decoding") as update: update(3, 10)`."""
     if not sys.stdout.isatty():
-        yield _Lines(label)
+        yield _ProgressLines(label)
         return
     from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeRemainingColumn
     from rich.progress import Progress as Bar
@@ -69,11 +71,11 @@ def progress(label: str) -> Iterator[Progress]:
 
 
 @contextmanager
-def live(line: Callable[[], str]) -> Iterator[None]:
-    """Shows what happens while the block runs: a changing line on a terminal, a line every 30 seconds in a log.
+def live(get_status: Callable[[], str]) -> Iterator[None]:
+    """Show a status line while the block runs: with a spinner on a terminal, every 30 seconds in a log.
 
     Args:
-        line: gives the text. It is called repeatedly, in another thread.
+        get_status: returns the current text. It is called repeatedly from another thread.
     """
     if sys.stdout.isatty():
         from rich.live import Live
@@ -82,44 +84,46 @@ def live(line: Callable[[], str]) -> Iterator[None]:
         spinner = Spinner("dots")
 
         def draw() -> Spinner:
-            spinner.update(text=line())
+            spinner.update(text=get_status())
             return spinner
 
         with Live(get_renderable=draw, refresh_per_second=4, transient=True):
             yield
         return
-    ended = Event()
+    finished = Event()
 
     def repeat() -> None:
-        while not ended.wait(LIVE_SECONDS):
-            print_line(line())
+        while not finished.wait(STATUS_INTERVAL_SECONDS):
+            print_line(get_status())
 
     thread = Thread(target=repeat)
     thread.start()
     try:
         yield
     finally:
-        ended.set()
+        finished.set()
         thread.join()
 
 
-class _Lines:
-    """Progress in a log: lines with the share that is done and the time left."""
+class _ProgressLines:
+    """A progress callback that periodically prints the percentage done and the estimated time left."""
 
     def __init__(self, label: str) -> None:
         self.label = label
-        self._next = time.monotonic() + FIRST_SECONDS
-        self._first: tuple[int, float] | None = None  # amount done at the first call, and its time
+        self._next_print_at = time.monotonic() + FIRST_PROGRESS_DELAY_SECONDS
+        self._baseline: tuple[int, float] | None = None  # amount done at the first call, and its time
 
     def __call__(self, done: int, total: int) -> None:
         now = time.monotonic()
-        before, started = self._first = self._first or (done, now)
-        if now < self._next:
+        if self._baseline is None:
+            self._baseline = (done, now)
+        if now < self._next_print_at:
             return
-        self._next = now + LINE_SECONDS
-        left = (
-            f", {format_duration((now - started) * (total - done) / (done - before))} left"
-            if before < done < total
-            else ""
-        )
-        print_line(f"{self.label}: {done / max(total, 1):.0%}{left}")
+        self._next_print_at = now + PROGRESS_INTERVAL_SECONDS
+
+        line = f"{self.label}: {done / max(total, 1):.0%}"
+        initially_done, started_at = self._baseline
+        if initially_done < done < total:
+            remaining_seconds = (now - started_at) * (total - done) / (done - initially_done)
+            line += f", {format_duration(remaining_seconds)} left"
+        print_line(line)

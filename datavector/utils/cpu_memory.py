@@ -1,4 +1,4 @@
-"""Work in threads, and the CPU cores and memory for it. A container may grant less than the machine has."""
+"""CPU and memory available to this process, respecting cgroup limits, and a thread pool of matching size."""
 
 from __future__ import annotations
 
@@ -10,83 +10,93 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-CGROUPS = Path("/sys/fs/cgroup")
-MOST_THREADS = 4
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+MAX_THREADS = 4
 
-Given = TypeVar("Given")
+Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
 def available_cores() -> int:
-    """The number of cores that this process is bound to, or its CPU quota, rounded up, if that is less."""
+    """Return the number of cores in the CPU affinity mask, or the cgroup CPU quota, rounded up, if that is lower."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     try:
-        groups = Path("/proc/self/cgroup").read_text(encoding="utf-8")
+        membership = Path("/proc/self/cgroup").read_text(encoding="utf-8")
     except OSError:  # not Linux
         return cores
-    return min([cores, *map(math.ceil, quotas(groups, CGROUPS))])
+    return min([cores, *map(math.ceil, cpu_quotas(membership, CGROUP_ROOT))])
 
 
 def available_memory() -> int:
-    """Bytes of memory that this process may take: the machine's, or those that its control groups grant."""
+    """Return the physical memory in bytes, or the cgroup memory limit if that is lower."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     try:
-        groups = Path("/proc/self/cgroup").read_text(encoding="utf-8")
+        membership = Path("/proc/self/cgroup").read_text(encoding="utf-8")
     except OSError:  # not Linux
         return memory
-    return min([memory, *memory_limits(groups, CGROUPS)])
+    return min([memory, *memory_limits(membership, CGROUP_ROOT)])
 
 
-def quotas(groups: str, root: Path) -> Iterator[float]:
-    """CPU quotas, in cores, of a process's control groups and all groups above them. Arguments: `_control_groups`."""
-    for group, old in _control_groups("cpu", groups, root):
+def cpu_quotas(membership: str, root: Path) -> Iterator[float]:
+    """Yield the CPU quotas, in cores, of a process's cgroups and their ancestors.
+
+    Args:
+        membership: content of /proc/self/cgroup.
+        root: mount point of the cgroup file system.
+    """
+    for group, is_v1 in _cgroup_folders("cpu", membership, root):
         with suppress(OSError, ValueError):  # groups without a quota have no such file, or "max" in it
-            quota, period = _quota(group, old=old)
+            quota, period = _read_cpu_quota(group, is_v1=is_v1)
             if quota > 0:
                 yield quota / period
 
 
-def memory_limits(groups: str, root: Path) -> Iterator[int]:
-    """Memory limits, in bytes, of a process's control groups and all groups above them, as `quotas`."""
-    for group, old in _control_groups("memory", groups, root):
-        with suppress(OSError, ValueError):
-            yield int((group / ("memory.limit_in_bytes" if old else "memory.max")).read_text(encoding="utf-8"))
-
-
-def _control_groups(controller: str, groups: str, root: Path) -> Iterator[tuple[Path, bool]]:
-    """The folders of a process's control groups and all groups above them, and whether they are of version 1.
+def memory_limits(membership: str, root: Path) -> Iterator[int]:
+    """Yield the memory limits, in bytes, of a process's cgroups and their ancestors.
 
     Args:
-        controller: what the groups must limit.
-        groups: content of /proc/self/cgroup, such as "0::/system.slice" or, of version 1, "4:cpu,cpuacct:/docker/1a2b".
-        root: folder where control groups are mounted. In a container, this may already be the process's own group.
+        membership: content of /proc/self/cgroup.
+        root: mount point of the cgroup file system.
     """
-    for line in groups.splitlines():
+    for group, is_v1 in _cgroup_folders("memory", membership, root):
+        with suppress(OSError, ValueError):
+            yield int((group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).read_text(encoding="utf-8"))
+
+
+def _cgroup_folders(controller: str, membership: str, root: Path) -> Iterator[tuple[Path, bool]]:
+    """Yield the folder of each of a process's cgroups and their ancestors, and whether it is cgroup v1.
+
+    Args:
+        controller: "cpu" or "memory".
+        membership: content of /proc/self/cgroup, such as "0::/system.slice" (v2) or "4:cpu,cpuacct:/docker/1a2b" (v1).
+        root: mount point of the cgroup file system. In a container, this may already be the process's cgroup.
+    """
+    for line in membership.splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
         mount = root / controller if controllers else root
-        own = mount / path.lstrip("/")
-        for group in (own, *own.parents):
+        leaf = mount / path.lstrip("/")
+        for group in (leaf, *leaf.parents):
             yield group, bool(controllers)
             if group == mount:
                 break
 
 
-def _quota(group: Path, *, old: bool) -> tuple[int, int]:
-    """The CPU time that a group may use in each period, and the period's length, in microseconds."""
-    names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if old else ("cpu.max",)
+def _read_cpu_quota(group: Path, *, is_v1: bool) -> tuple[int, int]:
+    """Return a cgroup's CPU quota and period, in microseconds."""
+    names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_v1 else ("cpu.max",)
     quota, period = " ".join((group / name).read_text(encoding="utf-8") for name in names).split()
     return int(quota), int(period)
 
 
-def in_threads(work: Callable[[Given], Result], items: Iterable[Given]) -> Iterator[Result]:
-    """Yields the results in the items' order. An error, or leaving early, cancels the work that has not begun.
+def in_threads(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+    """Apply `function` in a thread pool and yield results in order. An error or early exit cancels pending items.
 
-    Several cores are used where the work is numpy's, which lets go of the interpreter while it computes.
+    This only uses several cores if `function` releases the GIL, as numpy does.
     """
-    with ThreadPoolExecutor(min(MOST_THREADS, available_cores())) as threads:
+    with ThreadPoolExecutor(min(MAX_THREADS, available_cores())) as pool:
         try:
-            yield from threads.map(work, items)
+            yield from pool.map(function, items)
         finally:
-            threads.shutdown(wait=True, cancel_futures=True)
+            pool.shutdown(wait=True, cancel_futures=True)

@@ -1,4 +1,4 @@
-"""Writes files so that they are either complete or absent, even after a crash; also locks, digests and JSON."""
+"""File system helpers: crash-safe atomic writes, folder ownership markers, locks, digests and JSON."""
 
 from __future__ import annotations
 
@@ -19,23 +19,26 @@ from typing import Any, BinaryIO
 from datavector.errors import DataVectorError, DiskFull, UsageError
 
 BLOCK = 1 << 20
-MEMORY = Path("/dev/shm")  # noqa: S108  files here touch no disk; containers often have little room there
-MOST_TEXT = 16_000_000  # bytes of a file that people write
+MEMORY = Path("/dev/shm")  # noqa: S108  RAM-backed; often small in containers
+MAX_TEXT_BYTES = 16_000_000  # for hand-written files
 
 TEMPORARY = ".tmp"
-_LEFTOVER = re.compile(rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY)}")  # names that atomic_write gives temporary files
-_NEUTRAL = {"lost+found"}  # an empty volume may hold this
-NEWEST = {"aggregator": 2}  # formats of folders by owner; 1 for the others
+_TEMPORARY_FILE_PATTERN = re.compile(
+    rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY)}"
+)  # the temporary files of `atomic_write`
+_EMPTY_VOLUME_ENTRIES = {"lost+found"}
+NEWEST_FOLDER_FORMATS = {"aggregator": 2}  # by owner; other owners have format 1
 
 
 @contextmanager
 def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> Iterator[BinaryIO]:
-    """Opens a temporary file, which replaces `path` when the block ends. After an error, `path` is unchanged.
+    """Open a temporary file that replaces `path` when the block ends. After an error, `path` is unchanged.
 
-    The file is synced to disk before it is renamed, and its folder afterwards.
+    The file is synced to disk before the rename, and its folder after it.
 
     Args:
-        size: bytes that will be written, if known; for the error.
+        size: bytes that will be written, if known; only used in the error message.
+
     Raises:
         DiskFull: no space is left.
     """
@@ -48,7 +51,7 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
             raise
     try:
         with disk_full_at(path, needed=size), os.fdopen(descriptor, "wb") as file:
-            with suppress(PermissionError):  # on a stick, or a share, that gives all files to another user
+            with suppress(PermissionError):  # removable media and network shares may force another owner
                 os.fchmod(descriptor, mode)
             yield file
             file.flush()
@@ -61,36 +64,38 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
 
 
 def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
-    """Marks an empty folder as belonging to `owner`. A folder that has the mark already is accepted.
+    """Mark an empty folder as belonging to `owner`, or accept a folder that already has the marker file.
 
-    A folder with other files is refused, and so is one that a newer DataVector has filled. Empty folders in it do not
-    count: Kubernetes makes one where a Pod mounts a part of a volume that is not there yet.
+    Empty subfolders are ignored: Kubernetes creates one when a Pod mounts a subPath that does not exist yet.
 
     Args:
-        owner: a plain word, which is part of the mark's file name.
-        allowed: a file or folder that may be there already.
+        owner: a single word, such as "agent", which becomes part of the marker's file name.
+        allowed: name of a file or folder that may already exist.
+
+    Raises:
+        UsageError: the folder has no marker but other files, or is in the format of a newer DataVector.
     """
-    mark = folder / f".datavector-{owner}"
-    if mark.is_file():
+    marker = folder / f".datavector-{owner}"
+    if marker.is_file():
         require_readable(folder, owner)
         return
-    neutral = {*_NEUTRAL, allowed}
-    strange = sorted(path.name for path in folder.glob("*") if path.name not in neutral and not is_empty_folder(path))
-    if strange and not mark.is_file():  # another process of this owner may have written the mark in the meantime
+    ignored = {*_EMPTY_VOLUME_ENTRIES, allowed}
+    foreign = sorted(path.name for path in folder.glob("*") if path.name not in ignored and not is_empty_folder(path))
+    if foreign and not marker.is_file():  # another process of this owner may have written the marker meanwhile
         raise UsageError(
-            f"{folder} holds other files ({strange[0]}), and was not made by the {owner}",
-            remedy=f"give the {owner} a folder of its own, where it may remove files; if this is one, create {mark}",
+            f"{folder} holds other files ({foreign[0]}), and was not created by the {owner}",
+            remedy=f"give the {owner} a folder of its own, where it may remove files; if this is one, create {marker}",
         )
-    mark.touch()
+    marker.touch()
 
 
 def is_empty_folder(path: Path) -> bool:
-    """True for an empty folder."""
+    """Return whether `path` is a readable folder without entries."""
     return path.is_dir() and os.access(path, os.R_OK) and not any(path.iterdir())
 
 
 def can_be_read(path: Path) -> bool:
-    """True if this user can read a file that is not empty."""
+    """Return whether `path` is a readable, non-empty file."""
     try:
         with path.open("rb") as file:
             return bool(file.read(1))
@@ -99,25 +104,25 @@ def can_be_read(path: Path) -> bool:
 
 
 def require_readable(folder: Path, owner: str) -> None:
-    """Raises UsageError if a newer DataVector has filled a folder in a way that this software does not know.
+    """Raise UsageError if a folder's marker names a format that is newer than this version supports.
 
-    An empty mark stands for the format datavector-<owner>/1. Another one is named in the mark, as JSON.
+    An empty marker means the format datavector-<owner>/1. Later formats are named in the marker, as JSON.
     """
-    mark = folder / f".datavector-{owner}"
+    marker = folder / f".datavector-{owner}"
     with suppress(FileNotFoundError):
         try:
-            said = json.loads(mark.read_bytes().strip(b"\0") or "{}")  # a power cut may leave zeros
+            content = json.loads(marker.read_bytes().strip(b"\0") or "{}")  # a power failure may leave zero bytes
         except ValueError as error:
-            raise UsageError(f"{mark} is damaged ({error})", remedy="restore it from a backup") from error
-        refuse_newer(folder, said, f"datavector-{owner}/{NEWEST.get(owner, 1)}", UsageError)
+            raise UsageError(f"{marker} is damaged ({error})", remedy="restore it from a backup") from error
+        refuse_newer(folder, content, f"datavector-{owner}/{NEWEST_FOLDER_FORMATS.get(owner, 1)}", UsageError)
 
 
 @contextmanager
 def locked(path: Path, taken: Exception | None = None) -> Iterator[None]:
-    """Locks the file `path` while the block runs. The lock ends with the process, also if that is killed.
+    """Hold an exclusive `flock` on `path` while the block runs. The kernel releases it if the process dies.
 
     Args:
-        taken: the error to raise if another process holds the lock. Without it, wait for the lock.
+        busy_error: raised if another process holds the lock. By default, wait for the lock.
     """
     with path.open("w", encoding="utf-8") as lock:
         try:
@@ -129,20 +134,20 @@ def locked(path: Path, taken: Exception | None = None) -> Iterator[None]:
 
 
 def remove_leftovers(folder: Path, *, recursive: bool = True) -> None:
-    """Removes temporary files that `atomic_write` left below a folder because its process was killed.
+    """Remove the temporary files that a killed process's `atomic_write` left under a folder.
 
     No process may be writing there. Symbolic links are not followed.
     """
     for parent, folders, names in os.walk(folder):
         if not recursive:
             folders.clear()
-        for name in filter(_LEFTOVER.fullmatch, names):
+        for name in filter(_TEMPORARY_FILE_PATTERN.fullmatch, names):
             Path(parent, name).unlink(missing_ok=True)
 
 
 @contextmanager
 def disk_full_at(path: Path, *, needed: int | None = None) -> Iterator[None]:
-    """Turns the operating system's 'no space left' (or a quota's) into DiskFull for `path`."""
+    """Translate "no space left" and "quota exceeded" into DiskFull for `path`, which needs `needed` bytes."""
     try:
         yield
     except OSError as error:
@@ -152,25 +157,27 @@ def disk_full_at(path: Path, *, needed: int | None = None) -> Iterator[None]:
 
 
 def read_at(descriptor: int, target: memoryview, offset: int) -> bool:
-    """Fills `target` from byte `offset` on. Returns False if the file ends earlier."""
+    """Fill `target` with the file's bytes from `offset`. Return False if the file ends first."""
     while target:
-        done = os.preadv(descriptor, [target], offset)
-        if done == 0:
+        bytes_read = os.preadv(descriptor, [target], offset)
+        if bytes_read == 0:
             return False
-        target, offset = target[done:], offset + done
+        target = target[bytes_read:]
+        offset += bytes_read
     return True
 
 
 def write_at(descriptor: int, content: bytes | bytearray | memoryview, offset: int) -> None:
-    """Writes all of `content` from byte `offset` on."""
-    left = memoryview(content)
-    while left:
-        done = os.pwrite(descriptor, left, offset)
-        left, offset = left[done:], offset + done
+    """Write all of `content` at byte `offset`."""
+    remaining = memoryview(content)
+    while remaining:
+        bytes_written = os.pwrite(descriptor, remaining, offset)
+        remaining = remaining[bytes_written:]
+        offset += bytes_written
 
 
 def fsync(path: Path) -> None:
-    """Syncs a file to disk; for a folder, the renames and removals in it."""
+    """Sync a file to disk; for a folder, sync the renames and removals in it."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -179,35 +186,34 @@ def fsync(path: Path) -> None:
 
 
 def turn_link(link: Path, target: str) -> None:
-    """Makes a symbolic link lead to `target`. At every moment, the link leads to the old or to the new target."""
-    new = link.with_name(f".{link.name}.new")
-    new.unlink(missing_ok=True)
-    new.symlink_to(target)
-    new.replace(link)
+    """Atomically create or repoint a symbolic link."""
+    temporary = link.with_name(f".{link.name}.new")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    temporary.replace(link)
     fsync(link.parent)
 
 
 def sha256_file(path: Path) -> str:
-    """SHA-256 of a file, as 64 hexadecimal digits."""
+    """Return the SHA-256 of a file as 64 hexadecimal digits."""
     with path.open("rb", buffering=0) as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def read_text(path: Path, *, most: int = MOST_TEXT) -> str:
-    """Text as Notepad, PowerShell, spreadsheets and others save it: UTF-8 or UTF-16 with a mark, or an older encoding.
+def read_text(path: Path, *, most: int = MAX_TEXT_BYTES) -> str:
+    """Read text as Notepad, PowerShell or a spreadsheet may save it: UTF-8, UTF-16 with a BOM, or Windows-1252.
 
-    Args:
-        most: bytes that the file may have.
     Raises:
-        ValueError: the file is larger, or no text.
+        ValueError: the file is larger than `max_bytes`, or binary.
     """
-    if (size := path.stat().st_size) > most:
-        raise ValueError(f"it has {size / 1e6:,.0f} MB, and {most / 1e6:,.0f} are the most")
+    size = path.stat().st_size
+    if size > most:
+        raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {most / 1e6:,.0f} MB")
     content = path.read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16")
     if b"\0" in content:
-        raise ValueError("it is no text")
+        raise ValueError("it is not a text file")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:
@@ -215,29 +221,32 @@ def read_text(path: Path, *, most: int = MOST_TEXT) -> str:
 
 
 def write_json(path: Path, value: Any, *, mode: int = 0o644) -> None:
-    """Writes JSON for people (indented), atomically."""
+    """Write indented JSON atomically."""
     with atomic_write(path, mode=mode) as file:
         file.write(json.dumps(value, indent=2, ensure_ascii=False).encode() + b"\n")
 
 
 def canonical_json(value: Any) -> bytes:
-    """JSON for digests: equal values always give the same bytes (sorted keys, no spaces, UTF-8)."""
+    """Serialise JSON for hashing: equal values give equal bytes (sorted keys, no spaces, UTF-8)."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def refuse_newer(place: Path, content: Mapping[str, Any], known: str, error: type[DataVectorError]) -> None:
-    """Raises `error` if `content` has a higher number of the format than `known`, the newest that this software reads.
+def refuse_newer(path: Path, content: Mapping[str, Any], supported: str, error: type[DataVectorError]) -> None:
+    """Raise `error` if `content` is in a later version of a format than this software reads.
 
     Args:
-        place: path of the content, for the message.
-        content: with `format`; newer ones may say in `needs` which DataVector reads them.
+        path: where the content came from, for the message.
+        content: has the key `format`, and optionally `needs`, the oldest DataVector version that reads it.
+        supported: the newest readable format, as "<name>/<number>".
     """
-    name, found = known.partition("/")[0], str(content.get("format"))
-    number = found.removeprefix(f"{name}/")
-    if not (number != found and number.isdecimal() and int(number) > int(known.partition("/")[2])):
+    name, _, supported_number = supported.partition("/")
+    actual = str(content.get("format"))
+    actual_name, _, number = actual.partition("/")
+    is_newer = actual_name == name and number.isdecimal() and int(number) > int(supported_number)
+    if not is_newer:
         return
     needed = f"DataVector {content['needs']} or newer" if content.get("needs") else "a newer DataVector"
     raise error(
-        f"{place} has the format {found}, and DataVector {metadata.version('datavector')} reads {known} at most",
-        remedy=f"it is whole, and needs {needed}: install the version that wrote it here, too",
+        f"{path} has the format {actual}, and DataVector {metadata.version('datavector')} reads {supported} at most",
+        remedy=f"it is intact, and needs {needed}: install the version that wrote it",
     )

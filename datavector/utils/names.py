@@ -1,6 +1,7 @@
-"""Names of a hospital's files: how they are compared, and their ids for logs and messages.
+"""Normalisation of file names, labels and patient IDs, and their redaction in messages.
 
-Messages have ids because file names often hold patients' names. So may labels, where each patient has a folder.
+File names often contain patient names, so messages show a short hash instead. Labels may contain them too, if a
+hospital has one folder per patient.
 """
 
 from __future__ import annotations
@@ -13,76 +14,89 @@ from difflib import SequenceMatcher
 from pathlib import Path
 from unicodedata import normalize
 
-NO_VALUE = (  # words that stand for an empty cell, and a spreadsheet's errors
+NO_VALUE = (  # spellings of an empty cell, and spreadsheet error values
     "nan", "na", "n/a", "<na>", "null", "none", "-", "?",
     "#n/a", "#nv", "#ref!", "#name?", "#value!", "#div/0!", "#num!", "#null!", "#bezug!", "#wert!", "#zahl!",
 )  # fmt: skip
 
-_MASKS = "mask|seg|segmentation|gt"  # words that call a file the mask of another one
-MASK = re.compile(rf"(.+?)[ _-]?(?:{_MASKS})(?:_?\d+)?", re.IGNORECASE)  # of the picture with the rest of the name
-MASK_VOLUME = re.compile(  # in a name without its extension: the whole name, or its last word
-    rf"(?:.*[ _.-])?(?:{_MASKS}|masks|msk|dseg|labels?|labelmap|rois?|annotations?)(?:[ _-]?\d+)?", re.IGNORECASE
+_MASK_SUFFIXES = "mask|seg|segmentation|gt"  # suffixes that mark a segmentation mask
+MASK = re.compile(
+    rf"(.+?)[ _-]?(?:{_MASK_SUFFIXES})(?:_?\d+)?", re.IGNORECASE
+)  # group 1 is the stem of the masked image
+MASK_VOLUME = re.compile(  # matches a stem that is, or ends in, a word for a mask
+    rf"(?:.*[ _.-])?(?:{_MASK_SUFFIXES}|masks|msk|dseg|labels?|labelmap|rois?|annotations?)(?:[ _-]?\d+)?",
+    re.IGNORECASE,
 )
 
-SIMILAR = 0.7  # share of letters that two spellings have in common
-_told, _logged = False, False
+SIMILARITY_THRESHOLD = 0.7  # difflib ratio above which two names count as spellings of one word
+
+# Process-wide switches; see `show_file_paths` and `redact_labels`.
+_told = False
+_logged = False
 
 
 def plain(name: str) -> str:
-    """A name without capitals and without the several ways to write an accent."""
+    """Fold case and normalise Unicode, so that composed and decomposed accents compare equal."""
     return name.lower() if name.isascii() else normalize("NFC", normalize("NFC", name).casefold())
 
 
 def alike(name: str, blanks: str = r"\s_-") -> str:
-    """A name in the form that all ways to write it share: as `plain`, and with one blank for any blanks.
+    """Fold case and Unicode, and collapse each run of separators into one space.
 
     Args:
-        blanks: the characters that count as such. In a label, a hyphen may have a meaning: `HER2-`.
+        separators: body of a regex character class. Omit the hyphen for labels, where it can matter: `HER2-`.
     """
     return re.sub(f"[{blanks}]+", " ", plain(name)).strip()
 
 
 def key(number: str) -> str:
-    """What different ways to write a patient's number or name share: capitals, blanks, points, zeros at the begin."""
-    text = re.sub(r"[^\w.]|_", "", re.sub(r"(?<=\d)[., '](?=\d{3}(\D|$))", "", plain(number)))
+    """Normalise a patient ID or name: drop case, punctuation, thousands separators, leading zeros and ".0"."""
+    text = re.sub(r"(?<=\d)[., '](?=\d{3}(\D|$))", "", plain(number))  # thousands separators
+    text = re.sub(r"[^\w.]|_", "", text)
     return re.sub(r"\.0+$", "", text).lstrip("0")
 
 
 def tell_names() -> None:
-    """Makes `called` return paths from now on, for people at the hospital who asked for them."""
+    """Make `display_name` return real paths from now on, for hospital staff who asked for them."""
     global _told
     _told = True
 
 
 def log_no_names() -> None:
-    """Makes `may_tell` keep back from now on what may be a patient's name, as messages reach a log."""
+    """Make `may_show_label` hide possible patient names from now on, because messages go to a log."""
     global _logged
     _logged = True
 
 
 def may_tell(label: str, classes: Iterable[str]) -> bool:
-    """False if a message reaches a log, and this label may be a patient's folder.
+    """Return whether a message may contain `label`, which could be the name of a patient's folder.
 
-    Labels that resemble a class are none, and hardly ever words in small letters.
+    After `redact_labels`, only labels that resemble a class or are a single lower-case word are shown.
     """
-    return not _logged or (label.isalpha() and label.islower()) or any(resembles(label, name) for name in classes)
+    if not _logged:
+        return True
+    is_lower_case_word = label.isalpha() and label.islower()
+    return is_lower_case_word or any(resembles(label, name) for name in classes)
 
 
 def resembles(label: str, name: str) -> bool:
-    """True for other spellings of a class (naevus), abbreviations (MEL) and longer names (melanoma in situ)."""
-    label, name = alike(label), alike(name)
-    rest = iter(name)
-    short = label[:1] == name[:1] and all(letter in rest for letter in label)
-    letters = SequenceMatcher(None, label, name)
-    # The lengths alone rule out most names, in no time: a label may be a whole report.
-    return short or name in label or (letters.real_quick_ratio() > SIMILAR and letters.ratio() > SIMILAR)
+    """Return whether `label` is a variant of a class name: respelt (naevus), abbreviated (MEL) or extended."""
+    label = alike(label)
+    name = alike(name)
+    remaining_letters = iter(name)  # `in` consumes the iterator, which makes this a subsequence test
+    is_abbreviation = label[:1] == name[:1] and all(letter in remaining_letters for letter in label)
+    if is_abbreviation or name in label:
+        return True
+    matcher = SequenceMatcher(None, label, name)
+    # `real_quick_ratio` compares only lengths, which cheaply rules out a label that is a whole report.
+    return matcher.real_quick_ratio() > SIMILARITY_THRESHOLD and matcher.ratio() > SIMILARITY_THRESHOLD
 
 
 def called(path: Path) -> str:
-    """A short id of a path, such as "image 3f2a9c1b", or the path after `tell_names`."""
+    """Name a file in a message: by its short ID, or by its path after `show_file_paths`."""
     return str(path) if _told else short_id(path)
 
 
 def short_id(path: Path) -> str:
-    """A short id of a path, such as "image 3f2a9c1b"; the same in every run."""
+    """Return a stable pseudonym for a path, such as "image 3f2a9c1b"."""
     return f"image {hashlib.sha256(os.fsencode(path.absolute())).hexdigest()[:8]}"

@@ -1,4 +1,4 @@
-"""Serves Prometheus metrics. The agent and the aggregator define their own; the one they share is here."""
+"""The Prometheus metrics endpoint, and the one metric that agent and aggregator share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from datavector.errors import UsageError
 
 
 def serve_metrics(registry: CollectorRegistry, port: int, *, is_ready: Callable[[], bool] | None = None) -> None:
-    """Serves metrics over HTTP on every address, in a thread of its own.
+    """Serve metrics over HTTP on all interfaces, in a background thread.
 
     Args:
         is_ready: decides whether `/ready` returns 200 or 503, for a readiness probe.
@@ -37,10 +37,10 @@ def serve_metrics(registry: CollectorRegistry, port: int, *, is_ready: Callable[
 
 
 def certificate_expiry(registry: CollectorRegistry) -> Gauge:
-    """The metric for the end of a certificate's validity; NaN until it is set."""
+    """Create the gauge for certificate expiry; NaN until it is set."""
     gauge = Gauge(
         "datavector_certificate_expiry_timestamp_seconds",
-        "When the own certificate that is in use expires, in Unix time.",
+        "Expiry of the certificate that this process uses, in Unix time.",
         registry=registry,
     )
     gauge.set(float("nan"))

@@ -1,1 +1,1 @@
-"""The messages between hospitals and the aggregator, and their errors in the form of gRPC."""
+"""The gRPC protocol between agents and the aggregator: generated stubs, and conversions to and from domain types."""

@@ -1,7 +1,7 @@
 """Errors on the wire: a DataVectorError as gRPC status and trailing metadata, and back.
 
-The status code and `details` (message and remedy) are for every client. Three trailers let DataVector's own agent
-raise the same class with the same message and remedy.
+The status code and `details` (message and remedy) serve any gRPC client. Three trailers let the agent re-raise the same
+exception class with the same message and remedy.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from datavector.errors import (
 from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Refusal
 
-MOST = 1000  # characters: gRPC carries 8 KiB of metadata
-KIND, MESSAGE, REMEDY = "datavector-error", "datavector-message-bin", "datavector-remedy-bin"
+MOST = 1000  # each for message and remedy: gRPC limits metadata to 8 KiB
+KIND_TRAILER = "datavector-error"
+MESSAGE = "datavector-message-bin"
+REMEDY_TRAILER = "datavector-remedy-bin"
 
-_WITHOUT_TRAILERS: dict[grpc.StatusCode, type[DataVectorError]] = {
+_ERROR_BY_STATUS_CODE: dict[grpc.StatusCode, type[DataVectorError]] = {
     grpc.StatusCode.UNAVAILABLE: Unreachable,
     grpc.StatusCode.DEADLINE_EXCEEDED: Unreachable,
-    # The aggregator's own faults come with trailers: without them, these are a connection's or a proxy's.
+    # The aggregator's own failures carry trailers. Without them, these codes come from the connection or a proxy.
     grpc.StatusCode.CANCELLED: Unreachable,
     grpc.StatusCode.UNKNOWN: Unreachable,
     grpc.StatusCode.INTERNAL: Unreachable,
@@ -47,37 +49,40 @@ def status_code(error: DataVectorError) -> grpc.StatusCode:
 
 
 def trailers(error: DataVectorError) -> tuple[tuple[str, str | bytes], ...]:
-    """Trailing metadata that carries an error's class, message and remedy."""
+    """Encode an error's class, message and remedy as trailing metadata."""
     return (
-        (KIND, type(error).__name__),
+        (KIND_TRAILER, type(error).__name__),
         (MESSAGE, error.message[:MOST].encode()),
-        (REMEDY, error.remedy[:MOST].encode()),
+        (REMEDY_TRAILER, error.remedy[:MOST].encode()),
     )
 
 
 def refusal_of(metadata: Iterable[tuple[str, str | bytes]]) -> Refusal:
-    """An error's trailers as a message."""
-    found = {name: _text(value) for name, value in metadata}
-    return Refusal(kind=found[KIND], message=found[MESSAGE], remedy=found[REMEDY])
+    """Convert an error's trailers to a `Refusal` message, for an offline bundle."""
+    values = {name: _printable_text(value) for name, value in metadata}
+    return Refusal(kind=values[KIND_TRAILER], message=values[MESSAGE], remedy=values[REMEDY_TRAILER])
 
 
 def read_refusal(refusal: Refusal) -> DataVectorError:
-    told = (KIND, refusal.kind), (MESSAGE, refusal.message), (REMEDY, refusal.remedy)
-    return read_error(grpc.StatusCode.UNKNOWN, "", told)
+    """Rebuild the exception that a `Refusal` message describes."""
+    metadata = [(KIND_TRAILER, refusal.kind), (MESSAGE, refusal.message), (REMEDY_TRAILER, refusal.remedy)]
+    return read_error(grpc.StatusCode.UNKNOWN, "", metadata)
 
 
 def read_error(
     code: grpc.StatusCode, details: str, metadata: Iterable[tuple[str, str | bytes]] | None
 ) -> DataVectorError:
-    """The error that a failed call stands for. Without DataVector's trailers, the status code decides."""
-    found = dict(metadata or ())
-    name, message, remedy = (_text(found.get(key, "")) for key in (KIND, MESSAGE, REMEDY))
-    kind = getattr(errors, name, None)
-    if not (isinstance(kind, type) and issubclass(kind, DataVectorError)):
-        kind = _WITHOUT_TRAILERS.get(code, Refused)
-        message, remedy = f"the call ended with {code.name}: {printable(details)}", "see the aggregator's log"
-    return recreate(kind.__name__, message, remedy)
+    """Rebuild the exception of a failed call. Without DataVector's trailers, the status code selects the class."""
+    values = dict(metadata or ())
+    message = _printable_text(values.get(MESSAGE, ""))
+    remedy = _printable_text(values.get(REMEDY_TRAILER, ""))
+    error_class = getattr(errors, _printable_text(values.get(KIND_TRAILER, "")), None)
+    if not (isinstance(error_class, type) and issubclass(error_class, DataVectorError)):
+        error_class = _ERROR_BY_STATUS_CODE.get(code, Refused)
+        message = f"the call ended with {code.name}: {printable(details)}"
+        remedy = "see the aggregator's log"
+    return recreate(error_class.__name__, message, remedy)
 
 
-def _text(value: str | bytes) -> str:
+def _printable_text(value: str | bytes) -> str:
     return printable(value.decode(errors="replace") if isinstance(value, bytes) else value)

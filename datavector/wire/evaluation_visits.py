@@ -1,4 +1,7 @@
-"""A hospital's trial and sums as messages. Incoming ones must agree with themselves and with the base model."""
+"""Protobuf conversion of a hospital's evaluation results and feature statistics.
+
+Incoming messages are untrusted: they must be internally consistent and match the base model's classes.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector import card_fields as about
+from datavector import card_fields
 from datavector.errors import ProtocolError
 from datavector.evaluation import roc
 from datavector.evaluation.classification import LEVELS
@@ -19,132 +22,161 @@ from datavector.labels import Classes
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
-MOST_IMAGES = 10**9  # of one hospital
-CHARACTERS = 80  # of a trait or its value
-LARGEST_SUM = 1e30  # of a sum: beyond what any float32 features give, and sums of it stay finite
+MAX_IMAGES = 10**9  # per hospital
+MAX_SUBGROUP_NAME_CHARS = 80  # each for the attribute and its value
+MAX_STATISTIC_MAGNITUDE = 1e30  # far above what real features give, yet small enough that pooled sums stay finite
 
 
-def put_trial(report: VisitReport, trial: Trial) -> None:
-    """Writes a trial into a report."""
-    counts = without_rest(trial.counts)
+def put_trial(report: VisitReport, evaluation: Trial) -> None:
+    """Write a hospital's evaluation results into a report."""
+    counts = without_rest(evaluation.counts)
     labels, predictions = np.nonzero(counts.confusion)
     report.validation.MergeFrom(
         exchange_pb2.Counts(
             labels=labels.tolist(),
             predictions=predictions.tolist(),
             images=counts.confusion[labels, predictions].tolist(),
-            scores=_flat(counts.scores),
+            scores=_flatten_scores(counts.scores),
             refused=[] if counts.refused is None else counts.refused.tolist(),
-            **_bins(counts.bins),
+            **_reliability_fields(counts.bins),
         )
     )
-    if rest := trial.counts.rest:
+    if rest := evaluation.counts.rest:
         report.validation.rest.MergeFrom(
-            exchange_pb2.Rest(answers=rest.answers.tolist(), scores=_flat(rest.scores), **_bins(rest.bins))
+            exchange_pb2.Rest(
+                answers=rest.answers.tolist(), scores=_flatten_scores(rest.scores), **_reliability_fields(rest.bins)
+            )
         )
-    if trial.flow:
-        report.patients.MergeFrom(exchange_pb2.Patients(**trial.flow._asdict()))
-    for (trait, value), scores in trial.groups.items():
-        report.groups.add(trait=trait, value=value, scores=_flat(scores))
-    report.about.update(trial.about)
-    report.touched = not trial.untouched
+    if evaluation.flow:
+        report.patients.MergeFrom(exchange_pb2.Patients(**evaluation.flow._asdict()))
+    for (trait, value), scores in evaluation.groups.items():
+        report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
+    report.about.update(evaluation.about)
+    report.touched = not evaluation.untouched
 
 
 def get_trial(report: VisitReport, classes: Classes) -> Trial:
-    """The trial in a report, for a base model of these classes.
+    """Parse and validate the evaluation results in a report, for a base model with these classes.
 
-    Counts of no patient are refused, and so are counts whose numbers do not agree with each other.
+    Raises:
+        ProtocolError: the results cover no patient, or their numbers contradict each other.
     """
-    counts = _counts(report.validation, classes)
-    patients, rivals = counts.confusion.sum(axis=1), classes.softmax_size
-    groups = {
-        (each.trait[:CHARACTERS], each.value[:CHARACTERS]): _scores(
-            each.scores, patients, exactly=False, softmax_size=rivals
+    counts = _parse_counts(report.validation, classes)
+    class_patients = counts.confusion.sum(axis=1)
+
+    subgroups = {}
+    for group in report.groups[:MOST_GROUPS]:
+        key = (group.trait[:MAX_SUBGROUP_NAME_CHARS], group.value[:MAX_SUBGROUP_NAME_CHARS])
+        subgroups[key] = _parse_score_histograms(
+            group.scores, class_patients, exact=False, softmax_size=classes.softmax_size
         )
-        for each in report.groups[:MOST_GROUPS]
+
+    card = {
+        name: text[: card_fields.LONGEST]
+        for name, text in report.about.items()
+        if name in card_fields.About.model_fields
     }
-    stated = {name: text[: about.LONGEST] for name, text in report.about.items() if name in about.About.model_fields}
     if report.validation.HasField("rest"):
-        _demand(not classes.is_multilabel and counts.scores is not None)
-        counts = with_rest(counts, _rest(report.validation.rest, patients))
+        _require_consistent(not classes.is_multilabel and counts.scores is not None)
+        counts = with_rest(counts, _parse_suppressed_classes(report.validation.rest, class_patients))
+
     flow = None
     if report.HasField("patients"):
-        there = report.patients
-        flow = Flow(there.taught, there.held_out, there.left_out)
-        _demand(max(flow) <= MOST_IMAGES and flow.left_out <= flow.held_out)
-    return Trial(counts, groups, stated, untouched=not report.touched and counts.scores is not None, flow=flow)
+        flow = Flow(report.patients.taught, report.patients.held_out, report.patients.left_out)
+        _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out <= flow.held_out)
+    return Trial(counts, subgroups, card, untouched=not report.touched and counts.scores is not None, flow=flow)
 
 
-def _flat(scores: Scores | None) -> list[int]:
+def _flatten_scores(scores: Scores | None) -> list[int]:
     return [] if scores is None else scores.astype(np.int64).ravel().tolist()
 
 
-def _bins(bins: NDArray[np.float64]) -> dict[str, Any]:
-    """The fields of a message that hold `reliability`."""
-    images, recognised = bins[:, :2].astype(np.int64).T.tolist()
-    return {"bin_images": images, "bin_recognised": recognised, "bin_confidence": bins[:, 2].tolist()}
+def _reliability_fields(bins: NDArray[np.float64]) -> dict[str, Any]:
+    """Convert a reliability diagram, shape (bins, 3), to keyword arguments of a `Counts` or `Rest` message."""
+    patients, correct = bins[:, :2].astype(np.int64).T.tolist()
+    return {"bin_images": patients, "bin_recognised": correct, "bin_confidence": bins[:, 2].tolist()}
 
 
-def _counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
-    cells, count, rivals = len(message.labels), len(classes), classes.softmax_size
-    sound = cells == len(message.predictions) == len(message.images) <= count * count
-    sound = sound and max([*message.labels, *message.predictions], default=0) < count
-    _demand(sound and 1 <= sum(message.images) + sum(message.refused) <= MOST_IMAGES)
-    confusion = np.zeros((count, count), dtype=np.int64)
+def _parse_counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
+    """Parse and validate the sparse confusion matrix, reliability diagram, score histograms and OOD counts."""
+    num_classes = len(classes)
+    softmax_size = classes.softmax_size
+    _require_consistent(
+        len(message.labels) == len(message.predictions) == len(message.images) <= num_classes * num_classes
+    )
+    _require_consistent(max([*message.labels, *message.predictions], default=0) < num_classes)
+    _require_consistent(1 <= sum(message.images) + sum(message.refused) <= MAX_IMAGES)
+    confusion = np.zeros((num_classes, num_classes), dtype=np.int64)
     np.add.at(confusion, (list(message.labels), list(message.predictions)), list(message.images))
-    pairs = zip(message.labels, message.predictions, strict=True)
-    _demand(all(one // rivals == other // rivals for one, other in pairs))
-    bins = _reliability(message, int(confusion.sum()))
-    _demand(bins[:, 1].sum() == np.trace(confusion))
-    patients = confusion.sum(axis=1)
-    scores = _scores(message.scores, patients, exactly=True, softmax_size=rivals) if message.scores else None
-    _demand(len(message.refused) in (0, count) and sum(message.refused) <= MOST_IMAGES)
-    refused = np.array(message.refused, dtype=np.int64) if message.refused else None
-    return Counts(confusion, bins, scores, classes.is_multilabel, refused=refused)
+    # A label can only be confused with a class of the same softmax group.
+    cells = zip(message.labels, message.predictions, strict=True)
+    _require_consistent(all(label // softmax_size == prediction // softmax_size for label, prediction in cells))
+
+    bins = _parse_reliability(message, int(confusion.sum()))
+    _require_consistent(bins[:, 1].sum() == np.trace(confusion))
+
+    class_patients = confusion.sum(axis=1)
+    scores = (
+        _parse_score_histograms(message.scores, class_patients, exact=True, softmax_size=softmax_size)
+        if message.scores
+        else None
+    )
+
+    _require_consistent(len(message.refused) in (0, num_classes) and sum(message.refused) <= MAX_IMAGES)
+    ood_patients = np.array(message.refused, dtype=np.int64) if message.refused else None
+    return Counts(confusion, bins, scores, classes.is_multilabel, refused=ood_patients)
 
 
-def _reliability(message: exchange_pb2.Counts | exchange_pb2.Rest, patients: int) -> NDArray[np.float64]:
-    """The reliability of answers about so many patients."""
+def _parse_reliability(message: exchange_pb2.Counts | exchange_pb2.Rest, patients: int) -> NDArray[np.float64]:
+    """Parse the reliability diagram of `patients` predictions: per bin, count, correct count and summed confidence."""
     columns: list[Sequence[float]] = [message.bin_images, message.bin_recognised, message.bin_confidence]
-    _demand({len(column) for column in columns} == {LEVELS})
+    _require_consistent({len(column) for column in columns} == {LEVELS})
     bins = np.stack([np.array(column, dtype=np.float64) for column in columns], axis=1)
-    _demand(bins[:, 0].sum() == patients and (bins[:, 1] <= bins[:, 0]).all())
-    _demand(((bins[:, 2] >= 0) & (bins[:, 2] <= bins[:, 0] + 1e-6)).all())  # a NaN fails any comparison
+    _require_consistent(bins[:, 0].sum() == patients and (bins[:, 1] <= bins[:, 0]).all())
+    _require_consistent(((bins[:, 2] >= 0) & (bins[:, 2] <= bins[:, 0] + 1e-6)).all())  # a NaN fails any comparison
     return bins
 
 
-def _rest(message: exchange_pb2.Rest, told: NDArray[np.int64]) -> Rest:
-    """The patients of classes that the hospital does not tell of.
+def _parse_suppressed_classes(message: exchange_pb2.Rest, class_patients: NDArray[np.int64]) -> Rest:
+    """Parse the pooled results of the classes that the hospital suppressed for having too few patients.
 
     Args:
-        told: the patients of each class that it tells of.
+        class_patients: reported patients per class; 0 for suppressed classes.
     """
-    _demand(len(message.answers) == len(told) and len(message.scores) == len(told) * roc.BINS)
-    _demand(max([*message.answers, *message.scores, *message.bin_images]) <= MOST_IMAGES)
-    answers, patients = np.array(message.answers, dtype=np.int64), sum(message.bin_images)
-    scores = np.array(message.scores, dtype=np.int64).reshape(len(told), roc.BINS)
-    _demand(answers.sum() <= patients and not answers[told == 0].any())
-    _demand((scores.sum(axis=1) == patients * (told > 0)).all())
-    return Rest(answers, _reliability(message, patients), scores)
+    num_classes = len(class_patients)
+    _require_consistent(len(message.answers) == num_classes and len(message.scores) == num_classes * roc.BINS)
+    _require_consistent(max([*message.answers, *message.scores, *message.bin_images]) <= MAX_IMAGES)
+    predictions = np.array(message.answers, dtype=np.int64)
+    pooled_patients = sum(message.bin_images)
+    scores = np.array(message.scores, dtype=np.int64).reshape(num_classes, roc.BINS)
+    _require_consistent(predictions.sum() <= pooled_patients and not predictions[class_patients == 0].any())
+    _require_consistent((scores.sum(axis=1) == np.where(class_patients > 0, pooled_patients, 0)).all())
+    return Rest(predictions, _parse_reliability(message, pooled_patients), scores)
 
 
-def _scores(
-    values: Sequence[int], patients: NDArray[np.int64], *, exactly: bool, softmax_size: int
+def _parse_score_histograms(
+    values: Sequence[int], class_patients: NDArray[np.int64], *, exact: bool, softmax_size: int
 ) -> NDArray[np.int64]:
-    """Histograms that agree with the number of patients of each class, or are of no more."""
-    _demand(len(values) == len(patients) * 2 * roc.BINS and max(values) <= MOST_IMAGES)
-    found = np.array(values, dtype=np.int64).reshape(len(patients), 2, roc.BINS)
-    without, having = found.sum(axis=2).T
-    agrees = (having == patients).all() if exactly else (having <= patients).all()
-    everybody = np.repeat(having.reshape(-1, softmax_size).sum(axis=1), softmax_size)
-    _demand(agrees and (without + having == everybody).all())
-    return found
+    """Parse score histograms of shape (classes, 2, bins): for each class the negatives, then the positives.
+
+    Args:
+        class_patients: patients per class in the confusion matrix.
+        exact: the positives must equal `class_patients`. Otherwise they may be fewer, as in a subgroup.
+        softmax_size: number of mutually exclusive classes in each softmax group.
+    """
+    _require_consistent(len(values) == len(class_patients) * 2 * roc.BINS and max(values) <= MAX_IMAGES)
+    histograms = np.array(values, dtype=np.int64).reshape(len(class_patients), 2, roc.BINS)
+    negatives, positives = histograms.sum(axis=2).T
+    _require_consistent((positives == class_patients).all() if exact else (positives <= class_patients).all())
+    group_totals = np.repeat(positives.reshape(-1, softmax_size).sum(axis=1), softmax_size)
+    _require_consistent((negatives + positives == group_totals).all())
+    return histograms
 
 
-def _demand(sound: bool | np.bool_) -> None:
-    if not sound:
+def _require_consistent(is_consistent: bool | np.bool_) -> None:
+    if not is_consistent:
         raise ProtocolError(
-            "the counts are not those of this base model's classes, or do not add up",
+            "the evaluation results do not match this base model's classes, or do not add up",
             remedy="use a matching version, and start the agent again",
         )
 
@@ -157,40 +189,47 @@ def to_sums_message(sums: FeatureSums) -> exchange_pb2.FeatureSums:
     )
 
 
-def from_sums_message(message: exchange_pb2.FeatureSums, directions: int, announced: Sequence[int]) -> FeatureSums:
-    """The sums in a message. Sums that no images can have are refused.
+def from_sums_message(
+    message: exchange_pb2.FeatureSums, dimensions: int, announced_counts: Sequence[int]
+) -> FeatureSums:
+    """Parse and validate feature statistics.
 
     Args:
-        directions: the number of directions that the sums must have.
-        announced: training images of each class, as announced with the hospital's vector. The sums may not be of more.
+        dimensions: the number of projection dimensions that was requested.
+        announced_counts: training images per class, as announced with the hospital's vector; an upper bound.
+
+    Raises:
+        ProtocolError: the shapes are wrong, or no set of images could have these statistics.
     """
-    classes = len(announced)
-    if (len(message.counts), len(message.sums), len(message.second)) != (
-        classes, classes * directions, directions * directions,
-    ):  # fmt: skip
-        raise _refused("are of other classes or directions than was asked for")
-    if any(given > known for given, known in zip(message.counts, announced, strict=True)):
-        raise _refused("are of more images than its vector was announced with")
+    num_classes = len(announced_counts)
+    expected_lengths = (num_classes, num_classes * dimensions, dimensions * dimensions)
+    if (len(message.counts), len(message.sums), len(message.second)) != expected_lengths:
+        raise _invalid_statistics_error("have other classes or projection dimensions than requested")
+    if any(count > limit for count, limit in zip(message.counts, announced_counts, strict=True)):
+        raise _invalid_statistics_error("cover more images than were announced with its vector")
     counts = np.array(message.counts, dtype=np.float64)
-    sums = np.array(message.sums, dtype=np.float64).reshape(classes, directions)
-    second = np.array(message.second, dtype=np.float64).reshape(directions, directions)
-    if not all((np.abs(values) <= LARGEST_SUM).all() for values in (sums, second)):  # a NaN fails any comparison
-        raise _refused("are not finite, or beyond those of any images")
-    if sums[counts == 0].any() or not _possible(counts, sums, second):
-        raise _refused("cannot be those of any images")
-    return FeatureSums(counts, sums, (second + second.T) / 2)
+    sums = np.array(message.sums, dtype=np.float64).reshape(num_classes, dimensions)
+    second_moment = np.array(message.second, dtype=np.float64).reshape(dimensions, dimensions)
+    # A NaN fails any comparison.
+    if not all((np.abs(values) <= MAX_STATISTIC_MAGNITUDE).all() for values in (sums, second_moment)):
+        raise _invalid_statistics_error("are not finite, or implausibly large")
+    if sums[counts == 0].any() or not _is_realizable(counts, sums, second_moment):
+        raise _invalid_statistics_error("cannot come from any images")
+    return FeatureSums(counts, sums, (second_moment + second_moment.T) / 2)
 
 
-def _possible(counts: NDArray[np.float64], sums: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
-    """True if the second moment is symmetric, and at least what the classes' means alone give."""
-    size = max(float(np.abs(second).max(initial=0)), 1e-30)
-    if not np.allclose(second, second.T, rtol=0, atol=1e-6 * size):
+def _is_realizable(counts: NDArray[np.float64], sums: NDArray[np.float64], second_moment: NDArray[np.float64]) -> bool:
+    """Return whether the second moment is symmetric, and the implied within-class scatter positive semidefinite."""
+    tolerance = 1e-6 * max(float(np.abs(second_moment).max(initial=0)), 1e-30)
+    if not np.allclose(second_moment, second_moment.T, rtol=0, atol=tolerance):
         return False
-    means = sums / np.sqrt(np.maximum(counts, 1))[:, None]
-    return bool(np.linalg.eigvalsh((second + second.T) / 2 - means.T @ means).min(initial=0) >= -1e-6 * size)
+    weighted_means = sums / np.sqrt(np.maximum(counts, 1))[:, None]
+    within_class_scatter = (second_moment + second_moment.T) / 2 - weighted_means.T @ weighted_means
+    return bool(np.linalg.eigvalsh(within_class_scatter).min(initial=0) >= -tolerance)
 
 
-def _refused(what: str) -> ProtocolError:
+def _invalid_statistics_error(problem: str) -> ProtocolError:
     return ProtocolError(
-        f"the sums of this hospital {what}", remedy="use a matching version; if the images changed, train again"
+        f"the feature statistics of this hospital {problem}",
+        remedy="use a matching version; if the images changed, retrain",
     )

@@ -1,4 +1,4 @@
-"""What both sides of a letter must see alike: which answer is to which question, and the files that come with it."""
+"""Conventions that both ends of an offline bundle share: matching replies to requests, and which files to attach."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
 )
 
-DETAILS = ("held", "only_looks", "reason")  # of requests, which do not change what they are about
+# Request fields that may change between bundles without making it a different request.
+VOLATILE_FIELDS = ("held", "only_looks", "reason")
 
 
 def subject_of(request: Message) -> str:
-    """What a request is about, as a digest by which its answer is found again."""
-    about = type(request)()
-    about.CopyFrom(request)
-    for name in DETAILS:
+    """Return the digest that identifies a request, by which its reply is looked up later."""
+    normalized = type(request)()
+    normalized.CopyFrom(request)
+    for name in VOLATILE_FIELDS:
         if name in request.DESCRIPTOR.fields_by_name:
-            about.ClearField(name)
-    return hashlib.sha256(about.SerializeToString(deterministic=True)).hexdigest()
+            normalized.ClearField(name)
+    return hashlib.sha256(normalized.SerializeToString(deterministic=True)).hexdigest()
 
 
 def files_named(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
-    """The files that a reply names, each with the request that fetches it."""
+    """Yield each file that a reply refers to, with the request that fetches it."""
     match reply:
         case DescribeReply():
             for policy in reply.policies:

@@ -1,4 +1,4 @@
-"""What a guest is told, and what it sends, as messages. Incoming ones must be of the right shape."""
+"""Protobuf conversion of a DP query: the normalisation sent to a guest, and the noisy statistics that it returns."""
 
 from __future__ import annotations
 
@@ -7,21 +7,23 @@ import numpy as np
 from datavector.differential_privacy import STEPS
 from datavector.errors import ProtocolError
 from datavector.head.private_statistics import Frame, GuestSums
-from datavector.wire.evaluation_visits import MOST_IMAGES
+from datavector.wire.evaluation_visits import MAX_IMAGES
 from datavector.wire.v1 import exchange_pb2
 
-LARGEST = MOST_IMAGES * STEPS  # of a number, and of the noise in it
+MAX_MAGNITUDE = MAX_IMAGES * STEPS  # in fixed-point units; bounds every value and the noise's standard deviation
 
 
 def to_frame_message(frame: Frame) -> exchange_pb2.Frame:
     return exchange_pb2.Frame(centre=frame.centre.tolist(), length=frame.length)
 
 
-def from_frame_message(message: exchange_pb2.Frame, directions: int) -> Frame:
-    """The frame in a message, for so many directions."""
+def from_frame_message(message: exchange_pb2.Frame, dimensions: int) -> Frame:
+    """Parse and validate the feature centre and clipping length for a projection with this many dimensions."""
     values = np.array([message.length, *message.centre])
-    if not (0 < len(message.centre) == directions and np.isfinite(values).all() and message.length > 0):
-        raise ProtocolError("the aggregation site does not say how to sum features", remedy="ask the aggregation site")
+    if not (0 < len(message.centre) == dimensions and np.isfinite(values).all() and message.length > 0):
+        raise ProtocolError(
+            "the aggregator sent no valid feature normalisation for the DP query", remedy="ask the aggregator's team"
+        )
     return Frame(values[1:], message.length)
 
 
@@ -29,12 +31,14 @@ def to_guest_message(sums: GuestSums) -> exchange_pb2.GuestSums:
     return exchange_pb2.GuestSums(counts=sums.counts.tolist(), sums=sums.sums.ravel().tolist(), noise=sums.noise)
 
 
-def from_guest_message(message: exchange_pb2.GuestSums, classes: int, directions: int) -> GuestSums:
-    """The sums in a message, for so many classes and directions."""
-    sound = (len(message.counts), len(message.sums)) == (classes, classes * directions) and message.noise > 0
-    if not sound or max(map(abs, (*message.counts, *message.sums, message.noise))) > LARGEST:
+def from_guest_message(message: exchange_pb2.GuestSums, num_classes: int, dimensions: int) -> GuestSums:
+    """Parse and validate a guest's noisy class counts and feature sums."""
+    has_expected_shape = len(message.counts) == num_classes and len(message.sums) == num_classes * dimensions
+    magnitude = max(abs(value) for value in (*message.counts, *message.sums, message.noise))
+    if not has_expected_shape or message.noise <= 0 or magnitude > MAX_MAGNITUDE:
         raise ProtocolError(
-            "the sums of this guest are of other classes or directions than was asked for, or of no patients",
+            "the feature statistics of this guest have other classes or projection dimensions than requested, "
+            "or implausible values",
             remedy="use a matching version",
         )
-    return GuestSums(np.array(message.counts), np.array(message.sums).reshape(classes, directions), message.noise)
+    return GuestSums(np.array(message.counts), np.array(message.sums).reshape(num_classes, dimensions), message.noise)

@@ -1,6 +1,6 @@
-"""The messages of an upload. Those with a whole chunk are made and read without protobuf's objects.
+"""Serialisation of upload messages, with a fast path that bypasses protobuf objects for full-size chunks.
 
-Protobuf would copy each chunk four times more: an upload would take a tenth more CPU time.
+Protobuf would copy each chunk four more times, which adds about 10% to an upload's CPU time.
 """
 
 from __future__ import annotations
@@ -11,23 +11,25 @@ from datavector.errors import ProtocolError
 from datavector.wire.v1.exchange_pb2 import UploadRequest
 
 CHUNK = 1 << 20
-MAX_MESSAGE = CHUNK + (64 << 10)  # a chunk or a hospital's report, with all that belongs to it
+MAX_MESSAGE = CHUNK + (64 << 10)  # a chunk or an evaluation report, plus overhead
 
-# The beginning of a serialised message with a whole chunk, before the chunk's bytes. It is always the same.
-_BEGIN = UploadRequest(chunk=bytes(CHUNK)).SerializeToString()[:-CHUNK]
+# The field tag and length that precede the payload of every full-size chunk.
+_CHUNK_PREFIX = UploadRequest(chunk=bytes(CHUNK)).SerializeToString()[:-CHUNK]
 
 
 def frame_chunk(data: bytes) -> bytes:
-    """The serialised `UploadRequest(chunk=data)`."""
-    return _BEGIN + data if len(data) == CHUNK else UploadRequest(chunk=data).SerializeToString()
+    """Return the serialised form of `UploadRequest(chunk=data)`."""
+    return _CHUNK_PREFIX + data if len(data) == CHUNK else UploadRequest(chunk=data).SerializeToString()
 
 
 def read_request(message: bytes) -> memoryview | UploadRequest:
-    """A chunk's bytes, or any other upload message parsed."""
-    if len(message) == len(_BEGIN) + CHUNK and message.startswith(_BEGIN):
-        return memoryview(message)[len(_BEGIN) :]
+    """Parse an upload message: the payload for a chunk, otherwise the `UploadRequest`."""
+    if len(message) == len(_CHUNK_PREFIX) + CHUNK and message.startswith(_CHUNK_PREFIX):
+        return memoryview(message)[len(_CHUNK_PREFIX) :]
     try:
         request = UploadRequest.FromString(message)
     except DecodeError as error:
-        raise ProtocolError("the stream holds bytes that are no message", remedy="use a matching version") from error
+        raise ProtocolError(
+            "the upload stream contains a malformed message", remedy="use a matching version"
+        ) from error
     return memoryview(request.chunk) if request.WhichOneof("part") == "chunk" else request

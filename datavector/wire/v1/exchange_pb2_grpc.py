@@ -100,85 +100,85 @@ class ExchangeServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Describe(self, request, context):
-        """Who the aggregator takes the caller for, which base models it merges, and what each policy waits for.
+        """Returns the caller's identity, the base models being merged, and what each policy is waiting for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """One file of a base model, a visit or a release, from an offset on: an interrupted download goes on.
+        """Downloads one file of a base model, a visit or a release. An interrupted download resumes from an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginUpload(self, request, context):
-        """The durable offset from which Upload goes on; 0 for a vector that the receiver has never seen.
+        """Returns the durable offset at which Upload resumes; 0 for a vector that the receiver has never seen.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Upload(self, request_iterator, context):
-        """open, chunk*, final. A stream that ends without `final` keeps what arrived and commits nothing.
+        """The stream is: open, chunk*, final. If it ends without `final`, received bytes are kept but nothing is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Withdraw(self, request, context):
-        """Takes back vectors of the caller: for ever, and out of every model. Said again, it answers the same.
+        """Permanently withdraws the caller's vectors, and revokes every model that contains them. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PreviewWithdrawal(self, request, context):
-        """What Withdraw would do; nothing is withdrawn. A method of its own: old sites ignore `preview`, and withdraw.
+        """Dry run of Withdraw. A separate method, because old aggregators would ignore `preview` and withdraw.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RepeatWithdrawal(self, request, context):
-        """An earlier withdrawal, said again: vectors that came later stay. Old sites ignore `only_sent`, and take them, too.
+        """Replays an earlier withdrawal; later vectors stay. Old aggregators would ignore `only_sent` and withdraw them too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginVisit(self, request, context):
-        """The newest Ready version, for one look at it with the caller's own images; no version where that is done.
+        """Returns the newest Ready version for the caller to evaluate on its images; no version if it already has.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompleteVisit(self, request, context):
-        """What the caller found: some kilobytes of counts and sums, or why it did not look.
+        """Submits the evaluation results and feature statistics (a few kilobytes), or the reason for declining.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeRelease(self, request, context):
-        """The release that is served, with the files to Fetch.
+        """Returns the release that is currently served, with the files to Fetch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Post(self, request_iterator, context):
-        """A letter of a hospital without a connection, carried by anybody; or the certificate of one that has not written yet.
-        Comes back with the site's letter. Neither can be read or changed on the way: see datavector/pki/sealed_bundle.py.
+        """Relays an offline bundle from an air-gapped hospital, or its certificate if it has not written a bundle yet, and
+        returns the aggregator's bundle. The relay can neither read nor modify either: see datavector/pki/sealed_bundle.py.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTasks(self, request, context):
-        """Asked by old agents, which serve tasks. There are none any more.
+        """Polled by old agents. Always empty: tasks no longer exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,8 +67,8 @@ def test_a_certificate_counts_no_longer_than_its_authority(folder, tmp_path):
     ca.write_bytes(authority_until(folder, 3.5))
     found = read_credentials(*paths, ca)
     assert (days_until(found.ends), found.report.days_left()) == (3, 89)
-    assert found.warning().startswith(f"{ca} ends in 3 days, on ")
-    with pytest.raises(CertificateError, match=r"ca\.crt expired on .*; put the authority's new certificate there"):
+    assert found.warning().startswith(f"{ca} expires in 3 days, on ")
+    with pytest.raises(CertificateError, match=r"ca\.crt expired on .*; replace it with the CA's new certificate"):
         read_credentials(*paths, ca, now=datetime.now(UTC) + timedelta(days=4))
     ca.write_bytes(ca.read_bytes() + authority_until(folder, 50))  # while an authority is replaced, both are there
     found = read_credentials(*paths, ca)
@@ -88,12 +88,12 @@ def test_a_name_that_could_be_a_path_or_another_file_is_refused(folder, name):
 def test_a_reader_never_takes_the_place_of_a_hospital_of_its_name(folder):
     issue_reader(folder, "serving")
     assert read_report((folder / "serving.crt").read_bytes()).identity.uri == "spiffe://trial.example/reader/serving"
-    with pytest.raises(UsageError, match=r"north\.crt is the certificate of .*/hospital/north; take another name"):
+    with pytest.raises(UsageError, match=r"north\.crt is the certificate of .*/hospital/north; choose another name"):
         issue_reader(folder, "north")
 
 
 def test_an_authority_is_never_overwritten(folder):
-    with pytest.raises(UsageError, match="has an authority already"):
+    with pytest.raises(UsageError, match="already contains a CA"):
         init_authority(folder)
 
 
@@ -116,7 +116,7 @@ def test_a_certificate_of_the_future_points_at_the_clock(folder):
 
 def test_a_foreign_authority_is_told_apart(folder, tmp_path):
     init_authority(tmp_path, trust_domain="trial.example")
-    with pytest.raises(CertificateError, match="not the authority in"):
+    with pytest.raises(CertificateError, match="not the CA in"):
         check(folder, ca=tmp_path / "ca.crt")
 
 

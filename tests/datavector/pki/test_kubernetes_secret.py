@@ -14,7 +14,7 @@ from datavector.errors import CertificateError, UsageError
 from datavector.pki.authority import issue_hospital
 from datavector.pki.certificate import read_credentials
 from datavector.pki.kubernetes_secret import tls_secret
-from datavector.pki.signing_request import make_request
+from datavector.pki.signing_request import create_request
 
 
 def printed(*arguments: str | Path) -> dict:
@@ -65,12 +65,12 @@ def test_the_namespace_is_printed_on_request(authority, flags, kinds):
 
 
 def test_where_a_file_is_missing_the_way_to_it_is_named(authority, tmp_path):
-    with pytest.raises(UsageError, match=r"east\.key is not there; .* datavector certs request --hospital east"):
+    with pytest.raises(UsageError, match=r"east\.key does not exist; .* datavector certs request --hospital east"):
         tls_secret(authority, "hospital", "east")
-    with pytest.raises(UsageError, match=r"aggregator\.key is not there; .* datavector certs init --output"):
+    with pytest.raises(UsageError, match=r"aggregator\.key does not exist; .* datavector certs init --output"):
         tls_secret(tmp_path, "aggregator")
-    make_request(tmp_path, "east")
-    with pytest.raises(UsageError, match=r"east\.crt is not there; .* the aggregation site sends it"):
+    create_request(tmp_path, "east")
+    with pytest.raises(UsageError, match=r"east\.crt does not exist; .* the aggregator's team sends it"):
         tls_secret(tmp_path, "hospital", "east")
 
 

@@ -1,4 +1,4 @@
-"""Letters that one side signs and seals for the other."""
+"""Offline bundles: signed by the sender, and encrypted for the recipient."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import ArtifactError, CertificateError
-from datavector.pki import sealed_bundle as letters
+from datavector.pki import sealed_bundle
 from datavector.pki.authority import init_authority, issue_hospital
 from datavector.pki.certificate import load_certificates
 from datavector.pki.sealed_bundle import read_as_letter, read_letter, write_letter
@@ -55,7 +55,7 @@ def test_a_letter_arrives_as_it_was_written(write: Write, authority: Path) -> No
 def test_somebody_else_cannot_read_it(write: Write, authority: Path) -> None:
     letter = read_letter(write(), authority / "ca.crt")
     assert not letter.opens_with(SOUTH)
-    with pytest.raises(ArtifactError, match="sealed for somebody else"):
+    with pytest.raises(ArtifactError, match="encrypted for another recipient"):
         next(letter.parts(SOUTH))
 
 
@@ -77,18 +77,18 @@ def test_sealed_parts_in_somebody_elses_letter_cannot_be_read(write: Write, auth
     letter = read_letter(write(), authority / "ca.crt")
     with letter.path.open("rb") as file:
         file.seek(letter.begin)
-        stolen = [*letters._sealed(file)]
+        stolen = [*sealed_bundle._read_encrypted_parts(file)]
 
     class Stealing:
         def encrypt(self, part: bytes, *_: object, **__: object) -> bytes:
             return stolen[int(part)]
 
     with monkeypatch.context() as patched:
-        patched.setattr(letters, "SUITE", Stealing())
+        patched.setattr(sealed_bundle, "SUITE", Stealing())
         path = write("north", parts=[b"0"])
     copied = read_letter(path, authority / "ca.crt")
     assert copied.bearer.hospital == "north"
-    with pytest.raises(ArtifactError, match="sealed for somebody else"):
+    with pytest.raises(ArtifactError, match="encrypted for another recipient"):
         next(copied.parts(SITE))
 
 
@@ -101,7 +101,7 @@ def test_a_stranger_with_a_genuine_certificate_in_his_chain_is_none_of_us(
     genuine = load_certificates(authority / "south.crt")[0].public_bytes(Encoding.PEM)
     (folder / "south.crt").write_bytes((folder / "south.crt").read_bytes() + genuine)
     for read, path in ((read_letter, write(folder=folder)), (read_as_letter, folder / "south.crt")):
-        with pytest.raises(CertificateError, match=r"whom ca.crt does not vouch for; do not trust it"):
+        with pytest.raises(CertificateError, match=r"which is not a CA in ca.crt; do not trust it"):
             read(path, authority / "ca.crt")
 
 
@@ -113,8 +113,8 @@ def test_a_letter_counts_as_long_as_its_certificate(write: Write, authority: Pat
         def now(cls, _: object = None) -> datetime:
             return datetime(2100, 1, 1, tzinfo=UTC)
 
-    monkeypatch.setattr(letters, "datetime", Later)
-    with pytest.raises(CertificateError, match="the certificate behind this letter expired on"):
+    monkeypatch.setattr(sealed_bundle, "datetime", Later)
+    with pytest.raises(CertificateError, match="the certificate of this bundle expired on"):
         read_letter(path, authority / "ca.crt")
 
 
@@ -131,13 +131,13 @@ def test_certificates_of_other_authorities_sign_too(authority: Path, tmp_path: P
         check=True, capture_output=True,
     )  # fmt: skip
     assert [*read_letter(write(folder=tmp_path), authority / "ca.crt").parts(SITE)] == PARTS
-    with pytest.raises(CertificateError, match="not of the kind P-256; let the hospital write first"):
+    with pytest.raises(CertificateError, match="has no P-256 key; have the hospital write the first bundle"):
         read_as_letter(tmp_path / "south.crt", authority / "ca.crt")
 
 
 def test_a_letter_of_countless_parts_is_refused(write: Write, authority: Path, monkeypatch) -> None:
     path = write(parts=[b""] * 9)
-    monkeypatch.setattr(letters, "MOST_PARTS", 9)
+    monkeypatch.setattr(sealed_bundle, "MAX_PARTS", 9)
     with pytest.raises(ArtifactError):
         read_letter(path, authority / "ca.crt")
 

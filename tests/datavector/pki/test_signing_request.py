@@ -19,7 +19,7 @@ from datavector.commands.main import app
 from datavector.errors import CertificateError, UsageError
 from datavector.pki.authority import sign_request
 from datavector.pki.certificate import read_credentials
-from datavector.pki.signing_request import make_request
+from datavector.pki.signing_request import create_request
 
 
 def loaded(path: Path) -> x509.Certificate:
@@ -73,10 +73,10 @@ def test_a_hospital_takes_part_with_a_key_that_never_left_it(receiver, site, tmp
 
 
 def test_a_renewal_keeps_the_key_that_the_running_agent_uses(site, tmp_path):
-    first = sign_request(site, make_request(tmp_path, "north"), "north", days=1)
+    first = sign_request(site, create_request(tmp_path, "north"), "north", days=1)
     before = loaded(first)
     key = (tmp_path / "north.key").read_bytes()
-    renewed = sign_request(site, make_request(tmp_path, "north"), "north")
+    renewed = sign_request(site, create_request(tmp_path, "north"), "north")
     assert (tmp_path / "north.key").read_bytes() == key
     assert loaded(renewed).not_valid_after_utc > before.not_valid_after_utc
     assert read_credentials(renewed, tmp_path / "north.key", site / "ca.crt").report.hospital == "north"
@@ -108,20 +108,20 @@ def test_a_request_of_another_program_is_taken_and_the_site_decides_for_whom_it_
     ids=["RSA of 1024 bits", "P-192", "Ed25519"],
 )
 def test_a_weak_key_is_refused_and_one_that_the_receiver_would_refuse(site, tmp_path, key):
-    with pytest.raises(CertificateError, match="too weak, or of a kind that TLS does not take here"):
+    with pytest.raises(CertificateError, match="too weak, or of an unsupported type"):
         sign_request(site, requested(tmp_path / "weak.csr", key), "north")
     assert not (site / "north.crt").exists()
 
 
 def test_a_request_for_somebody_elses_key_is_refused(site, tmp_path):
     """Its signature proves that the sender has the private key; here it is another request's."""
-    requests = [x509.load_pem_x509_csr(make_request(tmp_path, name).read_bytes()) for name in ("north", "south")]
+    requests = [x509.load_pem_x509_csr(create_request(tmp_path, name).read_bytes()) for name in ("north", "south")]
     theirs, ours = (
         request.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint) for request in requests
     )
     forged = requests[1].public_bytes(Encoding.DER).replace(ours, theirs)
     (tmp_path / "forged.csr").write_bytes(x509.load_der_x509_csr(forged).public_bytes(Encoding.PEM))
-    with pytest.raises(CertificateError, match="is not signed with the key that it names"):
+    with pytest.raises(CertificateError, match="is not signed with the key that it contains"):
         sign_request(site, tmp_path / "forged.csr", "north")
 
 
@@ -134,8 +134,8 @@ def test_what_is_no_request_is_refused(site, tmp_path):
 
 @pytest.mark.parametrize("name", ["../north", "ca", "aggregator", "North"])
 def test_a_name_that_could_be_another_file_is_refused_at_both_ends(site, tmp_path, name):
-    with pytest.raises(UsageError, match="is no hospital's name"):
-        make_request(tmp_path, name)
-    request = make_request(tmp_path, "north")
-    with pytest.raises(UsageError, match="is no hospital's name"):
+    with pytest.raises(UsageError, match="is not a valid hospital name"):
+        create_request(tmp_path, name)
+    request = create_request(tmp_path, "north")
+    with pytest.raises(UsageError, match="is not a valid hospital name"):
         sign_request(site, request, name)

@@ -22,7 +22,7 @@ with live(lambda: "about 3 min left"):
 
 
 def test_a_log_gets_a_line_of_what_happens_now_and_then(monkeypatch: pytest.MonkeyPatch, capsys):
-    monkeypatch.setattr(console, "LIVE_SECONDS", 0.1)
+    monkeypatch.setattr(console, "STATUS_INTERVAL_SECONDS", 0.1)
     with console.live(lambda: "about 3 min left"):
         time.sleep(0.3)
     lines = capsys.readouterr().out.splitlines()

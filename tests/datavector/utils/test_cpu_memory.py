@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from datavector.utils.cpu_memory import available_cores, memory_limits, quotas
+from datavector.utils.cpu_memory import available_cores, cpu_quotas, memory_limits
 
 
 def write(folder: Path, **files: str) -> None:
@@ -33,7 +33,7 @@ def test_every_quota_from_a_group_up_to_the_root_counts(tmp_path, groups, expect
     write(tmp_path / "pod" / "free", cpu__max="max 100000\n")
     write(tmp_path / "cpu", cpu__cfs_quota_us="-1\n", cpu__cfs_period_us="100000\n")
     write(tmp_path / "cpu" / "old", cpu__cfs_quota_us="50000\n", cpu__cfs_period_us="100000\n")
-    assert list(quotas(groups, tmp_path)) == expected
+    assert list(cpu_quotas(groups, tmp_path)) == expected
 
 
 @pytest.mark.parametrize(

@@ -109,7 +109,7 @@ def test_a_folder_is_claimed_while_it_is_empty_and_then_belongs_to_its_owner(tmp
     (tmp_path / "ledger").touch()
     claim_folder(tmp_path, "agent")
     with pytest.raises(
-        UsageError, match=r"holds other files \(\.datavector-agent\), and was not made by the aggregator"
+        UsageError, match=r"holds other files \(\.datavector-agent\), and was not created by the aggregator"
     ):
         claim_folder(tmp_path, "aggregator")
 

@@ -158,22 +158,22 @@ def test_sums_come_through(directions, seed):
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        (lambda message: message.counts.append(1), "other classes or directions"),
-        (lambda message: message.sums.append(1), "other classes or directions"),
-        (lambda message: message.second.pop(), "other classes or directions"),
-        (lambda message: message.counts.__setitem__(0, 5), "more images than its vector was announced with"),
-        (lambda message: message.counts.__setitem__(1, 1), "more images than its vector was announced with"),
+        (lambda message: message.counts.append(1), "other classes or projection dimensions"),
+        (lambda message: message.sums.append(1), "other classes or projection dimensions"),
+        (lambda message: message.second.pop(), "other classes or projection dimensions"),
+        (lambda message: message.counts.__setitem__(0, 5), "more images than were announced with its vector"),
+        (lambda message: message.counts.__setitem__(1, 1), "more images than were announced with its vector"),
         (lambda message: message.sums.__setitem__(0, float("nan")), "not finite"),
         (lambda message: message.second.__setitem__(0, float("inf")), "not finite"),
-        (lambda message: message.sums.__setitem__(0, -1e31), "beyond those of any images"),
-        (lambda message: message.sums.__setitem__(5, 1.0), "cannot be those"),  # of a class without images
-        (lambda message: message.counts.__setitem__(0, 0), "cannot be those"),
-        (lambda message: message.second.__setitem__(1, message.second[1] + 99), "cannot be those"),  # not symmetric
-        (lambda message: message.second.__setitem__(0, 0.0), "cannot be those"),  # less than the means alone give
+        (lambda message: message.sums.__setitem__(0, -1e31), "implausibly large"),
+        (lambda message: message.sums.__setitem__(5, 1.0), "cannot come from"),  # of a class without images
+        (lambda message: message.counts.__setitem__(0, 0), "cannot come from"),
+        (lambda message: message.second.__setitem__(1, message.second[1] + 99), "cannot come from"),  # not symmetric
+        (lambda message: message.second.__setitem__(0, 0.0), "cannot come from"),  # less than the means alone give
     ],
 )
 def test_sums_that_cannot_be_are_refused(change, says):
     message = to_sums_message(some_sums(seed=3))
     change(message)
-    with pytest.raises(ProtocolError, match=f"the sums of this hospital .*{says}"):
+    with pytest.raises(ProtocolError, match=f"the feature statistics of this hospital .*{says}"):
         from_sums_message(message, 5, ANNOUNCED)
