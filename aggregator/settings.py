@@ -1,6 +1,6 @@
-"""The settings of an aggregation site: from aggregator.toml, DATAVECTOR_AGGREGATOR_* environment variables and flags.
+"""The aggregator's settings, from aggregator.toml, DATAVECTOR_AGGREGATOR_* environment variables and flags.
 
-In a cluster the receiver has DATAVECTOR_RECEIVER_*, and the operator DATAVECTOR_OPERATOR_*. `make values` copies the
+In a cluster, the receiver reads DATAVECTOR_RECEIVER_* and the operator DATAVECTOR_OPERATOR_*. `make values` copies the
 descriptions below to docs/aggregator.md and to the chart's values.
 """
 
@@ -17,12 +17,12 @@ from pydantic import BeforeValidator, Field, Json
 from datavector import config
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.errors import ConfigError
-from datavector.pki.certificate import TRUST_DOMAIN
+from datavector.pki.certificate import DEFAULT_TRUST_DOMAIN
 
 PREFIX = "DATAVECTOR_AGGREGATOR_"
 RECEIVER_PREFIX = "DATAVECTOR_RECEIVER_"
 OPERATOR_PREFIX = "DATAVECTOR_OPERATOR_"
-URL_SCHEME = re.compile(r"\s*[a-z][a-z0-9]+:(//)?")  # of a backup target that is no folder
+URL_SCHEME = re.compile(r"\s*[a-z][a-z0-9]+:(//)?")  # matches a backup target that is a URL rather than a folder
 
 
 class Tls(Section):
@@ -30,65 +30,65 @@ class Tls(Section):
 
     certificate: Path = Field(description="PEM file of the aggregator's certificate.")
     key: Path = Field(description="PEM file of its private key.")
-    ca: Path = Field(description="PEM file of the authority that signed the hospitals' certificates.")
+    ca: Path = Field(description="PEM file of the CA that signed the hospitals' certificates.")
     trust_domain: str = Field(
-        default=TRUST_DOMAIN,
-        description="First part of every identity: hospitals' certificates must name "
+        default=DEFAULT_TRUST_DOMAIN,
+        description="SPIFFE trust domain: hospitals' certificates must have the URI "
         "spiffe://<trust_domain>/hospital/<name>.",
     )
     deny_list: Path | None = Field(
         default=None,
-        description="File of hospitals to refuse, by name, or a certificate by `serial=...`, one a line. "
-        "Changes count at once.",
+        description="File of hospital names, or certificates as `serial=...`, to deny, one per line. "
+        "Changes apply immediately.",
     )
 
 
 class Signing(Section):
-    """The key that signs releases. Without one, releases are not signed, and nobody can tell a forged one."""
+    """The release-signing key. Without one, releases are unsigned, and clients cannot detect a forged one."""
 
     certificate: Path = Field(
         description="PEM file of the certificate that signs releases; without `signing`, they are not signed."
     )
-    key: Path = Field(description="PEM file of its private key; keep it off the store.")
+    key: Path = Field(description="PEM file of its private key; keep it outside the store.")
 
 
 class Limits(Section):
-    """Limits on what hospitals may use, and on how long the receiver waits for them."""
+    """Quotas, rate limits and timeouts of the receiver."""
 
-    vectors_per_hospital: int = Field(default=16, ge=1, description="Vectors of a hospital that are kept at once.")
-    uploads_per_hospital: int = Field(default=2, ge=1, description="Uploads of a hospital at once.")
-    calls_per_hospital: int = Field(default=16, ge=1, description="Calls of a hospital at once.")
+    vectors_per_hospital: int = Field(default=16, ge=1, description="Maximum stored vectors per hospital.")
+    uploads_per_hospital: int = Field(default=2, ge=1, description="Maximum concurrent uploads per hospital.")
+    calls_per_hospital: int = Field(default=16, ge=1, description="Maximum concurrent calls per hospital.")
     calls: int = Field(
-        default=256, ge=1, description="Calls of all hospitals at once; there is always room for withdrawals."
+        default=256, ge=1, description="Maximum concurrent calls of all hospitals; withdrawals are always admitted."
     )
     calls_per_minute: int = Field(
-        default=600, ge=1, description="Calls that a hospital may begin in a minute; more are put off."
+        default=600, ge=1, description="Maximum calls that a hospital may start per minute; more must be retried later."
     )
     idle_timeout_seconds: float = Field(
-        default=30, gt=0, description="Seconds after which a stream that is silent, or takes no answer, is ended."
+        default=30, gt=0, description="Seconds after which a stream is closed if its client neither sends nor reads."
     )
     max_connection_age_seconds: float = Field(
         default=600,
         gt=0,
-        description="Seconds after which a connection takes no new calls, so that a new or denied certificate is "
-        "noticed. Running calls have as long again.",
+        description="Seconds after which a connection accepts no new calls, so that a renewed or denied certificate "
+        "is noticed. Running calls get the same time again to finish.",
     )
     poll_seconds: float = Field(
-        default=15, gt=0, description="Seconds after which a waiting agent looks for a newer release again."
+        default=15, gt=0, description="Interval in seconds at which a waiting agent polls for a newer release."
     )
     meeting_grace_seconds: Any = Field(default=None, deprecated="is ignored: hospitals do not meet any more")
 
 
 class ReceiverSettings(Section):
-    """The settings that every receiver has, embedded or in a cluster."""
+    """Settings shared by the embedded receiver and the receiver in a cluster."""
 
-    listen: str = Field(default="0.0.0.0:8443", description="address:port for hospitals; port 0 takes a free one.")
+    listen: str = Field(default="0.0.0.0:8443", description="address:port for hospitals; port 0 picks a free one.")
     tls: Tls
     limits: Limits = Limits()
 
 
-def _moved(_: Any) -> None:
-    """Refuses a setting that is not read any more: its deny list would deny nobody."""
+def _reject_config_map_setting(_: Any) -> None:
+    """Reject a removed setting. Ignoring it would silently disable the deny list."""
     raise ConfigError(
         "the receiver does not read deny_list_config_map any more",
         remedy="set DATAVECTOR_OPERATOR_DENY_LIST_CONFIG_MAP, which copies the ConfigMap to the file `denied` in the "
@@ -97,21 +97,23 @@ def _moved(_: Any) -> None:
 
 
 class ClusterReceiverSettings(ReceiverSettings):
-    """The settings of a receiver that is a process of its own, in a cluster."""
+    """Settings of the standalone receiver process in a cluster."""
 
     store: Path = Field(
-        description="Folder of base models, vectors, versions and releases, all that must survive; one with other "
-        "files is refused."
+        description="Folder for all persistent data: base models, vectors, versions and releases. A folder with other "
+        "files is rejected."
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
     log_level: LogLevel = "info"
     namespace: Any = Field(default=None, deprecated="is ignored: the receiver does not talk to Kubernetes any more")
-    deny_list_config_map: Annotated[Any, BeforeValidator(_moved)] = Field(default=None, deprecated=True)
+    deny_list_config_map: Annotated[Any, BeforeValidator(_reject_config_map_setting)] = Field(
+        default=None, deprecated=True
+    )
 
 
 class AggregatorSettings(ClusterReceiverSettings):
-    """The settings of the embedded aggregator."""
+    """Settings of the embedded aggregator, which runs receiver and reconciler in one process without Kubernetes."""
 
     policy: Path = Field(description="YAML file with MergePolicy documents, see docs/policy.md.")
     base: Path | None = Field(default=None, description="Base model to import into the store at start.")
@@ -132,27 +134,30 @@ def load_aggregator_settings(file: Path | None, flags: Mapping[str, Any]) -> Agg
 
 
 class OperatorSettings(Section):
-    """The settings of the operator."""
+    """Settings of the Kubernetes operator."""
 
     store: Path = Field(description="Folder that the operator shares with the receiver and the Jobs.")
     store_claim: str = Field(description="PersistentVolumeClaim that Jobs mount as that folder.")
-    job_image: str = Field(description="Image of Jobs whose policy names none.")
-    job_service_account: str = Field(default="default", description="Service account of Jobs; they get no token of it.")
-    job_pod: Json[dict[str, Any]] = Field(
-        default={}, description="More of the spec of Jobs' Pods, as JSON, such as affinity to the node with the store."
+    job_image: str = Field(description="Default image of merge Jobs; a policy may override it.")
+    job_service_account: str = Field(
+        default="default", description="Service account of Jobs; its token is not mounted."
     )
-    namespace: str | None = Field(default=None, description="Namespace to look after; by default the operator's own.")
+    job_pod: Json[dict[str, Any]] = Field(
+        default={}, description="Extra Pod spec fields for Jobs, as JSON, such as affinity to the node with the store."
+    )
+    namespace: str | None = Field(default=None, description="Namespace to manage; by default the operator's own.")
     deny_list_config_map: str | None = Field(
         default=None, description="ConfigMap whose key `denied` is the receiver's deny list."
     )
     backed_up: bool = Field(
-        default=False, description="Whether the store is copied by schedule. Then a metric tells of the last copy."
+        default=False, description="Whether backups are scheduled. If so, a metric reports the time of the last one."
     )
     signing: Signing | None = None
     metrics_port: MetricsPort = 0
+    log_level: LogLevel = "info"
     poll_seconds: float = Field(
-        default=5, gt=0, description="Seconds after which the store is searched again for what hospitals left."
+        default=5, gt=0, description="Interval in seconds at which the store is scanned for new data from hospitals."
     )
     grace_seconds: float = Field(
-        default=86400, ge=0, description="Seconds after which files that no object names are erased."
+        default=86400, ge=0, description="Seconds after which files that no resource refers to are deleted."
     )

@@ -1,1 +1,1 @@
-"""The aggregator in Kubernetes: objects and Jobs through its API, which nothing outside this package talks to."""
+"""The Kubernetes operator: custom resources and merge Jobs. No other package talks to the Kubernetes API."""

@@ -1,4 +1,4 @@
-"""Copies the deny list from a ConfigMap to the store, for the receiver. A mounted ConfigMap is 90 seconds late."""
+"""Syncs the deny list from a ConfigMap to the store, for the receiver. A mounted ConfigMap can lag by 90 seconds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 
-from aggregator.cluster.api_client import CONFIG_MAPS, Api, Object
+from aggregator.cluster.api_client import CONFIG_MAPS, KubernetesClient, Object
 from aggregator.control.status import GUARDED, guarded
 from aggregator.resources.common import Said
 from aggregator.store.deny_list import DENIED, explain_unclear, follow_list, parse_list
@@ -16,86 +16,98 @@ from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, ObjectMissing, UsageError
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-KEY = "denied"
-LIST_SECONDS = 20  # so that a dead connection is noticed within half a minute
-PAUSE_SECONDS = 1.0  # before the API server is asked again
+CONFIG_MAP_KEY = "denied"
+RELIST_SECONDS = 20  # short, so that a dead connection is detected within 30 seconds
+RETRY_SECONDS = 1.0
 
 
-class DenyMap:
-    """Denies everybody who is on the list under the key `denied` of a ConfigMap, or was on it before.
+class DenyListSync:
+    """Watches a ConfigMap, and denies every entry that is, or once was, listed under its key `denied`.
 
-    Without the ConfigMap or its key the store has no file `denied`, and everybody is denied. During an outage of the
-    API the last list stays in force.
+    It fails closed: without the ConfigMap or the key, the store has no file `denied`, and the receiver denies all
+    clients. During an API outage the last list stays in force.
 
     Args:
-        changed: called when `said` has changed.
+        name: name of the ConfigMap.
+        on_change: called when `conditions` has changed.
 
     Attributes:
-        said: the condition of every policy about the list.
+        conditions: the `Guarded` condition, which goes into the status of every policy.
     """
 
-    def __init__(self, api: Api, store: Store, name: str, changed: Callable[[], None]) -> None:
-        self.said: Said = {}
+    def __init__(self, api: KubernetesClient, store: Store, name: str, on_change: Callable[[], None]) -> None:
+        self.conditions: Said = {}
         self._api = api
         self._store = store
         self._name = name
-        self._changed = changed
+        self._on_change = on_change
 
     def start(self) -> None:
-        threading.Thread(target=self._follow, name="copy the deny list", daemon=True).start()
+        threading.Thread(target=self._sync_loop, name="copy the deny list", daemon=True).start()
 
-    def _follow(self) -> None:
-        said = ""
+    def _sync_loop(self) -> None:
+        last_error = ""
         while True:
             try:
-                version = self._load()
-                said = ""
-                self._watch(version)
-            except Exception as error:  # a thread that ended would leave the list as it is for ever
-                if str(error) != said:
-                    log.warning("%s", error, exc_info=None if isinstance(error, DataVectorError) else error)
-                said = str(error)
-            time.sleep(PAUSE_SECONDS)
+                resource_version = self._load()
+                last_error = ""
+                self._watch(resource_version)
+            except Exception as error:  # if this thread died, the list would never be updated again
+                if str(error) != last_error:
+                    logger.warning("%s", error, exc_info=None if isinstance(error, DataVectorError) else error)
+                last_error = str(error)
+            time.sleep(RETRY_SECONDS)
 
     def _load(self) -> str:
-        found: list[Object] = []
-        version = self._api.list(CONFIG_MAPS, found.append, name=self._name)
-        self._take(found[0] if found else None)
-        return version
+        config_maps: list[Object] = []
+        resource_version = self._api.list(CONFIG_MAPS, config_maps.append, name=self._name)
+        self._apply(config_maps[0] if config_maps else None)
+        return resource_version
 
-    def _watch(self, version: str) -> None:
-        """Takes over changes for LIST_SECONDS. The next `_load` sees, too, what somebody has lifted meanwhile."""
-        with contextlib.suppress(ObjectMissing):  # the version is too old
-            for event, content in self._api.watch(CONFIG_MAPS, version, name=self._name, seconds=LIST_SECONDS):
-                self._take(None if event == "DELETED" else content)
+    def _watch(self, resource_version: str) -> None:
+        """Apply changes for RELIST_SECONDS. The `_load` that follows also picks up any `datavector admit`."""
+        with contextlib.suppress(ObjectMissing):  # the resource version is too old
+            for event_type, content in self._api.watch(
+                CONFIG_MAPS, resource_version, name=self._name, seconds=RELIST_SECONDS
+            ):
+                self._apply(None if event_type == "DELETED" else content)
 
-    def _take(self, content: Object | None) -> None:
-        """Takes over a state of the ConfigMap; None if there is no ConfigMap."""
+    def _apply(self, content: Object | None) -> None:
+        """Write the ConfigMap's list to the store. `content` is None if the ConfigMap does not exist."""
         self._store.check()
-        text: str | None = ((content or {}).get("data") or {}).get(KEY)
+        data = (content or {}).get("data") or {}
+        text: str | None = data.get(CONFIG_MAP_KEY)
         where = f"the ConfigMap {self._name} of namespace {self._api.namespace}"
         if text is None:
             (self._store.root / DENIED).unlink(missing_ok=True)
-            lack = "is not there" if content is None else f"has no key {KEY!r}"
-            self._say(f"{where} {lack}: EVERYBODY is denied")
+            problem = "does not exist" if content is None else f"has no key {CONFIG_MAP_KEY!r}"
+            self._update_condition(f"{where} {problem}: EVERYBODY is denied")
             return
-        listed = parse_list(text)
+        deny_list = parse_list(text)
         try:
-            kept = with_reserve(self._store.root, lambda: follow_list(self._store.root, listed))
-        except UsageError as error:  # there was no list before
-            self._say(f"{where}: {error}; until then EVERYBODY is denied")
+            delisted = with_reserve(self._store.root, lambda: follow_list(self._store.root, deny_list))
+        except UsageError as error:  # the list is invalid, and there is no earlier one to fall back on
+            self._update_condition(f"{where}: {error}; until then EVERYBODY is denied")
         except (DiskFull, OSError) as error:
-            self._say(f"{where} cannot be taken over, and who was denied before still is: {error}")
+            self._update_condition(f"{where} cannot be applied, and the previous list stays in force: {error}")
         else:
-            trouble = f"{where}: {explain_unclear(listed.unclear)}" if listed.unclear else ""
-            self._say(trouble, listed.entries | kept, kept)
+            problem = f"{where}: {explain_unclear(deny_list.unclear)}" if deny_list.unclear else ""
+            self._update_condition(problem, deny_list.entries | delisted, delisted)
 
-    def _say(self, trouble: str, denied: Collection[str] = (), kept: Collection[str] = ()) -> None:
-        said = guarded(trouble, denied, kept, hospitals=self._store.hospitals())
-        if said != self.said:
-            self.said = said
-            if told := said[GUARDED]:
-                log.log(logging.ERROR if trouble else logging.INFO, "%s", told[2])
-            self._changed()
+    def _update_condition(self, problem: str, denied: Collection[str] = (), delisted: Collection[str] = ()) -> None:
+        """Update the `Guarded` condition, and log it if it has changed.
+
+        Args:
+            problem: what is wrong with the list; empty if nothing is.
+            denied: all denied entries.
+            delisted: those that were removed from the list but not yet admitted.
+        """
+        conditions = guarded(problem, denied, delisted, hospitals=self._store.hospitals())
+        if conditions != self.conditions:
+            self.conditions = conditions
+            if condition := conditions[GUARDED]:
+                _status, _reason, message = condition
+                logger.log(logging.ERROR if problem else logging.INFO, "%s", message)
+            self._on_change()

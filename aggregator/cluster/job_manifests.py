@@ -1,4 +1,4 @@
-"""The manifests of merge Jobs: pure functions from objects to JSON data."""
+"""Pure functions that build the Kubernetes manifests of merge Jobs."""
 
 from __future__ import annotations
 
@@ -15,29 +15,30 @@ from aggregator.resources.version import ModelVersion
 from datavector.utils.fs import canonical_json
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
-OWN = {MANAGED_BY: "datavector"}
-VERSION, TEMPLATE = f"{GROUP}/version", f"{GROUP}/template"
-WITH_STORE = {f"{GROUP}/store": "true"}  # Pods that mount the store; the chart keeps them on one node
+MANAGED_LABELS = {MANAGED_BY: "datavector"}
+VERSION_LABEL = f"{GROUP}/version"  # the ModelVersion that a Job builds
+TEMPLATE_ANNOTATION = f"{GROUP}/template"  # digest of the Pod template, to detect changed settings
+STORE_LABELS = {f"{GROUP}/store": "true"}  # marks Pods that mount the store; the chart keeps them on one node
 # Jobs need no network. A service mesh's proxy would outlive the Job's container, and so keep the Pod from ending.
-WITHOUT_ISTIO = {"sidecar.istio.io/inject": "false"}  # a label
-WITHOUT_LINKERD = {"linkerd.io/inject": "disabled"}  # an annotation
-CONTAINER = "job"
-MOUNT = "/store"
+NO_ISTIO_LABELS = {"sidecar.istio.io/inject": "false"}
+NO_LINKERD_ANNOTATIONS = {"linkerd.io/inject": "disabled"}
+CONTAINER_NAME = "job"
+STORE_MOUNT_PATH = "/store"
 TERMINATION_LOG = "/dev/termination-log"
-USER = 10001
+USER_ID = 10001
 
-LONGEST_NAME = 63  # of a Job: it becomes a label of its Pods
+MAX_JOB_NAME_LENGTH = 63  # a Job's name becomes a label value of its Pods
 
 
 @dataclass(frozen=True)
 class JobDefaults:
-    """The operator's settings for Jobs, beside those of a policy.
+    """Operator-wide settings for merge Jobs, which a policy's `job` section supplements.
 
     Attributes:
         image: used if the policy names none.
         claim: PersistentVolumeClaim of the store.
-        service_account: of the Pods; they get no token of it.
-        pod: more of the Pods' spec, such as affinity; the policy's tolerations are added to those here.
+        service_account: the Pods' service account; its token is not mounted.
+        pod: extra Pod spec fields, such as affinity. The policy's tolerations are appended to any given here.
     """
 
     image: str
@@ -47,25 +48,25 @@ class JobDefaults:
 
 
 def job_name(version: str) -> str:
-    """The name of a version's Job: the version's own. One over LONGEST_NAME is cut, and gets a digest at its end."""
-    if len(version) <= LONGEST_NAME:
+    """Return the Job name for a version: the same name, or if that is too long, a prefix of it plus a hash."""
+    if len(version) <= MAX_JOB_NAME_LENGTH:
         return version
     digest = hashlib.sha256(version.encode()).hexdigest()[:10]
-    return f"{version[: LONGEST_NAME - 11].rstrip('.-')}-{digest}"
+    return f"{version[: MAX_JOB_NAME_LENGTH - 11].rstrip('.-')}-{digest}"
 
 
 def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int = 0) -> Object:
-    """The Job that makes a version. The version owns it. Its Pods have restricted security, and no API token.
+    """Build the Job that creates a model version, owned by that version, with restricted security and no API token.
 
-    Exit codes 1 and 2 tell of a bad input, and end the Job at once. A Pod that was lost with its node does not count.
-    Any other failure counts towards the backoff limit.
+    Exit codes 1 and 2 mean bad input and fail the Job immediately. A disrupted Pod, such as one lost with its node, is
+    replaced without penalty. Any other failure counts towards the backoff limit.
 
     Args:
-        weight_bytes: size of the base model's weights, from which the default memory follows; 0 if unknown.
+        weight_bytes: size of the base model's weights, which determines the default memory; 0 if unknown.
     """
-    labels = {**OWN, **WITH_STORE, "app.kubernetes.io/name": "datavector-job", VERSION: version.name}
-    metadata = {"labels": {**labels, **WITHOUT_ISTIO}, "annotations": WITHOUT_LINKERD}
-    template = {"metadata": metadata, "spec": _pod(version, settings, defaults, weight_bytes)}
+    labels = {**MANAGED_LABELS, **STORE_LABELS, "app.kubernetes.io/name": "datavector-job", VERSION_LABEL: version.name}
+    metadata = {"labels": {**labels, **NO_ISTIO_LABELS}, "annotations": NO_LINKERD_ANNOTATIONS}
+    template = {"metadata": metadata, "spec": _pod_spec(version, settings, defaults, weight_bytes)}
     digest = hashlib.sha256(canonical_json(template)).hexdigest()
     return {
         "apiVersion": "batch/v1",
@@ -73,7 +74,7 @@ def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefault
         "metadata": {
             "name": job_name(version.name),
             "labels": labels,
-            "annotations": {TEMPLATE: digest},
+            "annotations": {TEMPLATE_ANNOTATION: digest},
             "ownerReferences": [
                 {
                     "apiVersion": f"{GROUP}/{API_VERSION}",
@@ -94,7 +95,7 @@ def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefault
                     {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
                     {
                         "action": "FailJob",
-                        "onExitCodes": {"containerName": CONTAINER, "operator": "In", "values": [1, 2]},
+                        "onExitCodes": {"containerName": CONTAINER_NAME, "operator": "In", "values": [1, 2]},
                     },
                 ]
             },
@@ -103,14 +104,14 @@ def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefault
     }
 
 
-def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int) -> dict[str, Any]:
+def _pod_spec(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int) -> dict[str, Any]:
     container = {
-        "name": CONTAINER,
+        "name": CONTAINER_NAME,
         "image": settings.image or defaults.image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["python", "-P", "-m", "aggregator.job"],
-        "args": [f"--termination-log={TERMINATION_LOG}", MOUNT, version.name],
-        "env": [{"name": "HOME", "value": "/tmp"}],  # noqa: S108  the Pod's own
+        "args": [f"--termination-log={TERMINATION_LOG}", STORE_MOUNT_PATH, version.name],
+        "env": [{"name": "HOME", "value": "/tmp"}],  # noqa: S108  an emptyDir
         "resources": job_resources(settings.resources, weight_bytes).model_dump(),
         "terminationMessagePath": TERMINATION_LOG,
         "terminationMessagePolicy": "FallbackToLogsOnError",
@@ -119,9 +120,9 @@ def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, we
             "readOnlyRootFilesystem": True,
             "capabilities": {"drop": ["ALL"]},
         },
-        "volumeMounts": [{"name": "store", "mountPath": MOUNT}, {"name": "tmp", "mountPath": "/tmp"}],  # noqa: S108
+        "volumeMounts": [{"name": "store", "mountPath": STORE_MOUNT_PATH}, {"name": "tmp", "mountPath": "/tmp"}],  # noqa: S108
     }
-    tolerations = [each.model_dump(by_alias=True, exclude_none=True) for each in settings.tolerations]
+    tolerations = [toleration.model_dump(by_alias=True, exclude_none=True) for toleration in settings.tolerations]
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
         "serviceAccountName": defaults.service_account,
@@ -129,9 +130,9 @@ def _pod(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, we
         "enableServiceLinks": False,
         "securityContext": {
             "runAsNonRoot": True,
-            "runAsUser": USER,
-            "runAsGroup": USER,
-            "fsGroup": USER,
+            "runAsUser": USER_ID,
+            "runAsGroup": USER_ID,
+            "fsGroup": USER_ID,
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },

@@ -14,32 +14,32 @@ MEMORY_STEP_MIB = 256
 MIN_MEMORY_REQUEST_MIB = 1024
 MIN_MEMORY_LIMIT_MIB = 4096
 
-# Up to 0.13.0 the API server wrote this into every policy that named no resources, so it expresses no choice.
+# Up to 0.13.0 the API server defaulted `job.resources` to this value, so it is treated as unset.
 STORED_DEFAULT = Resources(
     requests={"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"}, limits={"memory": "4Gi"}
 )
 
 
-def job_resources(chosen: Resources | None, weight_bytes: int) -> Resources:
-    """Complete a policy's requests and limits, each on its own. A default never contradicts a chosen value.
+def job_resources(configured: Resources | None, weight_bytes: int) -> Resources:
+    """Fill in the requests and limits that a policy leaves unset. A default never conflicts with a configured value.
 
     Args:
-        chosen: the policy's `job.resources`.
+        configured: the policy's `job.resources`.
         weight_bytes: size of the base model's weights; 0 if unknown.
     """
-    if chosen is None or chosen == STORED_DEFAULT:
-        chosen = Resources()
+    if configured is None or configured == STORED_DEFAULT:
+        configured = Resources()
 
     steps = math.ceil(MEMORY_PER_WEIGHT_BYTE * weight_bytes / MIB / MEMORY_STEP_MIB)
     memory_mib = max(MIN_MEMORY_REQUEST_MIB, steps * MEMORY_STEP_MIB)
     requests = {"cpu": "500m", "memory": _as_quantity(memory_mib), "ephemeral-storage": "256Mi"}
-    for name in requests.keys() & chosen.limits.keys():
-        requests[name] = min(requests[name], chosen.limits[name], key=parse_quantity)
-    requests |= chosen.requests
+    for name in requests.keys() & configured.limits.keys():
+        requests[name] = min(requests[name], configured.limits[name], key=parse_quantity)
+    requests |= configured.requests
 
     requested_mib = math.ceil(parse_quantity(requests["memory"]) / MIB)
     limit_mib = max(MIN_MEMORY_LIMIT_MIB, 2 * memory_mib, 2 * requested_mib)
-    return Resources(requests=requests, limits={"memory": _as_quantity(limit_mib)} | chosen.limits)
+    return Resources(requests=requests, limits={"memory": _as_quantity(limit_mib)} | configured.limits)
 
 
 def _as_quantity(mib: int) -> str:

@@ -1,4 +1,4 @@
-"""Jobs in a cluster: a Kubernetes Job makes each version; watches keep its state and Pods current."""
+"""The job runner for Kubernetes: one Job builds each model version, and watches keep its state current."""
 
 from __future__ import annotations
 
@@ -7,10 +7,17 @@ import threading
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
-from aggregator.cluster.api_client import EVENTS, JOBS, PODS, Api, Object, ResourceKind
-from aggregator.cluster.job_manifests import CONTAINER, OWN, VERSION, JobDefaults, job_name, merge_job
+from aggregator.cluster.api_client import EVENTS, JOBS, PODS, KubernetesClient, Object, ResourceKind
+from aggregator.cluster.job_manifests import (
+    CONTAINER_NAME,
+    MANAGED_LABELS,
+    VERSION_LABEL,
+    JobDefaults,
+    job_name,
+    merge_job,
+)
 from aggregator.cluster.metrics import OperatorMetrics
-from aggregator.cluster.registry import Cache, ClusterRegistry, revision
+from aggregator.cluster.registry import Cache, ClusterRegistry, resource_version
 from aggregator.control.job_runner import ATTEMPTS, Failure
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import JobSettings, MergePolicy
@@ -19,19 +26,24 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import WEIGHTS
 from datavector.errors import ApiConflict, ObjectMissing
 
-SELECTOR = ",".join(f"{key}={value}" for key, value in OWN.items())
-PATIENCE = timedelta(seconds=10)  # in which a new Job should have made its Pod, and a new Pod have its volume
+SELECTOR = ",".join(f"{key}={value}" for key, value in MANAGED_LABELS.items())
+STARTUP_GRACE = timedelta(seconds=10)  # time for a Job to create its Pod, or a Pod to mount its volume or terminate
 
-_NO_IMAGE = {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "RegistryUnavailable"}
-_STUCK = {"CreateContainerConfigError", "CreateContainerError", "RunContainerError", "CrashLoopBackOff"}
-_TURNS = {"ErrImagePull": "ImagePullBackOff"}  # a kubelet's answer alternates between the two
+_IMAGE_ERRORS = {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "RegistryUnavailable"}
+_START_ERRORS = {"CreateContainerConfigError", "CreateContainerError", "RunContainerError", "CrashLoopBackOff"}
+_REASON_ALIASES = {"ErrImagePull": "ImagePullBackOff"}  # the kubelet alternates between the two
 
 
 class ClusterJobs:
-    """The Jobs of one namespace. Threads may share the object."""
+    """Creates, deletes and diagnoses the merge Jobs of one namespace. Thread-safe."""
 
     def __init__(
-        self, api: Api, registry: ClusterRegistry, store: Store, defaults: JobDefaults, metrics: OperatorMetrics
+        self,
+        api: KubernetesClient,
+        registry: ClusterRegistry,
+        store: Store,
+        defaults: JobDefaults,
+        metrics: OperatorMetrics,
     ) -> None:
         self.defaults = defaults
         self._api = api
@@ -39,214 +51,248 @@ class ClusterJobs:
         self._store = store
         self._metrics = metrics
         self._lock = threading.Lock()
-        self._known = {kind: Cache[Object](kind, dict, selector=SELECTOR) for kind in (JOBS, PODS, EVENTS)}
-        self._counted: set[str] = set()
+        self._caches = {kind: Cache[Object](kind, dict, selector=SELECTOR) for kind in (JOBS, PODS, EVENTS)}
+        self._counted_uids: set[str] = set()  # uids of the Jobs whose results are in the metrics
 
     def load(self) -> None:
-        """Lists Jobs and Pods anew."""
+        """List Jobs and Pods again, and drop cached Events about other objects."""
         for kind in (JOBS, PODS):
-            self._known[kind].load(self._api)
-        for job in self._known[JOBS].all().values():
-            self._count(job)
-        about = {each["metadata"]["uid"] for kind in (JOBS, PODS) for each in self._known[kind].all().values()}
-        self._known[EVENTS].keep(lambda event: _subject(event) in about)  # others are of no use
+            self._caches[kind].load(self._api)
+        for job in self._caches[JOBS].all().values():
+            self._count_result(job)
+        uids = {content["metadata"]["uid"] for kind in (JOBS, PODS) for content in self._caches[kind].all().values()}
+        self._caches[EVENTS].retain(lambda event: _involved_uid(event) in uids)
 
     def observe(self, kind: ResourceKind, content: Object, *, gone: bool = False) -> bool:
-        """Takes note of the newest state of a Job, a Pod, or a warning about one.
+        """Update the cache with a Job, a Pod or a warning Event.
 
         Returns:
-            False if this state or a newer one is known already.
+            False if this state or a newer one is already cached.
         """
         if kind == JOBS and not gone:
-            self._count(content)
-        return self._known[kind].observe(content, gone=gone)
+            self._count_result(content)
+        return self._caches[kind].observe(content, gone=gone)
 
     def running(self) -> frozenset[str]:
-        unfinished = (job for job in self._jobs() if _result(job) is None or _ending(job))
-        return frozenset(_version(job) for job in unfinished if not self._replaceable(job)) | self._outlived()
+        unfinished = (job for job in self._jobs() if _final_condition(job) is None or _is_terminating(job))
+        return (
+            frozenset(_version_name(job) for job in unfinished if not self._should_replace(job))
+            | self._versions_with_orphaned_pods()
+        )
 
     def stopping(self) -> frozenset[str]:
-        return frozenset(_version(job) for job in self._jobs() if _ending(job)) | self._outlived()
+        return (
+            frozenset(_version_name(job) for job in self._jobs() if _is_terminating(job))
+            | self._versions_with_orphaned_pods()
+        )
 
     def start(self, version: ModelVersion) -> None:
-        """Creates the Job of a version. If an old one has failed or cannot start, deletes that instead: call again."""
+        """Create a version's Job. If a failed or stuck Job has the name, delete that instead; call again later."""
         name = job_name(version.name)
-        known = self._known[JOBS].all().get(name)
-        if known is None:
+        existing = self._caches[JOBS].all().get(name)
+        if existing is None:
             self._create(version)
-        elif not _ending(known):
+        elif not _is_terminating(existing):
             self._delete(name)
 
     def stop(self, version: str) -> None:
         for job in self._jobs():
-            if _version(job) == version and not _ending(job):
+            if _version_name(job) == version and not _is_terminating(job):
                 self._delete(job["metadata"]["name"])
 
     def failures(self) -> Mapping[str, Failure]:
-        found = {}
+        failures = {}
         for job in self._jobs():
-            name = _version(job)
-            condition = _result(job)
-            if condition is None or _ending(job) or self._stale(job):
+            name = _version_name(job)
+            condition = _final_condition(job)
+            if condition is None or _is_terminating(job) or self._is_stale(job):
                 continue
-            at = datetime.fromisoformat(condition["lastTransitionTime"])
+            finished_at = datetime.fromisoformat(condition["lastTransitionTime"])
             if condition["type"] == "Failed":
-                found[name] = self._failure(job, condition, at)
+                failures[name] = self._describe_failure(job, condition, finished_at)
             elif self._store.report(name) is None:
                 message = f"the Job {job['metadata']['name']} has completed, but the store has no report of it"
-                found[name] = Failure(f"{message}; mount the operator's store in its Pods", passing=True, at=at)
-        return found
+                remedy = "mount the operator's store in its Pods"
+                failures[name] = Failure(f"{message}; {remedy}", passing=True, at=finished_at)
+        return failures
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
-        return {
-            _version(job): trouble
-            for job in self._jobs()
-            if _result(job) is None and not _ending(job) and not self._stale(job) and (trouble := self._trouble(job))
-        }
+        problems = {}
+        for job in self._jobs():
+            if _final_condition(job) is not None or _is_terminating(job) or self._is_stale(job):
+                continue
+            if problem := self._diagnose(job):
+                problems[_version_name(job)] = problem
+        return problems
 
     def next_look(self) -> datetime | None:
-        """The next time at which PATIENCE ends with a Job without a Pod, or a Pod that has not started or not ended."""
-        newest = [[job, *self._pods(job)][-1] for job in self._jobs() if _result(job) is None]
-        waiting = [_since(each) + PATIENCE for each in newest]
-        return min((time for time in waiting if time > utc_now()), default=None)
+        """Return when the STARTUP_GRACE of an unfinished Job or of its newest Pod next expires."""
+        deadlines = []
+        for job in self._jobs():
+            if _final_condition(job) is None:
+                pods = self._pods(job)
+                deadlines.append(_transition_time(pods[-1] if pods else job) + STARTUP_GRACE)
+        return min((deadline for deadline in deadlines if deadline > utc_now()), default=None)
 
-    # --- Parts
+    # --- Internals
 
-    def _jobs(self, kind: ResourceKind = JOBS) -> list[Object]:
-        """The Jobs of versions, or their Pods."""
-        return [each for each in self._known[kind].all().values() if VERSION in each["metadata"].get("labels", {})]
+    def _jobs(self) -> list[Object]:
+        return self._merge_objects(JOBS)
+
+    def _merge_objects(self, kind: ResourceKind) -> list[Object]:
+        """Return the cached Jobs or Pods that belong to a model version."""
+        cached = self._caches[kind].all().values()
+        return [content for content in cached if VERSION_LABEL in content["metadata"].get("labels", {})]
 
     def _pods(self, job: Object) -> list[Object]:
-        own = [pod for pod in self._known[PODS].all().values() if job["metadata"]["uid"] in _owners(pod)]
-        return sorted(own, key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"]))
+        """Return a Job's Pods, oldest first."""
+        pods = [pod for pod in self._caches[PODS].all().values() if job["metadata"]["uid"] in _owner_uids(pod)]
+        return sorted(pods, key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"]))
 
     def _create(self, version: ModelVersion) -> None:
         manifest = self._manifest(version)
         try:
-            answer = self._api.create(JOBS, manifest)
+            response = self._api.create(JOBS, manifest)
         except ApiConflict:
-            answer = self._api.get(JOBS, manifest["metadata"]["name"])
-        self.observe(JOBS, answer)
+            response = self._api.get(JOBS, manifest["metadata"]["name"])
+        self.observe(JOBS, response)
 
     def _delete(self, name: str) -> None:
         try:
             self.observe(JOBS, self._api.delete(JOBS, name))
         except ObjectMissing:
-            self._known[JOBS].forget(name)
+            self._caches[JOBS].forget(name)
 
     def _manifest(self, version: ModelVersion) -> Object:
-        """The Job that a version gets under its policy's current settings."""
+        """Build a version's Job from its policy's current settings."""
         policy = self._registry.by_name(MergePolicy).get(version.spec.policy_ref)
         settings = policy.spec.job if policy else JobSettings()
         weights = self._store.base_file(version.spec.base_model_ref, WEIGHTS)
         weight_bytes = weights.stat().st_size if weights else 0
         return merge_job(version, settings, self.defaults, weight_bytes)
 
-    def _version_of(self, job: Object) -> ModelVersion | None:
-        return self._registry.by_name(ModelVersion).get(_version(job))
+    def _model_version(self, job: Object) -> ModelVersion | None:
+        return self._registry.by_name(ModelVersion).get(_version_name(job))
 
-    def _stale(self, job: Object) -> bool:
-        """True if a Job belongs to a deleted version, and there is a new version of the same name."""
-        version = self._version_of(job)
-        return version is not None and version.metadata.uid not in _owners(job)
+    def _is_stale(self, job: Object) -> bool:
+        """Return whether a Job belongs to a deleted version that has been recreated under the same name."""
+        version = self._model_version(job)
+        return version is not None and version.metadata.uid not in _owner_uids(job)
 
-    def _outlived(self) -> frozenset[str]:
-        """Versions with a Pod that has not ended though its Job is gone: kubectl deletes Jobs before their Pods."""
-        here = {job["metadata"]["uid"] for job in self._jobs()}
-        alive = (pod for pod in self._jobs(PODS) if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed"))
-        return frozenset(_version(pod) for pod in alive if not here & _owners(pod))
+    def _versions_with_orphaned_pods(self) -> frozenset[str]:
+        """Return the versions that have a live Pod without a Job: kubectl deletes a Job before its Pods."""
+        job_uids = {job["metadata"]["uid"] for job in self._jobs()}
+        live_pods = [pod for pod in self._merge_objects(PODS) if _phase(pod) not in ("Succeeded", "Failed")]
+        return frozenset(_version_name(pod) for pod in live_pods if job_uids.isdisjoint(_owner_uids(pod)))
 
-    def _replaceable(self, job: Object) -> bool:
-        """True if a Job makes no progress, and its policy has other settings now."""
-        if _result(job) or _ending(job) or self._stale(job) or not self._trouble(job):
+    def _should_replace(self, job: Object) -> bool:
+        """Return whether a Job is stuck and its policy's Job settings have changed since it was created."""
+        if _final_condition(job) or _is_terminating(job) or self._is_stale(job) or not self._diagnose(job):
             return False
-        version = self._version_of(job)
-        if version is None or version.status.phase is not Phase.PENDING:  # it is to be stopped
+        version = self._model_version(job)
+        if version is None or version.status.phase is not Phase.PENDING:  # the Job will be stopped anyway
             return False
-        if any(pod.get("status", {}).get("phase") == "Running" for pod in self._pods(job)):
+        if any(_phase(pod) == "Running" for pod in self._pods(job)):
             return False
-        wanted = self._manifest(version)
-        return bool(wanted["metadata"]["annotations"] != job["metadata"].get("annotations"))
+        desired = self._manifest(version)
+        return bool(desired["metadata"]["annotations"] != job["metadata"].get("annotations"))
 
-    def _failure(self, job: Object, condition: Object, at: datetime) -> Failure:
-        ended = [_why(each) for each in map(_terminated, self._pods(job)) if each]
-        said = (ended[-1] if ended else "") or condition["message"]
+    def _describe_failure(self, job: Object, condition: Object, finished_at: datetime) -> Failure:
+        """Describe a failed Job. Bad input, which the Pod failure policy detects, is permanent; the rest is retried."""
+        states = [state for state in map(_terminated_state, self._pods(job)) if state]
+        pod_message = _termination_message(states[-1]) if states else ""
+        message = pod_message or condition["message"]
         if condition.get("reason") == "PodFailurePolicy":
-            again = f"to have it made again then, delete the ModelVersion {_version(job)}"
-            return Failure(f"{said}; {again}", passing=False, at=at, tries=ATTEMPTS)
-        return Failure(said, passing=True, at=at)
+            remedy = f"to rebuild it afterwards, delete the ModelVersion {_version_name(job)}"
+            return Failure(f"{message}; {remedy}", passing=False, at=finished_at, tries=ATTEMPTS)
+        return Failure(message, passing=True, at=finished_at)
 
-    def _trouble(self, job: Object) -> tuple[str, str] | None:
-        """The reason why an unfinished Job makes no progress, as a word and a sentence; None if nothing is wrong."""
+    def _diagnose(self, job: Object) -> tuple[str, str] | None:
+        """Return the reason and message for why an unfinished Job makes no progress; None if nothing is wrong."""
         name = job["metadata"]["name"]
         pods = self._pods(job)
         if not pods:
-            if utc_now() - _since(job) < PATIENCE:
+            if not _is_overdue(job):
                 return None
-            why = self._warning(job) or f"kubectl describe job {name} says why"
-            return "NoPod", f"the Job {name} can make no Pod: {why}"
-        newest = pods[-1]
-        look = f"kubectl describe pod {newest['metadata']['name']} says why"
-        if _ending(newest) and utc_now() - _since(newest) >= PATIENCE:
-            node = newest["spec"].get("nodeName")
-            text = f"the Pod of {name} cannot end, since its node does not answer; if that is lost: kubectl delete node"
-            return "NodeLost", f"{text} {node}"
-        for status in newest.get("status", {}).get("containerStatuses", ()):
-            waiting = status.get("state", {}).get("waiting") or {}
-            reason = _TURNS.get(waiting.get("reason", ""), waiting.get("reason"))
-            if reason in _NO_IMAGE:
-                image = newest["spec"]["containers"][0]["image"]
-                return reason, f"the node cannot get the image {image}; {look}; set job.image in the policy to another"
-            if reason in _STUCK:
-                return reason, f"the container cannot start: {waiting.get('message') or reason}; {look}"
-        for condition in _conditions(newest):
-            if (condition["type"], condition["status"]) == ("PodScheduled", "False"):
-                text = condition.get("message", "no node takes it")
-                return condition.get("reason", "Unschedulable"), f"the Pod of {name} waits for a node: {text}"
-            late = newest["status"].get("phase") == "Pending" and utc_now() - _since(newest) >= PATIENCE
-            if late and (condition["type"], condition["status"]) == ("PodReadyToStartContainers", "False"):
-                why = self._warning(newest) or look
-                return "NotStarted", f"the Pod of {name} waits for its volume or network: {why}"
-        failed = [each for each in (_terminated(pod) for pod in pods if not _lost(pod)) if each and each["exitCode"]]
+            cause = self._latest_warning(job) or f"see kubectl describe job {name}"
+            return "NoPod", f"the Job {name} cannot create a Pod: {cause}"
+        if problem := self._diagnose_pod(pods[-1], name):
+            return problem
+        states = [_terminated_state(pod) for pod in pods if not _was_disrupted(pod)]
+        failed = [state for state in states if state and state["exitCode"]]
         if failed:
-            return POD_FAILED, f"{_why(failed[-1]) or 'the Pod failed'}; Kubernetes tries again"
+            return POD_FAILED, f"{_termination_message(failed[-1]) or 'the Pod failed'}; Kubernetes tries again"
         return None
 
-    def _warning(self, content: Object) -> str:
-        """The newest warning about a Job or a Pod; empty if there is none."""
-        found = [each for each in self._known[EVENTS].all().values() if _subject(each) == content["metadata"]["uid"]]
-        said = str(max(found, key=revision).get("message", "")) if found else ""
-        return re.sub(r'pods "[^"]*" is', "its Pod is", said)  # each try has another name
+    def _diagnose_pod(self, pod: Object, name: str) -> tuple[str, str] | None:
+        """Return the reason and message for why a Pod of the Job `name` cannot start or terminate, or None."""
+        hint = f"see kubectl describe pod {pod['metadata']['name']}"
+        if _is_terminating(pod) and _is_overdue(pod):
+            remedy = f"if the node is lost: kubectl delete node {pod['spec'].get('nodeName')}"
+            return "NodeLost", f"the Pod of {name} cannot terminate, because its node does not respond; {remedy}"
+        for status in pod.get("status", {}).get("containerStatuses", ()):
+            waiting = status.get("state", {}).get("waiting") or {}
+            reason = _REASON_ALIASES.get(waiting.get("reason", ""), waiting.get("reason"))
+            if reason in _IMAGE_ERRORS:
+                image = pod["spec"]["containers"][0]["image"]
+                return reason, f"the node cannot pull the image {image}; {hint}; set job.image in the policy to another"
+            if reason in _START_ERRORS:
+                return reason, f"the container cannot start: {waiting.get('message') or reason}; {hint}"
+        for condition in _conditions(pod):
+            if condition["status"] != "False":
+                continue
+            if condition["type"] == "PodScheduled":
+                cause = condition.get("message", "no node fits")
+                return condition.get("reason", "Unschedulable"), f"the Pod of {name} waits for a node: {cause}"
+            if condition["type"] == "PodReadyToStartContainers" and _phase(pod) == "Pending" and _is_overdue(pod):
+                cause = self._latest_warning(pod) or hint
+                return "NotStarted", f"the Pod of {name} waits for its volume or network: {cause}"
+        return None
 
-    def _count(self, job: Object) -> None:
-        """Counts the result of a Job once, if it has ended."""
+    def _latest_warning(self, content: Object) -> str:
+        """Return the message of the newest warning Event about a Job or Pod; empty if there is none."""
+        uid = content["metadata"]["uid"]
+        events = [event for event in self._caches[EVENTS].all().values() if _involved_uid(event) == uid]
+        message = str(max(events, key=resource_version).get("message", "")) if events else ""
+        return re.sub(r'pods "[^"]*" is', "its Pod is", message)  # the Pod's name changes with every attempt
+
+    def _count_result(self, job: Object) -> None:
+        """Add a finished Job to the metrics, once."""
         with self._lock:
-            if (result := _result(job)) and job["metadata"]["uid"] not in self._counted:
-                self._counted.add(job["metadata"]["uid"])
+            result = _final_condition(job)
+            if result and job["metadata"]["uid"] not in self._counted_uids:
+                self._counted_uids.add(job["metadata"]["uid"])
                 self._metrics.jobs.labels(result["type"], result.get("reason") or result["type"]).inc()
 
 
-def _version(job: Object) -> str:
-    return str(job["metadata"]["labels"][VERSION])
+def _version_name(job: Object) -> str:
+    return str(job["metadata"]["labels"][VERSION_LABEL])
 
 
-def _owners(content: Object) -> set[str]:
-    """The uids of an object's owners."""
+def _owner_uids(content: Object) -> set[str]:
     return {owner["uid"] for owner in content["metadata"].get("ownerReferences", ())}
 
 
-def _subject(event: Object) -> str:
-    """The uid of the object that an Event is about."""
+def _involved_uid(event: Object) -> str:
+    """Return the uid of the object that an Event is about."""
     return str(event["involvedObject"].get("uid", ""))
 
 
-def _since(content: Object) -> datetime:
-    """The time at which an object was created; if it is being deleted, the time at which it should be gone."""
+def _transition_time(content: Object) -> datetime:
+    """Return an object's deletion deadline if it is terminating, otherwise its creation time."""
     metadata = content["metadata"]
     return datetime.fromisoformat(metadata.get("deletionTimestamp") or metadata["creationTimestamp"])
 
 
-def _ending(content: Object) -> bool:
+def _is_overdue(content: Object) -> bool:
+    return utc_now() - _transition_time(content) >= STARTUP_GRACE
+
+
+def _phase(pod: Object) -> str:
+    return str(pod.get("status", {}).get("phase", ""))
+
+
+def _is_terminating(content: Object) -> bool:
     return "deletionTimestamp" in content["metadata"]
 
 
@@ -254,25 +300,32 @@ def _conditions(content: Object) -> list[Object]:
     return list(content.get("status", {}).get("conditions", ()))
 
 
-def _result(job: Object) -> Object | None:
-    """The condition that says how a Job has ended, or None while it runs."""
-    ended = (each for each in _conditions(job) if each["type"] in ("Complete", "Failed") and each["status"] == "True")
-    return next(ended, None)
+def _final_condition(job: Object) -> Object | None:
+    """Return a Job's `Complete` or `Failed` condition, or None while it runs."""
+    for condition in _conditions(job):
+        if condition["type"] in ("Complete", "Failed") and condition["status"] == "True":
+            return condition
+    return None
 
 
-def _terminated(pod: Object) -> Object | None:
-    """The state in which a Pod's container has ended, or None while it has not."""
-    own = (each for each in pod.get("status", {}).get("containerStatuses", ()) if each["name"] == CONTAINER)
-    return next((ended for each in own if (ended := each.get("state", {}).get("terminated"))), None)
+def _terminated_state(pod: Object) -> Object | None:
+    """Return the `terminated` state of a Pod's merge container, or None if it has not terminated."""
+    for status in pod.get("status", {}).get("containerStatuses", ()):
+        state: Object | None = status.get("state", {}).get("terminated")
+        if status["name"] == CONTAINER_NAME and state:
+            return state
+    return None
 
 
-def _lost(pod: Object) -> bool:
-    """True if a Pod ended with its node, or for another reason that is not its own."""
-    return any((each["type"], each["status"]) == ("DisruptionTarget", "True") for each in _conditions(pod))
+def _was_disrupted(pod: Object) -> bool:
+    """Return whether a Pod was ended from outside, as by eviction, preemption or the loss of its node."""
+    return any(
+        condition["type"] == "DisruptionTarget" and condition["status"] == "True" for condition in _conditions(pod)
+    )
 
 
-def _why(ended: Object) -> str:
-    """The reason that a container gave when it ended, as one line; empty if it gave none."""
-    if ended.get("reason") == "OOMKilled":
+def _termination_message(state: Object) -> str:
+    """Return the last line of a terminated container's message; empty if it left none."""
+    if state.get("reason") == "OOMKilled":
         return "the Job ran out of memory; raise job.resources.limits.memory in the policy"
-    return str(ended.get("message") or "").strip().rpartition("\n")[2]
+    return str(state.get("message") or "").strip().rpartition("\n")[2]

@@ -1,4 +1,4 @@
-"""One operator for a namespace: the one that holds the Lease. Others wait. An operator that loses it ends at once."""
+"""Leader election with a Lease: one operator per namespace is active, and exits immediately if it loses the Lease."""
 
 from __future__ import annotations
 
@@ -10,125 +10,132 @@ import socket
 import threading
 import time
 
-from aggregator.cluster.api_client import LEASES, PODS, Api, Object
+from aggregator.cluster.api_client import LEASES, PODS, KubernetesClient, Object
 from aggregator.resources.common import utc_now
 from datavector.errors import ClusterError, ObjectMissing
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-OPERATOR = "datavector-operator"  # its name in Leases and Events
-EXPIRY_SECONDS = 120  # after which others take a Lease that was not renewed
-LOST_SECONDS = 90  # without a renewal, after which its holder ends, so that there are never two
-RENEW_SECONDS = 10.0
-WAIT_SECONDS = 2.0  # between looks of those who wait
+OPERATOR_NAME = "datavector-operator"  # name of the Lease, and source of Events
+EXPIRY_SECONDS = 120  # after which another operator takes over a Lease that was not renewed
+RENEW_DEADLINE_SECONDS = 90  # after which a leader that cannot renew exits; shorter, so there are never two leaders
+RENEW_INTERVAL_SECONDS = 10.0
+ACQUIRE_RETRY_SECONDS = 2.0
 
 
 class Lease:
-    """The right to write in a namespace. It belongs to a Pod: a container that starts again still has it.
+    """The leader lock of a namespace. It belongs to a Pod, so a restarted container still holds it.
 
-    The holder is `name_uid` of the Pod. Helm takes the rights from an operator before it has ended, so that it cannot
-    give its Lease back. Others take it once that Pod is gone.
+    The holder identity is `<name>_<uid>` of the Pod. Helm removes an operator's RBAC rights before its Pod exits, so it
+    may be unable to release the Lease. Another operator therefore takes over as soon as that Pod is gone.
     """
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: KubernetesClient) -> None:
         self._api = api
         name = os.environ.get("HOSTNAME") or socket.gethostname()
-        self._me = "_".join(filter(None, (name, os.environ.get("POD_UID"))))
-        self._lease: Object = {"spec": {}}  # as it was seen last
-        self._changed_at = self._renewed_at = time.monotonic()
+        self._identity = "_".join(filter(None, (name, os.environ.get("POD_UID"))))
+        self._lease: Object = {"spec": {}}  # as last read
+        self._changed_at = time.monotonic()
+        self._renewed_at = self._changed_at
 
-    async def take(self) -> None:
-        """Waits until no other operator has the Lease, then keeps it until the process ends."""
-        said = ""
+    async def acquire(self) -> None:
+        """Wait for the Lease, then renew it in the background until the process exits."""
+        last_problem = ""
         while problem := await asyncio.to_thread(self._renew):
-            if problem != said:
-                log.warning("%s", problem)
-            said = problem
-            await asyncio.sleep(WAIT_SECONDS)
-        atexit.register(self._release)  # runs once the reconciliation's thread has ended
-        for work in (self._keep, self._end_in_time):
-            threading.Thread(target=work, name="lease", daemon=True).start()
+            if problem != last_problem:
+                logger.warning("%s", problem)
+            last_problem = problem
+            await asyncio.sleep(ACQUIRE_RETRY_SECONDS)
+        atexit.register(self._release)  # runs after the reconciler's thread has ended
+        for target in (self._renew_loop, self._enforce_renew_deadline):
+            threading.Thread(target=target, name="lease", daemon=True).start()
 
-    # --- Parts
+    # --- Internals
 
     def _renew(self) -> str:
-        """Takes or renews the Lease.
+        """Try to acquire or renew the Lease.
 
-        The clocks of machines differ. So another operator's Lease counts as free once this process has seen it
-        unchanged for EXPIRY_SECONDS.
+        Clocks differ between machines, so the Lease's `renewTime` is not trusted. Another operator's Lease expires when
+        this process has seen it unchanged for EXPIRY_SECONDS.
 
         Returns:
-            The reason if that is not possible; else "".
+            The reason for a failure, or "" on success.
         """
         try:
-            lease = self._read()
+            lease = self._get_or_create()
             if lease["spec"] != self._lease["spec"]:
                 self._changed_at = time.monotonic()
             self._lease = lease
-            if (other := self._other) and not self._has_ended(other):
-                name = other.partition("_")[0]
-                return f"another operator, {name}, looks after the namespace {self._api.namespace}; waiting for its end"
-            self._write(self._me)
+            holder = self._other_holder
+            if holder and not self._is_abandoned(holder):
+                name = holder.partition("_")[0]
+                return f"another operator, {name}, manages the namespace {self._api.namespace}; waiting for it to exit"
+            self._set_holder(self._identity)
         except ClusterError as error:
             return str(error)
         return ""
 
     @property
-    def _other(self) -> str:
-        """The name of the other operator that has the Lease; empty if there is none."""
+    def _other_holder(self) -> str:
+        """The identity of another operator that holds the Lease; empty if there is none."""
         holder = str(self._lease["spec"].get("holderIdentity") or "")
-        return "" if holder == self._me else holder
+        return "" if holder == self._identity else holder
 
-    def _has_ended(self, other: str) -> bool:
-        """True if the operator's Pod is gone, or its Lease was not renewed for long."""
+    def _is_abandoned(self, holder: str) -> bool:
+        """Return whether the holder's Pod is gone, or its Lease has expired."""
         if time.monotonic() - self._changed_at >= EXPIRY_SECONDS:
             return True
-        name, _, uid = other.partition("_")
-        if not uid:  # no Pod, or one of an older version
+        name, _, uid = holder.partition("_")
+        if not uid:  # the holder is not a Pod, or is an older version
             return False
         pods: list[Object] = []
         self._api.list(PODS, pods.append, name=name)
         return uid not in {pod["metadata"]["uid"] for pod in pods}
 
-    def _read(self) -> Object:
+    def _get_or_create(self) -> Object:
         try:
-            return self._api.get(LEASES, OPERATOR)
+            return self._api.get(LEASES, OPERATOR_NAME)
         except ObjectMissing:
             return self._api.create(
                 LEASES,
-                {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": OPERATOR}, "spec": {}},
+                {
+                    "apiVersion": "coordination.k8s.io/v1",
+                    "kind": "Lease",
+                    "metadata": {"name": OPERATOR_NAME},
+                    "spec": {},
+                },
             )
 
-    def _write(self, holder: str) -> None:
-        """Writes a holder into the Lease, unless the Lease has changed since it was read."""
-        began = time.monotonic()
+    def _set_holder(self, holder: str) -> None:
+        """Set the Lease's holder, unless the Lease has changed since it was read."""
+        started_at = time.monotonic()
         metadata = {"resourceVersion": self._lease["metadata"]["resourceVersion"]}
         now = utc_now().isoformat(timespec="microseconds").replace("+00:00", "Z")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": EXPIRY_SECONDS, "renewTime": now}
-        self._lease = self._api.patch(LEASES, OPERATOR, {"metadata": metadata, "spec": spec})
-        self._renewed_at = began
+        self._lease = self._api.patch(LEASES, OPERATOR_NAME, {"metadata": metadata, "spec": spec})
+        self._renewed_at = started_at
 
-    def _keep(self) -> None:
+    def _renew_loop(self) -> None:
         while True:
-            time.sleep(RENEW_SECONDS)
+            time.sleep(RENEW_INTERVAL_SECONDS)
             if problem := self._renew():
-                if self._other:
-                    _end(problem)
-                log.warning("%s", problem)
+                if self._other_holder:
+                    _exit(problem)
+                logger.warning("%s", problem)
 
-    def _end_in_time(self) -> None:
-        while (left := self._renewed_at + LOST_SECONDS - time.monotonic()) > 0:
-            time.sleep(left)
-        _end(f"the Lease {OPERATOR} could not be renewed for {LOST_SECONDS} seconds")
+    def _enforce_renew_deadline(self) -> None:
+        while (remaining := self._renewed_at + RENEW_DEADLINE_SECONDS - time.monotonic()) > 0:
+            time.sleep(remaining)
+        _exit(f"the Lease {OPERATOR_NAME} could not be renewed for {RENEW_DEADLINE_SECONDS} seconds")
 
     def _release(self) -> None:
         try:
-            self._write("")
+            self._set_holder("")
         except ClusterError as error:
-            log.warning("%s", error)
+            logger.warning("%s", error)
 
 
-def _end(why: str) -> None:
-    """Ends the process before any of its threads writes again. The Pod starts it anew."""
-    log.error("%s; this operator ends, so that there are never two", why)
+def _exit(reason: str) -> None:
+    """Exit before any thread can write again. Kubernetes restarts the container."""
+    logger.error("%s; this operator exits, so that there are never two leaders", reason)
     os._exit(1)

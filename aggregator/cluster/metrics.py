@@ -1,9 +1,9 @@
-"""The operator's metrics for Prometheus."""
+"""The operator's Prometheus metrics."""
 
 from __future__ import annotations
 
+import collections
 import math
-from collections import Counter as Tally
 from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
@@ -22,46 +22,49 @@ class OperatorMetrics(ReconcileMetrics):
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         super().__init__(self.registry)
-        self.jobs = self._counter("jobs", "Jobs that have ended, by how.", "result", "reason")
-        self.requests = self._counter("api_requests", "Requests to the Kubernetes API, but kopf's watches.")
+        self.jobs = self._counter("jobs", "Finished Jobs, by result and reason.", "result", "reason")
+        self.requests = self._counter("api_requests", "Requests to the Kubernetes API, excluding kopf's watches.")
         self._objects = self._gauge("objects", "Objects by kind and state.", "kind", "state")
-        self.outdated = self._gauge("definitions_outdated", "1 while the cluster's definitions of objects are too old.")
-        self.certificate_expiry = certificate_expiry(self.registry)  # of the one that signs releases
-        text = (
-            "When the store was last copied, in Unix time, and before the first copy when it began; NaN if nobody asks."
+        self.crds_outdated = self._gauge(
+            "definitions_outdated", "1 while the cluster's CRDs are older than the operator."
         )
-        self.backup = self._gauge("backup_timestamp_seconds", text)
-        self.backup.set(math.nan)
+        self.certificate_expiry = certificate_expiry(self.registry)  # of the release-signing certificate
+        self.backup_timestamp = self._gauge(
+            "backup_timestamp_seconds",
+            "Unix time of the last backup, or of the store's creation before the first; NaN if none are scheduled.",
+        )
+        self.backup_timestamp.set(math.nan)
         self._counted_requests = 0
 
     def count(
         self, vectors: Iterable[Vectors], versions: Iterable[ModelVersion], policies: Iterable[MergePolicy]
     ) -> None:
-        """Sets the gauges of objects."""
-        states = Tally[tuple[str, str]]()
-        for of_base in vectors:
-            waiting = {vector.name for vector in of_base.quarantined}
-            states.update(
-                ("DataVector", "Quarantined" if vector.name in waiting else _state(vector)) for vector in of_base
-            )
+        """Set the gauges that count resources by kind and state."""
+        states: collections.Counter[tuple[str, str]] = collections.Counter()
+        for base_vectors in vectors:
+            quarantined = {vector.name for vector in base_vectors.quarantined}
+            for vector in base_vectors:
+                state = "Quarantined" if vector.name in quarantined else _vector_state(vector)
+                states["DataVector", state] += 1
         states.update(("ModelVersion", version.status.phase.value) for version in versions)
         states.update(("MergePolicy", "Suspended" if policy.spec.suspend else "Active") for policy in policies)
         self._objects.clear()
         for (kind, state), number in states.items():
             self._objects.labels(kind, state).set(number)
 
-    def requests_so_far(self, number: int) -> None:
-        self.requests.inc(number - self._counted_requests)
-        self._counted_requests = number
+    def update_request_count(self, total: int) -> None:
+        """Advance the request counter to the API client's running total."""
+        self.requests.inc(total - self._counted_requests)
+        self._counted_requests = total
 
-    def _counter(self, name: str, text: str, *labels: str) -> Counter:
-        return Counter(f"datavector_operator_{name}", text, labels, registry=self.registry)
+    def _counter(self, name: str, description: str, *labels: str) -> Counter:
+        return Counter(f"datavector_operator_{name}", description, labels, registry=self.registry)
 
-    def _gauge(self, name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(f"datavector_operator_{name}", text, labels, registry=self.registry)
+    def _gauge(self, name: str, description: str, *labels: str) -> Gauge:
+        return Gauge(f"datavector_operator_{name}", description, labels, registry=self.registry)
 
 
-def _state(vector: DataVector) -> str:
+def _vector_state(vector: DataVector) -> str:
     if vector.status.erased_at:
         return "Erased"
     if not vector.granted:

@@ -26,7 +26,7 @@ def test_a_second_operator_waits_says_so_and_takes_over_and_one_that_loses_the_l
     kubeconfig = space.cluster.kubeconfig_of(space.name, "datavector-operator")
     second = RunningOperator(kubeconfig, space, store.root, tmp_path / "second.log")
     try:
-        space.until(lambda: "another operator, first, looks after the namespace" in second.tail(), why=second.tail)
+        space.until(lambda: "another operator, first, manages the namespace" in second.tail(), why=second.tail)
         first.close()
         space.patch("mergepolicies/brain", {"spec": {"suspend": True}})
         space.until(lambda: waiting_for(space).startswith("suspended"), why=second.tail)
@@ -47,7 +47,7 @@ def test_an_operator_that_could_not_give_its_lease_back_is_followed_once_its_pod
     monkeypatch.setenv("HOSTNAME", "second")
     monkeypatch.setenv("POD_UID", "s2")
     second = start_operator()
-    space.until(lambda: "another operator, first, looks after the namespace" in second.tail(), why=second.tail)
+    space.until(lambda: "another operator, first, manages the namespace" in second.tail(), why=second.tail)
     space.delete("pods/first", grace_seconds=0)
     began = time.monotonic()
     space.until(lambda: space.get("leases/datavector-operator")["spec"]["holderIdentity"] == "second_s2")

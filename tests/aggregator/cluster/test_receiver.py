@@ -201,7 +201,7 @@ def test_a_config_map_denies_hospitals_until_they_are_admitted_and_without_it_ev
     until(lambda: not is_denied(north, ""), "the list again")
     space.delete(f"configmaps/{DENIED}")
     until(lambda: is_denied(north, "cannot tell whom to deny"), "the loss of the list")
-    assert "is not there: EVERYBODY is denied" in operator.tail()
+    assert "does not exist: EVERYBODY is denied" in operator.tail()
 
 
 # --- Starting -------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from aggregator.cluster.api_client import Api, ResourceKind
+from aggregator.cluster.api_client import KubernetesClient, ResourceKind
 from aggregator.cluster.registry import Cache, ClusterRegistry
 from aggregator.resources.vector import DataVector
 from datavector.errors import ApiUnavailable, ObjectMissing
@@ -96,11 +96,11 @@ def test_fields_that_a_newer_version_added_are_overlooked_and_values_are_not():
     added = {part: {**newer[part], "colour": "red"} for part in ("spec", "status")}
     cache.observe({**newer, **added})
     assert withdrawn(cache) == {"north-1": False}
-    assert cache.complete()
+    assert cache.is_complete()
     other = content(SOUTH, 6)
     cache.observe({**other, "spec": {**other["spec"], "consent": "Maybe"}})
     assert withdrawn(cache) == {"north-1": False}
-    assert not cache.complete()
+    assert not cache.is_complete()
 
 
 def test_a_list_forgets_what_is_not_in_it():
@@ -120,7 +120,7 @@ def test_a_list_keeps_the_very_objects_that_have_not_changed():
 
 
 def test_a_list_whose_rest_the_server_has_forgotten_is_no_missing_kind():
-    class Forgetful(Api):
+    class Forgetful(KubernetesClient):
         def __init__(self) -> None:
             self.server = "here"
 
@@ -129,21 +129,21 @@ def test_a_list_whose_rest_the_server_has_forgotten_is_no_missing_kind():
                 raise ObjectMissing(kind.full_name, "", "too old")
             return {"items": [], "metadata": {"continue": "more"}}
 
-    with pytest.raises(ApiUnavailable, match="forgotten the rest of a list"):
-        Forgetful().list(ResourceKind.of(DataVector), print)
+    with pytest.raises(ApiUnavailable, match="the continue token of a list has expired"):
+        Forgetful().list(ResourceKind.from_resource(DataVector), print)
 
 
 # --- The feed -------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def api(cluster: Cluster, crds: Any, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Api:
+def api(cluster: Cluster, crds: Any, namespace: str, monkeypatch: pytest.MonkeyPatch) -> KubernetesClient:
     """The API as an administrator."""
     space = Namespace(cluster, namespace)
     space.create({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "admin"}})
     space.bind("admin", "ClusterRole", "cluster-admin")
     monkeypatch.setenv("KUBECONFIG", str(cluster.kubeconfig_of(namespace, "admin")))
-    return Api(namespace)
+    return KubernetesClient(namespace)
 
 
 def test_a_kind_that_is_not_installed_is_named_with_what_to_do(api):
