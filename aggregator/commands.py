@@ -1,4 +1,4 @@
-"""The aggregation site's commands. Each imports its modules when it runs, so that `--help` stays light."""
+"""The aggregator's commands. Each imports its dependencies when it runs, so that `--help` starts quickly."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import typer
 from typer.core import TyperCommand
 
 from datavector.commands.groups import (
+    AGGREGATOR_PANEL,
     ANYWHERE,
-    SITE,
     TLS_FLAGS,
     AuthorityOption,
     Config,
@@ -28,113 +28,119 @@ from datavector.commands.groups import (
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 
-FLAGS = {
+# Flags of older versions, and the settings that they set.
+COMMON_FLAGS = {
     "--store": "store",
     "--listen": "listen",
     "--trust-domain": "tls.trust_domain",
     "--metrics-port": "metrics_port",
     **TLS_FLAGS,
 }
-AGGREGATOR_FLAGS = FLAGS | {"--policy": "policy", "--base": "base"}
-RECEIVER_FLAGS = FLAGS | {"--namespace": "namespace"}
+AGGREGATOR_FLAGS = COMMON_FLAGS | {"--policy": "policy", "--base": "base"}
+RECEIVER_FLAGS = COMMON_FLAGS | {"--namespace": "namespace"}
 
 
-@app.command(rich_help_panel=SITE, cls=with_flags(TyperCommand, AGGREGATOR_FLAGS))
-def aggregator(config: Config = None, given: Set = None) -> None:
-    """Take vectors in, merge them as the policy says, and release the result. Needs no cluster."""
+@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_flags(TyperCommand, AGGREGATOR_FLAGS))
+def aggregator(config: Config = None, overrides: Set = None) -> None:
+    """Run the aggregator without Kubernetes: receive data vectors, merge them by policy, and release the models."""
     from aggregator.embedded.main import run
     from aggregator.settings import load_aggregator_settings
 
-    run(load_aggregator_settings(config, assigned(given)))
+    run(load_aggregator_settings(config, assigned(overrides)))
 
 
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def status(store: Annotated[Path, typer.Option(help="The aggregator's store.")]) -> None:
-    """Show what an aggregator without a cluster has, and what each policy waits for."""
+    """Show the vectors and versions of an aggregator without Kubernetes, and what each policy is waiting for."""
     from aggregator.embedded.main import print_status
 
     print_status(store)
 
 
 @app.command("release-quarantine", hidden=True)  # the older name
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def accept(
     vector: Annotated[str, typer.Argument(help="Name of the vector, as `datavector status` shows it.")],
     store: Annotated[Path, typer.Option(help="The aggregator's store.")],
 ) -> None:
-    """Let a quarantined vector be merged. In a cluster, patch the DataVector instead."""
+    """Release a vector from quarantine, so that it is merged. In a cluster, patch the DataVector instead."""
     from aggregator.embedded.registry import accept as accept_vector
 
     typer.echo(accept_vector(store, vector))
 
 
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def approve(
     version: Annotated[str, typer.Argument(help="Name of the version, as `datavector status` shows it.")],
-    by: Annotated[str, typer.Option(help="Who approves it; the version's record keeps the name.")],
+    by: Annotated[str, typer.Option(help="Name of the approver, which is recorded with the version.")],
     store: Annotated[Path, typer.Option(help="The aggregator's store.")],
 ) -> None:
-    """Serve a version that the policy's gate holds back. In a cluster, patch the MergePolicy instead."""
+    """Approve a version that the policy's gate holds back. In a cluster, patch the MergePolicy instead."""
     from aggregator.embedded.registry import approve as approve_version
 
     typer.echo(approve_version(store, version, by))
 
 
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def admit(
-    name: Annotated[str, typer.Argument(help="Hospital, reader or `serial=...`, as the file `denied` has it.")],
-    store: Annotated[Path, typer.Option(help="The store of a site in a cluster.")],
+    name: Annotated[str, typer.Argument(help="Hospital, reader or `serial=...`, as listed in the file `denied`.")],
+    store: Annotated[Path, typer.Option(help="The store of an aggregator in a cluster.")],
 ) -> None:
-    """Let somebody in again who was taken off a cluster's deny list. Until then nobody comes in who was on it."""
+    """Restore access after removal from a cluster's deny list. Removed entries stay blocked until you run this."""
     from aggregator.store.deny_list import lift
 
     typer.echo(lift(store, name))
 
 
-PlaceOption = Annotated[str, typer.Option(metavar="PLACE", help="A folder, or an address such as s3://bucket/folder.")]
+BackupTarget = Annotated[str, typer.Option(metavar="TARGET", help="A folder, or a URL such as s3://bucket/folder.")]
 
 
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def backup(
-    store: Annotated[Path, typer.Option(help="The aggregator's store, which may be at work.")],
-    to: PlaceOption,
-    keep_days: Annotated[float, typer.Option(min=0, max=36_500, help="Days after which a copy is removed.")] = 30,
+    store: Annotated[Path, typer.Option(help="The aggregator's store; the aggregator may be running.")],
+    to: BackupTarget,
+    keep_days: Annotated[float, typer.Option(min=0, max=36_500, help="Days after which a backup is removed.")] = 30,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Read all copies back, and upload damaged files again.")
+        bool, typer.Option("--verify", help="Read all backups back, and upload damaged files again.")
     ] = False,
     new_target: Annotated[
         bool, typer.Option("--new-target", help="Use the folder although its disk seems not to be mounted.")
     ] = False,
 ) -> None:
-    """Save an aggregator's store. Only what is new travels, so do it every few minutes."""
+    """Back up an aggregator's store. Backups are incremental, so run this every few minutes."""
     from aggregator.store.backup import save
 
     print_line(save(to, store, keep_days=keep_days, verify=verify, new_target=new_target))
 
 
-@app.command(rich_help_panel=SITE)
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def restore(
-    store: Annotated[Path, typer.Option(help="The folder to fill.")],
-    source: Annotated[str, typer.Option("--from", metavar="PLACE", help="Where `datavector backup` saved it.")],
-    at: Annotated[datetime | None, typer.Option(help="The time in UTC to go back to; by default the last.")] = None,
+    store: Annotated[Path, typer.Option(help="The folder to restore into.")],
+    source: Annotated[str, typer.Option("--from", metavar="TARGET", help="The target of `datavector backup`.")],
+    at: Annotated[
+        datetime | None, typer.Option(help="Point in time to restore, in UTC; by default the latest.")
+    ] = None,
     if_empty: Annotated[
-        bool, typer.Option("--if-empty", help="Succeed without restoring if the store is in use, or PLACE has no copy.")
+        bool,
+        typer.Option("--if-empty", help="Succeed without restoring if the store is in use, or TARGET has no backup."),
     ] = False,
 ) -> None:
-    """Bring an aggregator's store back. What was withdrawn stays withdrawn, whichever time you name."""
-    from aggregator.store.backup import restore as bring_back
+    """Restore an aggregator's store from a backup. Withdrawn vectors stay withdrawn, whatever the point in time."""
+    from aggregator.store.backup import restore as restore_store
 
-    print_line(bring_back(source, store, at=at and (at if at.tzinfo else at.replace(tzinfo=UTC)), if_empty=if_empty))
+    if at is not None and at.tzinfo is None:
+        at = at.replace(tzinfo=UTC)
+    print_line(restore_store(source, store, at=at, if_empty=if_empty))
 
 
-@app.command(rich_help_panel=SITE, cls=with_flags(TyperCommand, RECEIVER_FLAGS))
-def receiver(config: Config = None, given: Set = None) -> None:
-    """Talk to hospitals in a Kubernetes cluster, and keep what they send for the operator."""
+@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_flags(TyperCommand, RECEIVER_FLAGS))
+def receiver(config: Config = None, overrides: Set = None) -> None:
+    """Run the receiver in Kubernetes: the gRPC endpoint for hospitals, which stores uploads for the operator."""
     from aggregator.receiver.main import run
     from aggregator.settings import RECEIVER_PREFIX, ClusterReceiverSettings
     from datavector.config import load_settings
 
-    run(load_settings(ClusterReceiverSettings, config, assigned(given), prefix=RECEIVER_PREFIX))
+    run(load_settings(ClusterReceiverSettings, config, assigned(overrides), prefix=RECEIVER_PREFIX))
 
 
 @base_app.command("import")
@@ -144,7 +150,7 @@ def base_import(
     ],
     store: Annotated[Path, typer.Option(envvar="DATAVECTOR_RECEIVER_STORE", help="The aggregator's store.")],
 ) -> None:
-    """Copy a base model into an aggregator's store; prints the BaseModel object to apply in a cluster."""
+    """Import a base model into an aggregator's store, and print the BaseModel resource to apply in a cluster."""
     from aggregator.store.base_model_import import import_archive, import_base
 
     manifest = import_archive(sys.stdin.buffer, store) if str(source) == "-" else import_base(source, store)
@@ -157,60 +163,76 @@ def serve(
         Path,
         typer.Argument(help="A release, the folder of `release fetch --watch`, or the store of an aggregator."),
     ],
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where HTTP answers.")] = "127.0.0.1:8000",
-    grpc: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where gRPC answers; by default nowhere.")] = "",
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="HTTP listen address.")] = "127.0.0.1:8000",
+    grpc: Annotated[str, typer.Option(metavar="HOST:PORT", help="gRPC listen address; by default gRPC is off.")] = "",
     ca: AuthorityOption = None,
     unsigned: Unsigned = False,
     token: Annotated[
-        Path | None, typer.Option(help="File with tokens, one a line; each request must bring one.")
+        Path | None, typer.Option(help="File with bearer tokens, one per line; every request must present one.")
     ] = None,
     certificate: Annotated[Path | None, typer.Option(help="PEM file with the server's certificate, for TLS.")] = None,
     key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
-    largest: Annotated[int, typer.Option(min=1, max=2000, help="MiB that a request may have.")] = 64,
-    metrics_port: Annotated[int, typer.Option(help="Port for Prometheus; 0 for none.")] = 0,
+    largest: Annotated[int, typer.Option(min=1, max=2000, help="Maximum request size in MiB.")] = 64,
+    metrics_port: Annotated[int, typer.Option(help="Port for Prometheus metrics; 0 disables it.")] = 0,
     config: Annotated[
         Path | None,
         typer.Option(
-            help="Settings of `release fetch --watch`, which then keeps the folder at the site's release. Their tls.ca "
-            "stands for --ca."
+            help="Settings file with which to run `release fetch --watch`, which keeps the folder at the aggregator's "
+            "current release. Its tls.ca is the default for --ca."
         ),
     ] = None,
     frequencies: FrequenciesOption = None,
-    archive: Annotated[
+    pacs: Annotated[
         Path | None,
-        typer.Option(help="TOML file: take studies from an archive of DICOM, and write the answers into them."),
+        typer.Option(
+            "--pacs",
+            "--archive",
+            help="TOML settings for a DICOM listener that receives studies from a PACS and sends predictions back.",
+        ),
     ] = None,
-    web: Annotated[bool, typer.Option("--web", help="Also show a page for people, at /.")] = False,
-    at_most: Annotated[
+    web: Annotated[bool, typer.Option("--web", help="Also serve a web UI at /.")] = False,
+    max_stale_days: Annotated[
         float,
         typer.Option(
+            "--max-stale-days",
+            "--at-most",
             min=0,
             metavar="DAYS",
-            help="Days without word from the aggregation site after which no model answers; 0 for no limit.",
+            help="Stop serving predictions after this many days without contact with the aggregator; 0 for no limit.",
         ),
     ] = 0,
 ) -> None:
-    """Answer with the releases in a folder, over HTTP and gRPC; new versions take over, revoked ones end."""
+    """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
     from datavector.config import authority_in, load_settings
     from datavector.serving.server import Also, Options, run
     from datavector.serving.web_ui import make_pages
 
-    ca = ca or (authority_in(config) if config else None)
+    if ca is None and config is not None:
+        ca = authority_in(config)
     options = Options(
-        authority(ca, unsigned), listen, grpc, largest, token, certificate, key, metrics_port, at_most, frequencies
+        authority(ca, unsigned),
+        listen,
+        grpc,
+        largest,
+        token,
+        certificate,
+        key,
+        metrics_port,
+        max_stale_days,
+        frequencies,
     )
-    also: list[Also] = []
-    if archive:
+    background_tasks: list[Also] = []
+    if pacs:
         from datavector.pacs.listener import answer_studies
         from datavector.pacs.settings import PREFIX, ArchiveSettings
 
-        settings = load_settings(ArchiveSettings, archive, {}, prefix=PREFIX)
-        also.append(lambda models: answer_studies(settings, models))
-    fetch = ("release", "fetch", "--watch", f"--config={config}", f"--output={source}")
+        settings = load_settings(ArchiveSettings, pacs, {}, prefix=PREFIX)
+        background_tasks.append(lambda models: answer_studies(settings, models))
+    fetch_arguments = ("release", "fetch", "--watch", f"--config={config}", f"--output={source}")
     run(
         source,
         options,
         pages=make_pages(source, options) if web else lambda _: (),
-        beside=(*python_module("datavector"), *fetch) if config else (),
-        also=also,
+        beside=(*python_module("datavector"), *fetch_arguments) if config else (),
+        also=background_tasks,
     )

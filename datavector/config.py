@@ -1,8 +1,8 @@
-"""Settings: a TOML file, overridden by environment variables, overridden by flags. Unknown keys are errors.
+"""Layered settings: a TOML file, overridden by environment variables, overridden by flags. Unknown keys are errors.
 
 A setting `a.b` is `[a] b = ...` in the file, `PREFIX_A__B` in the environment, and `--set a.b=...` on the command line.
-It is declared once, as a field of a Section with type, default, bounds and description. `make values` copies these to
-charts and pages. A setting of older versions is `deprecated`: it is taken, with a notice of what it means now.
+It is declared once, as a field of a `Section` with type, default, bounds and description; `make values` copies these to
+the charts and the manual. A field marked `deprecated` is still accepted, and prints its deprecation notice.
 """
 
 from __future__ import annotations
@@ -22,24 +22,27 @@ from datavector.errors import ConfigError
 from datavector.utils.fs import read_text
 from datavector.utils.log import LogFormatName, LogLevelName
 
-_PATHS = (Path, Path | None)
+_PATH_TYPES = (Path, Path | None)
 
 
 class Section(BaseModel):
-    """A group of settings: unknown keys are errors, values do not change."""
+    """An immutable group of settings that rejects unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-_METRICS = "Port of Prometheus metrics, on all addresses, without authentication; 0 serves none."
-MetricsPort = Annotated[int, Field(ge=0, le=65535, description=_METRICS)]
-_LOG = "Lines of the log: text for people, or json, an object a line, for programs that collect logs."
-LogFormat = Annotated[LogFormatName, Field(description=_LOG)]
+MetricsPort = Annotated[
+    int,
+    Field(
+        ge=0, le=65535, description="Port for Prometheus metrics, on all interfaces, unauthenticated; 0 disables it."
+    ),
+]
+LogFormat = Annotated[LogFormatName, Field(description="Log format: text, or json with one object per line.")]
 LogLevel = Annotated[LogLevelName, Field(description="Lowest level that is logged: debug, info, warning or error.")]
 
 Settings = TypeVar("Settings", bound=Section)
 
-# Variables that Kubernetes gives every Pod for a Service, here for one named datavector-aggregator.
+# Suffixes of the variables that Kubernetes injects for a Service whose name matches the prefix (datavector-aggregator).
 _SERVICE_LINK = re.compile(r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?")
 
 
@@ -51,125 +54,143 @@ def load_settings(
     prefix: str,
     environment: Mapping[str, str] = os.environ,
 ) -> Settings:
-    """Reads settings from all three sources. The error for an unknown key names the nearest valid one.
+    """Load and validate settings from a file, the environment and flags.
 
-    Relative paths in a file are relative to the file.
+    Relative paths in the file are resolved against the file's folder.
 
     Args:
-        flags: values by dotted name. Text is parsed like an environment variable.
-        prefix: beginning of the environment variables' names, for example "DATAVECTOR_AGENT_".
+        kind: the settings class.
+        flags: values by dotted name. Strings are parsed like environment variables.
+        prefix: prefix of the environment variables, such as "DATAVECTOR_AGENT_".
+
+    Raises:
+        ConfigError: a setting is unknown, missing or invalid. For an unknown one, the error suggests the closest name.
     """
     content: dict[str, Any] = {}
     if file is not None:
-        _merge(content, _read(kind, file), source=str(file), kind=kind)
+        _merge(content, _read_file(kind, file), source=str(file), schema=kind)
     for name, value in sorted(environment.items()):
         if name.startswith(prefix) and not _SERVICE_LINK.fullmatch(name.removeprefix(prefix)):
-            keys = name.removeprefix(prefix).lower().split("__")
-            _warn_of_slips(_nest(keys, value), kind, source=f"environment variable {name}")
-            _merge(content, _nest(keys, value), source=f"environment variable {name}", kind=kind)
+            override = _nest(name.removeprefix(prefix).lower().split("__"), value)
+            _warn_about_suspicious_values(override, kind, source=f"environment variable {name}")
+            _merge(content, override, source=f"environment variable {name}", schema=kind)
     for name, value in flags.items():
-        _warn_of_slips(_nest(name.split("."), value), kind, source=f"--set {name}")
-        _merge(content, _nest(name.split("."), value), source=f"--set {name}", kind=kind)
+        override = _nest(name.split("."), value)
+        _warn_about_suspicious_values(override, kind, source=f"--set {name}")
+        _merge(content, override, source=f"--set {name}", schema=kind)
     try:
         return kind.model_validate(content)
     except ValidationError as error:
-        variables = prefix if file is None else ""
+        env_prefix = prefix if file is None else ""
         problems = "; ".join(
-            _problem(kind, each["loc"], each["type"], each["msg"], variables) for each in error.errors()
+            _describe_problem(kind, detail["loc"], detail["type"], detail["msg"], env_prefix)
+            for detail in error.errors()
         )
-        where = "in the environment, in a configuration file (--config)" if variables else f"in {file}"
+        where = "in the environment, in a configuration file (--config)" if env_prefix else f"in {file}"
         raise ConfigError(
             f"settings are missing or wrong: {problems}", remedy=f"set them {where} or with --set name=value"
         ) from error
 
 
 def authority_in(file: Path) -> Path | None:
-    """The authority's certificate that another program's settings file names, as `tls.ca`."""
-    match _read(Section, file):
+    """Return the path of the CA certificate (`tls.ca`) in another program's settings file, if it has one."""
+    match _read_file(Section, file):
         case {"tls": {"ca": str(ca)}}:
             return file.parent / ca
     return None
 
 
-def _read(kind: type[Section], file: Path) -> dict[str, Any]:
+def _read_file(schema: type[Section], file: Path) -> dict[str, Any]:
     try:
         content = tomllib.loads(read_text(file))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{file} cannot be read: {error}", remedy="give a TOML file that is readable") from error
-    _warn_of_slips(content, kind, source=str(file))
-    return _anchor(content, kind, file.parent)
+        raise ConfigError(f"{file} cannot be read: {error}", remedy="use a readable TOML file") from error
+    _warn_about_suspicious_values(content, schema, source=str(file))
+    return _resolve_paths(content, schema, file.parent)
 
 
-def _warn_of_slips(content: Mapping[str, Any], kind: type[Section], *, source: str, group: str = "") -> None:
-    """Warn of values that are valid, but hardly meant: an empty path, or text with an invisible character."""
+def _warn_about_suspicious_values(
+    content: Mapping[str, Any], schema: type[Section], *, source: str, group: str = ""
+) -> None:
+    """Warn about valid but probably unintended values: an empty path, or text with an invisible character."""
     for key, value in content.items():
-        if isinstance(value, Mapping) and (section := _section(kind, key)):
-            _warn_of_slips(value, section, source=source, group=f"{group}{key}.")
-        if not isinstance(value, str) or key not in kind.model_fields:
+        if isinstance(value, Mapping) and (section := _section_type(schema, key)):
+            _warn_about_suspicious_values(value, section, source=source, group=f"{group}{key}.")
+        if not isinstance(value, str) or key not in schema.model_fields:
             continue
-        if not value and kind.model_fields[key].annotation in _PATHS:
-            slip = 'is empty, which means the same as "."; give a path, or remove the setting'
+        if not value and schema.model_fields[key].annotation in _PATH_TYPES:
+            problem = 'is empty, which means the same as "."; give a path, or remove the setting'
         elif value != value.strip(" ") or not (value.isprintable() or value.startswith(("{", "["))):
-            slip = f"has an invisible character, which counts as a part of it: {value!r}"
+            problem = f"has an invisible character, which is part of the value: {value!r}"
         else:
             continue
-        print(f"{source}: warning: {group + key!r} {slip}", file=sys.stderr)
+        print(f"{source}: warning: {group + key!r} {problem}", file=sys.stderr)
 
 
-def _anchor(content: dict[str, Any], kind: type[Section], folder: Path) -> dict[str, Any]:
-    """Makes the paths in a file relative to that file."""
-    anchored = {}
+def _resolve_paths(content: dict[str, Any], schema: type[Section], folder: Path) -> dict[str, Any]:
+    """Resolve the path settings in `content` against `folder`."""
+    resolved = {}
     for key, value in content.items():
-        section = _section(kind, key)
+        section = _section_type(schema, key)
         if isinstance(value, dict) and section:
-            value = _anchor(value, section, folder)
-        elif isinstance(value, str) and key in kind.model_fields and kind.model_fields[key].annotation in _PATHS:
+            value = _resolve_paths(value, section, folder)
+        elif (
+            isinstance(value, str) and key in schema.model_fields and schema.model_fields[key].annotation in _PATH_TYPES
+        ):
             value = folder / value
-        anchored[key] = value
-    return anchored
+        resolved[key] = value
+    return resolved
 
 
-def _section(kind: type[Section], key: str) -> type[Section] | None:
-    """The section under a key, also if the section is optional; None for a plain setting."""
-    annotation = kind.model_fields[key].annotation if key in kind.model_fields else None
+def _section_type(schema: type[Section], key: str) -> type[Section] | None:
+    """Return the `Section` class of a field, optional or not; None for a plain setting."""
+    annotation = schema.model_fields[key].annotation if key in schema.model_fields else None
     for candidate in (annotation, *get_args(annotation)):
         if isinstance(candidate, type) and issubclass(candidate, Section):
             return candidate
     return None
 
 
-def _problem(kind: type[Section], path: tuple[int | str, ...], problem: str, message: str, prefix: str) -> str:
-    """The fault of one setting, in words. They list the settings of a missing group, and describe the expected form.
+def _describe_problem(
+    schema: type[Section], path: tuple[int | str, ...], error_type: str, message: str, env_prefix: str
+) -> str:
+    """Describe a pydantic error, adding a missing section's required settings or a pattern's expected form.
 
     Args:
-        prefix: as in `load_settings`, to name environment variables beside the settings; empty to name none.
+        path, error_type, message: the error's `loc`, `type` and `msg`.
+        env_prefix: prefix with which to name the environment variables as well; empty to omit them.
     """
     names = [str(name) for name in path]
-    where, last = _named(names, prefix), names[-1]
+    where = _display_name(names, env_prefix)
+    last = names[-1]
     for name in names[:-1]:
-        kind = _section(kind, name) or kind
-    if problem == "missing" and (group := _section(kind, last)):
-        needed = [_named([*names, name], prefix) for name, field in group.model_fields.items() if field.is_required()]
-        return f"{', '.join(needed)}: fields required"
-    if problem == "string_pattern_mismatch" and (description := kind.model_fields[last].description):
+        schema = _section_type(schema, name) or schema
+    if error_type == "missing" and (group := _section_type(schema, last)):
+        required = [
+            _display_name([*names, name], env_prefix)
+            for name, field in group.model_fields.items()
+            if field.is_required()
+        ]
+        return f"{', '.join(required)}: fields required"
+    if error_type == "string_pattern_mismatch" and (description := schema.model_fields[last].description):
         return f"{where} has a wrong form; expected: {description.partition('. ')[0].removesuffix('.')}"
     return f"{where}: {message[0].lower()}{message[1:]}"
 
 
-def _named(names: list[str], prefix: str) -> str:
-    """A setting's dotted name, and with a prefix its environment variable."""
-    return ".".join(names) + (f" ({prefix}{'__'.join(names).upper()})" if prefix else "")
+def _display_name(names: list[str], env_prefix: str) -> str:
+    """Format a setting's dotted name, followed by its environment variable if `env_prefix` is set."""
+    return ".".join(names) + (f" ({env_prefix}{'__'.join(names).upper()})" if env_prefix else "")
 
 
-def _nearest(key: str, kind: type[Section]) -> str:
-    """The remedy for an unknown setting. The same name in a group comes before a similar name."""
-    known = [name for name, field in kind.model_fields.items() if not field.deprecated]
-    for group in known:
-        if (section := _section(kind, group)) and key in section.model_fields:
+def _suggest_name(key: str, schema: type[Section]) -> str:
+    """Return the remedy for an unknown key: the same name in a subsection, a similar name, or the list of all."""
+    names = [name for name, field in schema.model_fields.items() if not field.deprecated]
+    for group in names:
+        if (section := _section_type(schema, group)) and key in section.model_fields:
             return f"did you mean '{group}.{key}'?"
-    if near := difflib.get_close_matches(key, known, n=1):
-        return f"did you mean {near[0]!r}?"
-    return f"remove it; there are {', '.join(known)}"
+    if matches := difflib.get_close_matches(key, names, n=1):
+        return f"did you mean {matches[0]!r}?"
+    return f"remove it; the valid settings are {', '.join(names)}"
 
 
 def _nest(keys: list[str], value: Any) -> dict[str, Any]:
@@ -178,17 +199,17 @@ def _nest(keys: list[str], value: Any) -> dict[str, Any]:
     return value  # type: ignore[no-any-return]
 
 
-def _merge(target: dict[str, Any], addition: Mapping[str, Any], *, source: str, kind: type[Section]) -> None:
-    for key, value in addition.items():
-        if key not in kind.model_fields:
-            raise ConfigError(f"{source}: unknown setting {key!r}", remedy=_nearest(key, kind))
-        if isinstance(notice := kind.model_fields[key].deprecated, str):
+def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, schema: type[Section]) -> None:
+    for key, value in override.items():
+        if key not in schema.model_fields:
+            raise ConfigError(f"{source}: unknown setting {key!r}", remedy=_suggest_name(key, schema))
+        if isinstance(notice := schema.model_fields[key].deprecated, str):
             print(f"{source}: {key!r} {notice}", file=sys.stderr)  # on stderr, since programs may read stdout
-        section = _section(kind, key)
+        section = _section_type(schema, key)
         if section is None:
             target[key] = value
         elif isinstance(value, Mapping):
-            _merge(target.setdefault(key, {}), value, source=source, kind=section)
+            _merge(target.setdefault(key, {}), value, source=source, schema=section)
         else:
             raise ConfigError(
                 f"{source}: {key!r} is a group of settings",

@@ -1,1 +1,1 @@
-"""The command line. `agent.commands` and `aggregator.commands` add the commands of the two sides."""
+"""The command line. `agent.commands` and `aggregator.commands` register their commands through entry points."""

@@ -1,4 +1,4 @@
-"""Commands for certificates."""
+"""The `datavector certs` commands."""
 
 from __future__ import annotations
 
@@ -10,34 +10,35 @@ import typer
 from datavector.commands.groups import Output, certs_app
 from datavector.errors import UsageError
 
-ServerNames = Annotated[
+ServerNamesOption = Annotated[
     list[str] | None, typer.Option("--server-name", help="DNS name or IP address of the aggregator; may be repeated.")
 ]
 HospitalOption = Annotated[str | None, typer.Option(help="Name of the hospital.")]
-Reader = Annotated[str | None, typer.Option(help="Name of a program or team that may only fetch releases.")]
-Aggregator = Annotated[bool, typer.Option("--aggregator", help="The aggregator's certificate.")]
-Releases = Annotated[bool, typer.Option("--releases", help="The certificate that signs releases.")]
-AuthorityFolder = Annotated[Path, typer.Option("--authority", help="Folder that `certs init` wrote.")]
-Days = Annotated[int, typer.Option(min=1, help="Days that the certificate is valid.")]
+ReaderOption = Annotated[str | None, typer.Option(help="Name of a read-only client, which may only fetch releases.")]
+AggregatorOption = Annotated[bool, typer.Option("--aggregator", help="The aggregator's certificate.")]
+ReleasesOption = Annotated[bool, typer.Option("--releases", help="The release-signing certificate.")]
+CaFolderOption = Annotated[Path, typer.Option("--authority", help="Folder of the CA, as `certs init` wrote it.")]
+DaysOption = Annotated[int, typer.Option(min=1, help="Validity period in days.")]
 
 
 @certs_app.command("init")
 def certs_init(
     output: Output = Path("certs"),
-    trust_domain: Annotated[str, typer.Option(help="First part of every identity.")] = "datavector.local",
-    server_name: ServerNames = None,
+    trust_domain: Annotated[str, typer.Option(help="SPIFFE trust domain of all identities.")] = "datavector.local",
+    server_name: ServerNamesOption = None,
 ) -> None:
-    """Make an authority, the aggregator's certificate, and the one that signs releases.
+    """Create a CA, the aggregator's certificate and the release-signing certificate.
 
     The aggregator's certificate is also valid for localhost, and with --server-name for site-receiver.datavector.svc.
     """
-    from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, require_server_names
+    from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, validate_server_names
     from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
 
-    names = _joined([*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES], server_name)
-    require_server_names(names)  # before anything is written: an authority is made only once
+    default_names = [*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
+    names = _combine_names(default_names, server_name)
+    validate_server_names(names)  # before anything is written: the CA cannot be created twice
     init_authority(output, trust_domain=trust_domain)
-    typer.echo(f"{output / 'ca.crt'}: authority of {trust_domain}")
+    typer.echo(f"{output / 'ca.crt'}: CA of {trust_domain}")
     typer.echo(f"{issue_aggregator(output, server_names=names)}: the aggregator's certificate")
     typer.echo(f"{issue_releases(output)}: signs releases")
 
@@ -47,35 +48,36 @@ def certs_request(
     hospital: Annotated[str, typer.Option(help="Name of the hospital.")],
     output: Output = Path("certs"),
 ) -> None:
-    """At a hospital: make its private key, which stays there, and a request for the aggregation site."""
-    from datavector.pki.signing_request import make_request
+    """At a hospital: create its private key, which stays there, and a certificate signing request (CSR)."""
+    from datavector.pki.signing_request import create_request
     from datavector.utils.fs import sha256_file
 
-    request = make_request(output, hospital)
+    request = create_request(output, hospital)
     typer.echo(
         f"{request.with_suffix('.key')}: the private key; it stays here\n"
-        f"{request}: send it to the aggregation site, which answers with {hospital}.crt, {hospital}.yaml and ca.crt\n"
-        f"its fingerprint, to read out by telephone: {sha256_file(request)}"
+        f"{request}: send it to the aggregator's team, who reply with {hospital}.crt, {hospital}.yaml and ca.crt\n"
+        f"its fingerprint, to verify by telephone: {sha256_file(request)}"
     )
 
 
 @certs_app.command("sign")
 def certs_sign(
     request: Annotated[Path, typer.Argument(help="The hospital's request, such as north.csr.")],
-    hospital: Annotated[str, typer.Option(help="For whom the certificate speaks, whatever the request says.")],
-    authority: AuthorityFolder = Path("certs"),
-    days: Days = 365,
+    hospital: Annotated[str, typer.Option(help="Hospital to certify; the name in the request is ignored.")],
+    authority: CaFolderOption = Path("certs"),
+    days: DaysOption = 365,
     fingerprint: Annotated[
         str | None,
-        typer.Option(help="The request's SHA-256 as the hospital read it out; any other request is refused."),
+        typer.Option(help="Expected SHA-256 of the request, as confirmed by the hospital; a mismatch is an error."),
     ] = None,
     address: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="What the hospital dials; by default the server name, port 8443.")
+        str,
+        typer.Option(metavar="HOST:PORT", help="Address the agent connects to; by default the server name, port 8443."),
     ] = "",
     image: Annotated[str, typer.Option(help="The agent's image; by default the chart's.")] = "",
-    policy: Annotated[str, typer.Option(help="The policy to take part in, where there are several.")] = "",
+    policy: Annotated[str, typer.Option(help="The policy to join, if the aggregator has several.")] = "",
 ) -> None:
-    """At the aggregation site: make a hospital's certificate for the key of its request, and its Helm values.
+    """At the aggregator: sign a hospital's certificate request, and write the Helm values for its agent.
 
     A renewal keeps the values file, unless --address, --image or --policy is given.
     """
@@ -97,49 +99,59 @@ def certs_sign(
     if address or image or policy or not values_file.exists():
         with atomic_write(values_file) as file:
             file.write(values.as_yaml().encode())
-        typer.echo(f"{values_file}: Helm values; the agent dials {values.address or 'the address that you add there'}")
+        shown_address = values.address or "the address that you add there"
+        typer.echo(f"{values_file}: Helm values; the agent connects to {shown_address}")
     else:
         typer.echo(f"{values_file}: Helm values, unchanged")
 
-    typer.echo(f"send both to the hospital, with {authority / 'ca.crt'}; to read out by telephone:")
+    typer.echo(f"send both to the hospital, with {authority / 'ca.crt'}; to verify by telephone:")
     for path in (authority / "ca.crt", values_file):
         typer.echo(f"{sha256_file(path)}  {path}")
 
 
 @certs_app.command("issue")
 def certs_issue(
-    reader: Reader = None,
-    aggregator: Aggregator = False,
-    releases: Releases = False,
+    reader: ReaderOption = None,
+    aggregator: AggregatorOption = False,
+    releases: ReleasesOption = False,
     hospital: HospitalOption = None,
-    server_name: ServerNames = None,
-    authority: AuthorityFolder = Path("certs"),
+    server_name: ServerNamesOption = None,
+    authority: CaFolderOption = Path("certs"),
     days: Annotated[
-        int | None, typer.Option(min=1, help="Days that it is valid; by default 365, and 3650 for --releases.")
+        int | None, typer.Option(min=1, help="Validity period in days; by default 365, and 3650 for --releases.")
     ] = None,
 ) -> None:
-    """Make a reader's certificate, or renew the site's own; for tests, make a hospital's with its key."""
-    from datavector.pki import authority as issuing
+    """Issue a certificate and key: for a read-only client, to renew the aggregator's, or for a test hospital."""
+    from datavector.pki import authority as ca
 
-    role, name = _bearer(hospital, reader, aggregator, releases)
+    role, name = _selected_identity(hospital, reader, aggregator, releases)
     if server_name and not aggregator:
         raise UsageError("only the aggregator's certificate has server names", remedy="leave --server-name out")
-    span = days or (issuing.AUTHORITY_DAYS if releases else issuing.CERTIFICATE_DAYS)
-    names, before = list[str](), authority / "aggregator.crt"
+    if days is None:
+        days = ca.CA_VALIDITY_DAYS if releases else ca.CERTIFICATE_VALIDITY_DAYS
+
+    names: list[str] = []
     if aggregator:
-        names = _joined(issuing.server_names(before) if before.is_file() or not server_name else [], server_name)
-    certificate = issuing.issue(authority, role, name, server_names=names, days=span)
-    others = {"reader": f"{name}, who may fetch releases", "releases": "the signer of releases"}
-    bearer = others.get(role, name or f"the aggregator ({', '.join(names)})")
-    typer.echo(f"{certificate}: speaks for {bearer}, valid for {span} days")
+        previous = authority / "aggregator.crt"
+        previous_names = ca.server_names(previous) if previous.is_file() or not server_name else []
+        names = _combine_names(previous_names, server_name)
+    certificate = ca.issue(authority, role, name, server_names=names, days=days)
+
+    subjects = {
+        "hospital": name,
+        "reader": f"{name}, who may fetch releases",
+        "aggregator": f"the aggregator ({', '.join(names)})",
+        "releases": "the signer of releases",
+    }
+    typer.echo(f"{certificate}: speaks for {subjects[role]}, valid for {days} days")
 
 
 @certs_app.command("secret")
 def certs_secret(
     hospital: HospitalOption = None,
-    reader: Reader = None,
-    aggregator: Aggregator = False,
-    releases: Releases = False,
+    reader: ReaderOption = None,
+    aggregator: AggregatorOption = False,
+    releases: ReleasesOption = False,
     site: Annotated[bool, typer.Option("--site", help="Both --aggregator and --releases.")] = False,
     authority: Annotated[Path, typer.Option(help="Folder with the certificate, its key and ca.crt.")] = Path("certs"),
     name: Annotated[
@@ -158,32 +170,43 @@ def certs_secret(
     from datavector.pki.kubernetes_secret import as_json, restricted_namespace, tls_secret
 
     if site and (hospital or reader or aggregator or releases or name):
-        raise UsageError("--site prints aggregator-tls and releases-tls", remedy="leave out --name and other bearers")
+        raise UsageError(
+            "--site prints aggregator-tls and releases-tls", remedy="leave out --name and the other identity options"
+        )
     if create_namespace and not namespace:
         raise UsageError("--create-namespace needs a namespace", remedy="add --namespace NAME")
     if create_namespace is None:
         create_namespace = site
 
-    bearers = [("aggregator", ""), ("releases", "")] if site else [_bearer(hospital, reader, aggregator, releases)]
+    identities = (
+        [("aggregator", ""), ("releases", "")] if site else [_selected_identity(hospital, reader, aggregator, releases)]
+    )
     namespaces = [restricted_namespace(namespace)] if namespace and create_namespace else []
-    secrets = [tls_secret(authority, role, bearer, name=name, namespace=namespace) for role, bearer in bearers]
+    secrets = [tls_secret(authority, role, subject, name=name, namespace=namespace) for role, subject in identities]
     typer.echo(as_json([*namespaces, *secrets]))
 
 
-def _bearer(hospital: str | None, reader: str | None, aggregator: bool, releases: bool) -> tuple[str, str]:
-    """Role and name of a certificate's bearer. Exactly one flag must name the bearer."""
-    flags = {"hospital": hospital, "reader": reader, "aggregator": aggregator or None, "releases": releases or None}
-    given = [(role, value if isinstance(value, str) else "") for role, value in flags.items() if value is not None]
-    if len(given) != 1:
+def _selected_identity(hospital: str | None, reader: str | None, aggregator: bool, releases: bool) -> tuple[str, str]:
+    """Return the role and name that the identity options select. Exactly one of them must be set."""
+    selected = []
+    if hospital is not None:
+        selected.append(("hospital", hospital))
+    if reader is not None:
+        selected.append(("reader", reader))
+    if aggregator:
+        selected.append(("aggregator", ""))
+    if releases:
+        selected.append(("releases", ""))
+    if len(selected) != 1:
         raise UsageError(
-            "a certificate is for one bearer",
+            "a certificate has exactly one identity",
             remedy="give one of --hospital NAME, --reader NAME, --aggregator, --releases",
         )
-    return given[0]
+    return selected[0]
 
 
-def _joined(known: list[str], more: list[str] | None) -> list[str]:
-    """All names, each once; those of `more` come last."""
-    added = more or []
-    kept = [name for name in known if name not in added]
-    return list(dict.fromkeys([*kept, *added]))
+def _combine_names(existing: list[str], added: list[str] | None) -> list[str]:
+    """Combine server names without duplicates, with the added ones last."""
+    added = added or []
+    retained = [name for name in existing if name not in added]
+    return list(dict.fromkeys([*retained, *added]))

@@ -1,4 +1,4 @@
-"""The command line's groups, to which each module adds its commands, and options that several commands share."""
+"""The Typer command groups, on which the other modules register commands, and options that commands share."""
 
 from __future__ import annotations
 
@@ -20,15 +20,24 @@ base_app = typer.Typer(no_args_is_help=True)
 certs_app = typer.Typer(no_args_is_help=True)
 release_app = typer.Typer(no_args_is_help=True)
 
-HOSPITAL, SITE, ANYWHERE = "At a hospital", "At the aggregation site", "Anywhere"  # headings of --help
-app.add_typer(base_app, name="base", help="The pretrained model that every hospital starts from.", rich_help_panel=SITE)
+# Headings in --help.
+HOSPITAL = "At a hospital"
+AGGREGATOR_PANEL = "At the aggregator"
+ANYWHERE = "Anywhere"
+
+app.add_typer(
+    base_app,
+    name="base",
+    help="The pretrained model that every hospital starts from.",
+    rich_help_panel=AGGREGATOR_PANEL,
+)
 app.add_typer(
     certs_app,
     name="certs",
-    help="Certificates: a hospital's request, and an authority for small collaborations.",
+    help="Certificates: a hospital's signing request, and a CA for small collaborations.",
     rich_help_panel=ANYWHERE,
 )
-app.add_typer(release_app, name="release", help="Merged models, ready to use.", rich_help_panel=HOSPITAL)
+app.add_typer(release_app, name="release", help="Released merged models, ready to use.", rich_help_panel=HOSPITAL)
 
 Config = Annotated[Path | None, typer.Option("--config", help="TOML file; the environment and flags override it.")]
 Set = Annotated[
@@ -37,92 +46,100 @@ Set = Annotated[
         "--set", metavar="NAME=VALUE", help="Any setting by its name, such as tls.ca=ca.crt; may be repeated."
     ),
 ]
-Unsigned = Annotated[bool, typer.Option("--unsigned", help="Accept a release that nobody vouches for.")]
+Unsigned = Annotated[bool, typer.Option("--unsigned", help="Accept a release without verifying its signature.")]
 AuthorityOption = Annotated[
     Path | None,
     typer.Option(
-        "--ca", envvar="DATAVECTOR_CA", help="Certificate of the authority that must have signed the release."
+        "--ca", envvar="DATAVECTOR_CA", help="CA certificate against which to verify the release's signature."
     ),
 ]
 FrequenciesOption = Annotated[
     Path | None,
     typer.Option(
-        help="JSON file with the number of your patients by class, to hear what is probable among them. By default a "
-        "hospital's own, which `release fetch` puts beside the release."
+        help="JSON file with your number of patients per class, for prevalence-adjusted probabilities. By default the "
+        "hospital's own, which `release fetch` puts next to the release."
     ),
 ]
 Output = Annotated[Path, typer.Option("--output", help="Folder to write.")]
 Bounds = tuple[float, float] | None
-Window = Annotated[Bounds, typer.Option(metavar="LOW HIGH", help="Measured values that become black and white.")]
+Window = Annotated[Bounds, typer.Option(metavar="LOW HIGH", help="Raw intensities that map to black and white.")]
 Percentiles = Annotated[
-    Bounds, typer.Option(metavar="LOW HIGH", help="Instead of a window: percentiles of each image's own values.")
+    Bounds, typer.Option(metavar="LOW HIGH", help="Instead of a window: percentiles of each image's intensities.")
 ]
-Values = Literal["colour", "grey", "measured"]  # kinds of pixels
+Values = Literal["colour", "grey", "measured"]  # "measured" means raw intensities, such as Hounsfield units
 LabelsOption = Annotated[
     Literal["one", "several"],
-    typer.Option(help="How many labels an image has. With several, each class is a finding that is there or not."),
+    typer.Option(help="Labels per image. `several` is multi-label: each class is a finding that is present or absent."),
 ]
 PicturesOption = Annotated[
     int,
     typer.Option(
-        min=1, help="Most pictures that have one label together, as the slices of a study do; 1 if each has its own."
+        min=1, help="Maximum images per case, such as the slices of a study with one label; 1 for image-level labels."
     ),
 ]
 Uncertain = Annotated[
-    Literal["", "unknown", "yes", "no"], typer.Option(help="With several labels: what -1 means in the table of images.")
+    Literal["", "unknown", "yes", "no"], typer.Option(help="Multi-label only: what -1 means in the manifest.")
 ]
 Blank = Annotated[
-    Literal["", "unknown", "no"], typer.Option(help="With several labels: what an empty cell means there.")
+    Literal["", "unknown", "no"], typer.Option(help="Multi-label only: what an empty cell means in the manifest.")
 ]
 
 
 def authority(ca: Path | None, unsigned: bool) -> Path | None:
-    """The authority whose signature is demanded. None, with a warning, accepts a release without one."""
+    """Resolve --ca and --unsigned to the CA that must have signed a release, or warn and return None to skip that."""
     if unsigned:
-        typer.echo("unsigned: nobody vouches for this release, and its signature is not looked at", err=True)
+        typer.echo("unsigned: the signature of this release is not verified", err=True)
         return None
-    if ca is None:  # older versions knew no signatures, nor --ca
+    if ca is None:  # only a warning: commands written for older versions have no --ca
         typer.echo(
-            "warning: nobody's signature was demanded, so this release may be forged; give --ca ca.crt, the "
-            "certificate of the collaboration's authority, or set DATAVECTOR_CA to its path",
+            "warning: no signature is verified, so this release may be forged; pass --ca ca.crt, the "
+            "collaboration's CA certificate, or set DATAVECTOR_CA to its path",
             err=True,
         )
     return ca
 
 
-def assigned(settings: list[str] | None, flag: str = "--set") -> dict[str, str]:
-    """The values that flags such as `--set name=value` give, by name."""
-    for each in settings or ():
-        if "=" not in each:
-            raise UsageError(f"{flag} {each} gives no value", remedy=f"write {flag} NAME=VALUE")
-    return dict(each.split("=", 1) for each in settings or ())
+def assigned(assignments: list[str] | None, flag: str = "--set") -> dict[str, str]:
+    """Parse the NAME=VALUE arguments of a repeatable option. `flag` names the option in errors."""
+    values = {}
+    for assignment in assignments or ():
+        name, separator, value = assignment.partition("=")
+        if not separator:
+            raise UsageError(f"{flag} {assignment} gives no value", remedy=f"write {flag} NAME=VALUE")
+        values[name] = value
+    return values
 
 
 TLS_FLAGS = {"--certificate": "tls.certificate", "--key": "tls.key", "--ca": "tls.ca"}
 
 
-def with_flags(kind: type[Any], flags: Mapping[str, str]) -> type[Any]:
-    """A kind of command that also takes settings as flags, as older versions did: `--ca FILE` is `--set tls.ca=FILE`.
+def with_flags(base_class: type[Any], flags: Mapping[str, str]) -> type[Any]:
+    """Subclass a command so that it accepts the flags of older versions: `--ca FILE` becomes `--set tls.ca=FILE`.
 
     Args:
-        kind: typer's TyperCommand or TyperGroup.
-        flags: the setting that each flag sets.
+        base_class: TyperCommand or TyperGroup.
+        flags: the dotted setting name for each flag.
     """
 
-    def parse_args(self: Any, context: Any, words: list[str]) -> Any:
-        own = not words or words[0].startswith("-")  # else the flags are a subcommand's
-        return kind.parse_args(self, context, list(_as_set(words, flags)) if own else words)
+    def parse_args(self: Any, context: Any, arguments: list[str]) -> Any:
+        starts_with_subcommand = bool(arguments) and not arguments[0].startswith("-")
+        if not starts_with_subcommand:
+            arguments = list(_rewrite_as_set(arguments, flags))
+        return base_class.parse_args(self, context, arguments)
 
-    return type(kind.__name__, (kind,), {"parse_args": parse_args})
+    return type(base_class.__name__, (base_class,), {"parse_args": parse_args})
 
 
-def _as_set(words: Sequence[str], flags: Mapping[str, str]) -> Iterator[str]:
-    rest = iter(words)
-    for word in rest:
-        flag, joined, value = word.partition("=")
+def _rewrite_as_set(arguments: Sequence[str], flags: Mapping[str, str]) -> Iterator[str]:
+    """Yield the arguments, with each of `flags` and its value replaced by the equivalent `--set`."""
+    remaining = iter(arguments)
+    for argument in remaining:
+        flag, separator, inline_value = argument.partition("=")
         if flag not in flags:
-            yield word
-        elif (given := value if joined else next(rest, None)) is None:
-            yield "--set"  # which says that a value is missing
+            yield argument
+            continue
+        value = inline_value if separator else next(remaining, None)
+        if value is None:
+            yield "--set"  # Typer then reports the missing value
         else:
-            yield f"--set={flags[flag]}={given}"
+            yield f"--set={flags[flag]}={value}"

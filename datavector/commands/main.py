@@ -1,6 +1,6 @@
-"""The program `datavector`: all commands together, and errors in words.
+"""Entry point of the `datavector` program: assembles the commands, and turns errors into messages and exit codes.
 
-Each command imports what it needs when it runs, so that `--help` and `predict` stay light.
+Commands import their dependencies when they run, so that `--help` and `predict` start quickly.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted, UsageError
 from datavector.utils.log import log_to_stdout
 
-_WRONG_PATH = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
+_PATH_ERRNOS = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
 
-INTERRUPTED = 130  # typer's exit code after Ctrl-C
+CTRL_C_EXIT_CODE = 130  # as Typer sets it
 
 
 def main() -> None:
@@ -34,52 +34,55 @@ def main() -> None:
 
 
 def command_line() -> typer.Typer:
-    """All commands: the library's, and those that agent and aggregator name as entry points `datavector.commands`."""
-    for commands in metadata.entry_points(group="datavector.commands"):
-        commands.load()
+    """Return the Typer app with all commands, including those of the entry point group `datavector.commands`."""
+    for entry_point in metadata.entry_points(group="datavector.commands"):
+        entry_point.load()
     return app
 
 
 def run(command: Callable[[], object]) -> None:
-    """Runs a command. A DataVectorError ends the process with its message and what to do next, without a traceback."""
+    """Run a command. A DataVectorError ends the process with its message, remedy and exit code, without a traceback."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # a file's name may not be UTF-8
         sys.stdout.reconfigure(errors="backslashreplace")
     log_to_stdout()
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own log; its errors are reported as ours
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's failures surface as DataVectorErrors instead
     try:
         command()
-    except Interrupted as stopped:
-        print(f"{stopped.message}; {stopped.remedy}", file=sys.stderr)
-        sys.exit(stopped.exit_code)
+    except Interrupted as interruption:
+        print(f"{interruption.message}; {interruption.remedy}", file=sys.stderr)
+        sys.exit(interruption.exit_code)
     except Exception as raised:
-        if (error := _in_words(raised)) is None:
+        error = _as_user_error(raised)
+        if error is None:
             raise
         print(f"error: {error.message}\n       {error.remedy}", file=sys.stderr)
         sys.exit(error.exit_code)
-    except SystemExit as ended:
-        if ended.code != INTERRUPTED:
+    except SystemExit as system_exit:
+        if system_exit.code != CTRL_C_EXIT_CODE:
             raise
         print("interrupted", file=sys.stderr)
         sys.exit(1)
 
 
-def _in_words(error: Exception) -> DataVectorError | None:
-    """The error as people read it; None for a fault of this program, which is shown with its traceback."""
+def _as_user_error(error: Exception) -> DataVectorError | None:
+    """Translate an exception into an error for the user; None for a bug, which keeps its traceback."""
     match error:
         case DataVectorError():
             return error
         case MemoryError():
-            return DataVectorError("there is not enough memory", remedy="give this program more, or fewer images")
+            return DataVectorError(
+                "there is not enough memory", remedy="give this program more memory, or use fewer images"
+            )
         case ImportError():
             return explain_import_error(error, sys.argv[1:])
-        case OSError() if error.errno in _WRONG_PATH and error.filename is not None:
-            what = f"{error.filename}: {error.strerror}"
-            return DataVectorError(what, remedy="check the path, and who may write there")
+        case OSError() if error.errno in _PATH_ERRNOS and error.filename is not None:
+            message = f"{error.filename}: {error.strerror}"
+            return DataVectorError(message, remedy="check the path and its permissions")
     return None
 
 
-def _show_version(wanted: bool) -> None:
-    if wanted:
+def _show_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"datavector {metadata.version('datavector')}")
         raise typer.Exit
 
@@ -88,7 +91,7 @@ def _show_version(wanted: bool) -> None:
     hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True}
 )
 def demo(context: typer.Context, with_controls: Annotated[bool, typer.Option("--with-controls")] = False) -> None:
-    """The older name of `python -m demo`."""
+    """Run `python -m demo`; kept for scripts written for older versions."""
     if find_spec("demo") is None:
         raise UsageError("the demo is not installed with datavector", remedy="run `python -m demo` in a checkout")
     if with_controls:
@@ -97,12 +100,16 @@ def demo(context: typer.Context, with_controls: Annotated[bool, typer.Option("--
 
 
 @app.callback()
-def common(
+def global_options(
     _: Annotated[
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version, and exit.")
     ] = False,
 ) -> None:
-    """Merge hospitals' fine-tuned classifiers without their images, without rounds, without waiting."""
+    """Asynchronous federated learning for medical image classifiers.
+
+    Hospitals fine-tune a shared base model and upload the weight delta; an aggregator merges the deltas and releases
+    the model as ONNX. Images never leave the hospital.
+    """
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Explains a failed import: which extra of pyproject.toml to install."""
+"""Turns a failed import into advice on which extra of `datavector` to install."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from datavector.errors import DataVectorError
 
 # The commands that need each extra. `predict` and `verify` need none.
-_COMMANDS = {
+_COMMANDS_BY_EXTRA = {
     "archive": ("results",),
     "agent": ("agent", "check", "evaluate"),
     "aggregator": (
@@ -20,14 +20,14 @@ _COMMANDS = {
     "operator": ("receiver",),
     "serve": ("serve",),
 }  # fmt: skip
-_ARCHIVE_OPTIONS = {"--archive", "--dicom"}  # with them a command needs the extra `archive`
-_WITH_TORCH = {"agent", "base"}  # other commands need `networks` besides for PyTorch's files
+_PACS_OPTIONS = {"--pacs", "--archive", "--dicom"}  # with any of these, a command needs the extra `archive`
+_EXTRAS_WITH_TORCH = {"agent", "base"}  # other extras need `networks` as well to read PyTorch files
 
 
 def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVectorError:
-    """The error for a command line during which an import failed."""
-    words = [word for word in arguments if not word.startswith("-")]
-    command = " ".join(["datavector", *words[:1]])
+    """Build the error for an import that failed while the command line `arguments` was running."""
+    positionals = [argument for argument in arguments if not argument.startswith("-")]
+    command = " ".join(["datavector", *positionals[:1]])
     package = (error.name or "").partition(".")[0]
     if package in sys.stdlib_module_names:
         if sys.platform == "win32":
@@ -36,8 +36,8 @@ def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVe
             f"`{command}` needs the standard module {package}, which this Python lacks",
             remedy="use a complete build of Python, such as that of your distribution",
         )
-    extras = _extras_of(words, {word.partition("=")[0] for word in arguments})
-    if package in ("torch", "torchvision") and _WITH_TORCH.isdisjoint(extras):
+    extras = _required_extras(positionals, {argument.partition("=")[0] for argument in arguments})
+    if package in ("torch", "torchvision") and _EXTRAS_WITH_TORCH.isdisjoint(extras):
         extras.append("networks")
     requirement = f"datavector[{','.join(extras)}]" if extras else "datavector"
     if isinstance(error, ModuleNotFoundError):
@@ -47,9 +47,9 @@ def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVe
     return DataVectorError(message, remedy=f"run: pip install '{requirement}'")
 
 
-def _extras_of(words: Sequence[str], options: set[str]) -> list[str]:
-    if options & _ARCHIVE_OPTIONS:
+def _required_extras(positionals: Sequence[str], options: set[str]) -> list[str]:
+    if options & _PACS_OPTIONS:
         return ["archive"]
-    extra_of = {command: extra for extra, commands in _COMMANDS.items() for command in commands}
-    extra = extra_of.get(" ".join(words[:2])) or extra_of.get(" ".join(words[:1]))
+    extra_by_command = {command: extra for extra, commands in _COMMANDS_BY_EXTRA.items() for command in commands}
+    extra = extra_by_command.get(" ".join(positionals[:2])) or extra_by_command.get(" ".join(positionals[:1]))
     return [extra] if extra else []

@@ -74,7 +74,12 @@ def test_paths_in_a_file_are_relative_to_the_file(load, tmp_path):
         ('name = "a"\n[spare]\npwr = 1', {}, {}, "unknown setting 'pwr'; did you mean 'power'?"),
         (None, {"CAR_NAMES": "a"}, {}, "environment variable CAR_NAMES: unknown setting 'names'; did you mean 'name'?"),
         (None, {"CAR_ENGINE__POWR": "1"}, {}, "environment variable CAR_ENGINE__POWR: unknown setting 'powr'"),
-        (None, {}, {"colour": "red"}, "--set colour: unknown setting 'colour'; remove it; there are name, engine,"),
+        (
+            None,
+            {},
+            {"colour": "red"},
+            "--set colour: unknown setting 'colour'; remove it; the valid settings are name, engine,",
+        ),
         ('name = "a"\n[engine]\npower = "x"', {}, {}, "engine.power: input should be a valid integer"),
         ('name = "a"', {"CAR_ENGINE__POWER": "-1"}, {}, "engine.power: input should be greater than or equal to 0"),
         ("", {}, {}, "name: field required"),

@@ -39,6 +39,7 @@ def fail(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
         ("uses", "grpc", "exchange"),
         ("carry agent", "google", "exchange"),
         ("serve release", "uvicorn", "serve"),
+        ("serve release --pacs a.toml", "uvicorn", "archive"),
         ("serve release --archive=a.toml", "uvicorn", "archive"),
         ("predict --dicom out model scan.dcm", "highdicom", "archive"),
         ("merge --base a.pth b.pth", "torch", "merge,networks"),
