@@ -1,6 +1,6 @@
 apiVersion: v2
 name: datavector-aggregator
-description: An aggregation site. It takes hospitals' data vectors and merges them into models; everything is a custom resource.
+description: The DataVector aggregator for asynchronous federated learning. It merges hospitals' data vectors into models, managed as custom resources.
 type: application
 version: 0.14.0
 appVersion: 0.14.0

@@ -2,22 +2,22 @@
 
 # The CRDs, admission policies and ClusterRoles of the chart datavector-crds.
 crds:
-  # Create those that are absent at `helm install`, which needs cluster-wide rights. Upgrading, rolling back and
+  # Create missing ones at `helm install`, which needs cluster-wide rights. Upgrading, rolling back and
   # uninstalling this release never changes or deletes them.
   enabled: false
 
-# The receiver's certificate: at most one of secret and certManager.issuerRef.name.
+# The receiver's TLS certificate. Set at most one of secret and certManager.issuerRef.name.
 tls:
   # Name of a Secret with the aggregator's tls.crt and tls.key, and the ca.crt that signed the hospitals' certificates. By
   # default aggregator-tls, as `datavector certs secret --site` prints it.
   secret: ""
-  # First part of every identity: hospitals' certificates must name spiffe://<trustDomain>/hospital/<name>.
+  # SPIFFE trust domain: hospitals' certificates must have the URI spiffe://<trustDomain>/hospital/<name>.
   trustDomain: datavector.local
-  # Name in the certificate that `helm test` demands, such as merge.example.org; by default any name of the Service.
+  # Name that `helm test` expects in the certificate, such as merge.example.org; by default any name of the Service.
   serverName: ""
   # Lets cert-manager issue the certificate, for spiffe://<trustDomain>/aggregator, the Service's names and dnsNames.
   certManager:
-    # The issuer. Hospitals' certificates must be of the same authority.
+    # The issuer. Hospitals' certificates must come from the same CA.
     issuerRef:
       # The issuer's name.
       name: ""
@@ -25,27 +25,27 @@ tls:
       kind: Issuer
       # API group of the issuer.
       group: cert-manager.io
-    # Names that hospitals dial, such as merge.example.org.
+    # Names that hospitals connect to, such as merge.example.org.
     dnsNames: []
-    # How long a certificate is valid.
+    # Validity period of a certificate.
     duration: 2160h
-    # How long before its end a certificate is renewed.
+    # How long before its expiry a certificate is renewed.
     renewBefore: 720h
 
-# The key that signs releases, so that clients notice a forged one. Only the operator has it.
+# The release-signing key, with which clients detect forged releases. Only the operator mounts it.
 signing:
   # Name of a Secret with tls.crt and tls.key for spiffe://<trustDomain>/releases. By default releases-tls, or issued by
-  # tls.certManager. Where tls.secret is set, set this too, or releases are not signed.
+  # tls.certManager. If tls.secret is set, set this too, or releases are not signed.
   secret: ""
 
-# Hospitals to refuse, by name, or certificates by `serial=...`. `kubectl edit configmap <release>-denied` acts at once.
-# Who was on the list stays denied until `datavector admit` lifts it.
+# Deny list: hospital names, or certificates as `serial=...`. `kubectl edit configmap <release>-denied` applies
+# immediately. A removed entry stays denied until you run `datavector admit`.
 denied: []
 
-# BaseModel objects, which policies do not need: name to spec, as `datavector base import` prints them.
+# Optional BaseModel resources, as a map from name to the spec that `datavector base import` prints.
 baseModels: {}
 
-# Merge policies: name to spec, see docs/policy.md.
+# MergePolicy resources, as a map from name to spec; see docs/policy.md.
 policies: {}
 
 # The volume with base models, vectors, versions and releases. Back it up, and encrypt it. Uninstalling keeps it.
@@ -60,31 +60,31 @@ store:
   # Name of a PersistentVolumeClaim to use instead of a new one.
   existingClaim: ""
 
-# Copies of the store, of which only what is new travels: `datavector backup`. With a target, an empty store is restored
-# from it. docs/kubernetes.md, "Back up", has more.
+# Incremental backups of the store with `datavector backup`. If a target is set, an empty store is restored from it.
+# See docs/kubernetes.md.
 backup:
-  # Object store to copy to, such as s3://bucket/folder.
+  # Object store URL to back up to, such as s3://bucket/folder.
   to: ""
-  # Name of a PersistentVolumeClaim to copy to instead. It should be on another disk than the store.
+  # Name of a PersistentVolumeClaim to back up to instead. It should be on a different disk from the store.
   existingClaim: ""
   # Name of a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL where needed.
   secret: ""
   # Name of a ConfigMap whose key ca.crt has the private CA of the object store, as PEM.
   caConfigMap: ""
-  # Port at which the object store answers.
+  # Port of the object store, which the NetworkPolicy allows.
   port: 443
-  # When to copy, as cron has it.
+  # Backup schedule, in cron syntax.
   schedule: "*/10 * * * *"
   # Seconds after which a backup Job is stopped, so that one that hangs does not block later ones. The next Job continues
   # with the files that are not uploaded yet.
   deadlineSeconds: 3600
-  # Days after which a copy is removed, but for the newest. From the second day on one a day stays. What was withdrawn
-  # leaves all copies with the next one.
+  # Retention in days; the newest backup is always kept. Backups older than a day are thinned to one per day. The next
+  # backup run deletes withdrawn data from all existing backups.
   keepDays: 30
   # Which backup fills an empty store before the receiver starts: newest (the default), a time in UTC such as
   # 2026-12-20T08:00:00, or never. A store that is in use stays as it is.
   restore: ""
-  # CPU and memory of the Pod that copies.
+  # CPU and memory of the backup Pod.
   resources:
     requests:
       cpu: 100m
@@ -92,7 +92,7 @@ backup:
     limits:
       memory: 1Gi
 
-# How hospitals reach the receiver. TLS ends in the receiver: whatever is before it must pass TCP through unopened.
+# The Service through which hospitals reach the receiver. The receiver terminates TLS, so proxies need TCP passthrough.
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
@@ -100,54 +100,54 @@ service:
   port: 8443
   # The node's port, for NodePort and LoadBalancer; 0 lets Kubernetes choose.
   nodePort: 0
-  # Annotations, such as a cloud's load balancer needs.
+  # Annotations of the Service, e.g. for a cloud load balancer.
   annotations: {}
   # Class of the load balancer; by default the cluster's.
   loadBalancerClass: ""
-  # Networks that the load balancer lets in, such as 203.0.113.0/24; by default all.
+  # CIDR ranges that the load balancer admits, such as 203.0.113.0/24; by default all.
   loadBalancerSourceRanges: []
-  # Cluster or Local, for NodePort and LoadBalancer. Local keeps the hospitals' addresses.
+  # Cluster or Local, for NodePort and LoadBalancer. Local preserves the hospitals' source addresses.
   externalTrafficPolicy: Cluster
 
-# What hospitals may use, and how long the receiver waits for them.
+# Quotas, rate limits and timeouts of the receiver.
 limits:
-  # Vectors of a hospital that are kept at once.
+  # Maximum stored vectors per hospital.
   vectorsPerHospital: 16
-  # Uploads of a hospital at once.
+  # Maximum concurrent uploads per hospital.
   uploadsPerHospital: 2
-  # Calls of a hospital at once.
+  # Maximum concurrent calls per hospital.
   callsPerHospital: 16
-  # Calls of all hospitals at once; there is always room for withdrawals.
+  # Maximum concurrent calls of all hospitals; withdrawals are always admitted.
   calls: 256
-  # Calls that a hospital may begin in a minute; more are put off.
+  # Maximum calls that a hospital may start per minute; more must be retried later.
   callsPerMinute: 600
-  # Seconds after which a stream that is silent, or takes no answer, is ended.
+  # Seconds after which a stream is closed if its client neither sends nor reads.
   idleTimeoutSeconds: 30
-  # Seconds after which a connection takes no new calls, so that a new or denied certificate is noticed. Running calls
-  # have as long again.
+  # Seconds after which a connection accepts no new calls, so that a renewed or denied certificate is noticed. Running
+  # calls get the same time again to finish.
   maxConnectionAgeSeconds: 600
-  # Seconds after which a waiting agent looks for a newer release again.
+  # Interval in seconds at which a waiting agent polls for a newer release.
   pollSeconds: 15
 
-# Image of all Deployments, of `helm test`, and of Jobs whose policy names none.
+# Image of all Deployments, of `helm test`, and of Jobs unless their policy overrides it.
 image:
-  # Name of the image, with its registry where global.imageRegistry is not set.
+  # Name of the image, including its registry unless global.imageRegistry is set.
   repository: datavector-aggregator
   # Tag of the image; by default the chart's appVersion.
   tag: ""
-  # Digest of the image, such as sha256:0123..., which counts in place of a tag.
+  # Digest of the image, such as sha256:0123...; it takes precedence over the tag.
   digest: ""
   # Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 
-# For both charts, so that one file of values serves them, and a chart above them too.
+# Values shared with the agent's chart, so that one values file or parent chart can set them for both.
 global:
-  # Registry that is put before the image's name, such as registry.example.org/mirror.
+  # Registry prefixed to the image name, such as registry.example.org/mirror.
   imageRegistry: ""
   # Secrets for a private registry, as a list of {name: ...}. Jobs use them too.
   imagePullSecrets: []
 
-# Security context of all Pods, Jobs included. Where the cluster assigns user and groups itself, as OpenShift does, set
+# Security context of all Pods, including Jobs. If the cluster assigns user and groups itself, as OpenShift does, set
 # runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
@@ -157,10 +157,14 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 
-# Lines of the receiver's and the operator's log: text for people, or json, an object a line, for programs that collect logs.
+# Log format of the receiver and the operator: text, or json with one object per line.
 logFormat: text
 
-# The process that hospitals talk to. One replica: it owns the uploads.
+# Lowest level that the receiver and the operator log: debug, info, warning or error. Any level but info needs an image
+# of 0.14.0 or later.
+logLevel: info
+
+# The gRPC endpoint for hospitals. It has one replica, because it owns the partial uploads.
 receiver:
   # CPU and memory.
   resources:
@@ -173,18 +177,18 @@ receiver:
   nodeSelector: {}
   # Taints that the Pod tolerates.
   tolerations: []
-  # Affinity of the Pod, beside the podAffinity that keeps Pods on the volume's node.
+  # Affinity of the Pod, in addition to the podAffinity that keeps Pods on the volume's node.
   affinity: {}
   # PriorityClass of the Pod.
   priorityClassName: ""
   # Annotations of the Pod.
   podAnnotations: {}
-  # Labels of the Pod, beside the chart's own.
+  # Additional labels of the Pod.
   podLabels: {}
-  # More environment variables, as a list of {name: ..., value: ...}.
+  # Additional environment variables, as a list of {name: ..., value: ...}.
   extraEnv: []
 
-# The process that decides what is merged, and starts the Jobs. One replica.
+# The operator, which decides what to merge and starts the Jobs. It has one replica.
 operator:
   # CPU and memory.
   resources:
@@ -197,48 +201,49 @@ operator:
   nodeSelector: {}
   # Taints that the Pod tolerates. Jobs tolerate them too.
   tolerations: []
-  # Affinity of the Pod, beside the podAffinity that keeps Pods on the volume's node.
+  # Affinity of the Pod, in addition to the podAffinity that keeps Pods on the volume's node.
   affinity: {}
   # PriorityClass of the Pod.
   priorityClassName: ""
   # Annotations of the Pod.
   podAnnotations: {}
-  # Labels of the Pod, beside the chart's own.
+  # Additional labels of the Pod.
   podLabels: {}
-  # More environment variables, as a list of {name: ..., value: ...}.
+  # Additional environment variables, as a list of {name: ..., value: ...}.
   extraEnv: []
-  # Seconds after which the store is searched again for what hospitals left.
+  # Interval in seconds at which the store is scanned for new data from hospitals.
   pollSeconds: 5
-  # Seconds after which files that no object names are erased.
+  # Seconds after which files that no resource refers to are deleted.
   graceSeconds: 86400
 
-# Answers with the newest model of each policy, inside the cluster: docs/kubernetes.md, "Answer inside the cluster".
+# An in-cluster inference server for the newest model of each policy; see docs/kubernetes.md.
 serving:
-  # Make the Deployment and the Service <release>-serving, which answers over HTTP at port 8000, and over gRPC at 8001.
+  # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
   enabled: false
-  # Pods that answer.
+  # Number of Pods.
   replicas: 1
-  # Name of a Secret whose key `token` has tokens, one a line. Then each request must bring one; by default none needs to.
+  # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
   token: ""
-  # Name of a Secret with tls.crt and tls.key, for TLS; by default there is none.
+  # Name of a Secret with tls.crt and tls.key; by default TLS is off.
   tls: ""
-  # Also show the page for people. It needs a token.
+  # Also serve the web UI. It requires serving.token.
   web: false
-  # MiB that a request may have.
+  # Maximum request size in MiB.
   largest: 64
-  # Days without a sign of the operator after which no model answers, as a revoked one would go on; 0 for no limit.
+  # Stop serving after this many days without a sign of life from the operator, since a revocation would go unnoticed;
+  # 0 for no limit.
   atMostDays: 0
-  # Who may ask, as a list of NetworkPolicyPeers; by default every Pod in the cluster. An empty list lets in everybody,
-  # which a load balancer or an ingress outside the Pods' network needs.
+  # Allowed clients, as a list of NetworkPolicyPeers; by default every Pod in the cluster. An empty list allows any
+  # source, which a load balancer or an ingress outside the Pod network needs.
   from: [{namespaceSelector: {}}]
-  # How clients reach it.
+  # The Service through which clients reach the server.
   service:
     # ClusterIP, NodePort or LoadBalancer.
     type: ClusterIP
-    # Annotations, such as a cloud's load balancer needs.
+    # Annotations of the Service, e.g. for a cloud load balancer.
     annotations: {}
-  # CPU and memory. With the default model it takes 350 MiB, and 230 for each further policy; add 950 for each ViT-B
-  # policy. Clients' images count, too.
+  # CPU and memory. The default model needs 350 MiB, plus 230 MiB for each further policy, or 950 MiB for each ViT-B
+  # policy. Images in requests need memory too.
   resources:
     requests:
       cpu: 100m
@@ -249,68 +254,68 @@ serving:
   nodeSelector: {}
   # Taints that the Pods tolerate.
   tolerations: []
-  # Affinity of the Pods, beside the podAffinity that keeps them on the volume's node.
+  # Affinity of the Pods, in addition to the podAffinity that keeps them on the volume's node.
   affinity: {}
   # PriorityClass of the Pods.
   priorityClassName: ""
   # Annotations of the Pods.
   podAnnotations: {}
-  # Labels of the Pods, beside the chart's own.
+  # Additional labels of the Pods.
   podLabels: {}
-  # More environment variables, as a list of {name: ..., value: ...}.
+  # Additional environment variables, as a list of {name: ..., value: ...}.
   extraEnv: []
 
 # The Pod of `helm test`.
 test:
-  # CPU and memory, which a quota may demand.
+  # CPU and memory, which a ResourceQuota may require.
   resources: {}
 
-# Roles for people: <release>-viewer, <release>-steward (accepts and withdraws vectors) and <release>-editor. Give
+# Roles for users: <release>-viewer, <release>-steward (accepts and withdraws vectors) and <release>-editor. Grant
 # them with `kubectl create rolebinding`.
 roles:
-  # Make them.
+  # Create the Roles.
   enabled: true
 
-# Who may reach the Pods, and whom they may reach. The operator may reach the API server, backup and restore the object
-# store, and nobody may reach Jobs. serving.from says who may ask models.
+# Ingress and egress rules. The operator may reach the API server, backup and restore may reach the object store, and
+# Jobs have no network access. serving.from controls access to the inference server.
 networkPolicy:
-  # Make NetworkPolicies.
+  # Create NetworkPolicies.
   enabled: true
-  # Who may reach the receiver's port, as a list of NetworkPolicyPeers; by default everybody.
+  # Allowed sources for the receiver's port, as a list of NetworkPolicyPeers; by default any.
   exchangeFrom: []
   # Names of the namespaces that may read the metrics.
   metricsNamespaces: [monitoring]
-  # Ports at which the API server answers.
+  # Ports of the Kubernetes API server.
   apiServerPorts: [443, 6443]
-  # Where the object store of backup.to is, as a list of NetworkPolicyPeers; by default anywhere. The receiver's Pod
-  # restores, so it may reach the same.
+  # The object store of backup.to, as a list of NetworkPolicyPeers; by default any destination. This also applies to the
+  # receiver's Pod, which runs the restore.
   backupTo: []
 
-# Keeps nodes with these Pods from being drained. With one replica it can only block a drain, and both Pods start anew
-# without loss, so it is off.
+# PodDisruptionBudgets. Off by default: with one replica they can only block a node drain, and both Pods restart
+# without data loss.
 podDisruptionBudget:
-  # Make one for the receiver and one for the operator.
+  # Create one for the receiver and one for the operator.
   enabled: false
 
-# For the Prometheus operator: what to scrape.
+# Scrape configuration for the Prometheus Operator.
 serviceMonitor:
-  # Make a ServiceMonitor.
+  # Create a ServiceMonitor.
   enabled: false
-  # Labels by which Prometheus finds it.
+  # Labels by which Prometheus selects it.
   labels: {}
-  # Time between two scrapes.
+  # Scrape interval.
   interval: 30s
 
-# For the Prometheus operator: the alerts of rules.yaml.
+# The alerts of rules.yaml, for the Prometheus Operator.
 prometheusRule:
-  # Make a PrometheusRule.
+  # Create a PrometheusRule.
   enabled: false
-  # Labels by which Prometheus finds it.
+  # Labels by which Prometheus selects it.
   labels: {}
-  # Days without a call after which DataVectorHospitalAway names a hospital.
+  # Days without a call from a hospital after which DataVectorHospitalAway fires.
   hospitalAwayDays: 30
-  # Hours after which DataVectorBackupOld tells of the last copy: more than backup.schedule has between two.
+  # Hours without a backup after which DataVectorBackupOld fires. Set it above the interval of backup.schedule.
   backupHours: 2
-  # URL of the folder docs/ for people on call, such as https://git.example.org/datavector/docs. With it each alert has a
+  # Base URL of the docs/ folder, such as https://git.example.org/datavector/docs. If set, each alert has a
   # runbook_url.
   docsUrl: ""

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: datavector-crds
-description: The custom resources of DataVector. Removing this chart keeps them, and every object of theirs.
+description: The CRDs of DataVector. Uninstalling this chart keeps them and all their objects.
 type: application
 version: 0.14.0
 kubeVersion: ">=1.32.0-0"

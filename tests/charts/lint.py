@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, FLOOR, HelmFailed, run_helm
+from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, MIN_KUBE_VERSION, HelmFailed, run_helm
 from tests.cluster.programs import NoCluster, find_helm
 
 REQUIRED = {"agent": AGENT, "aggregator": AGGREGATOR, "crds": {}}
@@ -18,7 +18,7 @@ def main() -> None:
         return
     for chart, values in REQUIRED.items():
         try:
-            run_helm(helm, "lint", "--strict", f"--kube-version={FLOOR}", str(CHARTS / chart), values=values)
+            run_helm(helm, "lint", "--strict", f"--kube-version={MIN_KUBE_VERSION}", str(CHARTS / chart), values=values)
         except HelmFailed as error:
             sys.exit(f"charts/{chart}: {error}")
     print(f"charts are linted: {', '.join(REQUIRED)}")

@@ -1,4 +1,4 @@
-"""What helm makes of a chart and values."""
+"""Sample chart values, and helpers to render charts with helm and inspect the result."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import yaml
 Json = dict[str, Any]
 
 CHARTS = Path(__file__).parents[2] / "charts"
-FLOOR = "1.32.0"  # of Kubernetes; a helm that was built from its sources does not know what it renders for
+MIN_KUBE_VERSION = "1.32.0"  # passed explicitly: a helm built from source has no sensible default
 NAMESPACE = "site"
 
-# Sets of values, by what they are about, as people set them. Together they use every template.
+# Realistic sets of values, by scenario. Together they exercise every template.
 AGENT: Json = {
     "aggregator": "merge.example.org:8443",
     "data": {"hostPath": "/srv/images"},
@@ -179,7 +179,7 @@ SETS = [("agent", name, values) for name, values in AGENTS.items()] + [
 SET_IDS = [f"{chart}: {name}" for chart, name, _ in SETS]
 
 
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the first is a tenth of the work
+_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the C loader is ten times as fast
 
 
 class HelmFailed(Exception):
@@ -187,43 +187,46 @@ class HelmFailed(Exception):
 
 
 def run_helm(helm: Path, *args: str, values: Json | None = None, kubeconfig: Path | None = None) -> str:
-    """Runs helm, with values on its standard input, and returns what it printed.
+    """Run helm with `values` on its standard input, and return its output.
 
     Raises:
-        HelmFailed: it failed.
+        HelmFailed: helm exited with an error.
     """
     command = [str(helm), *args, *(["--values=-"] if values is not None else [])]
     environment = {"KUBECONFIG": str(kubeconfig or "/dev/null"), "HOME": "/nonexistent"}
-    answer = subprocess.run(command, input=json.dumps(values), env=environment, capture_output=True, text=True)
-    if answer.returncode:
-        raise HelmFailed(answer.stderr.strip() or answer.stdout.strip())
-    return answer.stdout
+    result = subprocess.run(command, input=json.dumps(values), env=environment, capture_output=True, text=True)
+    if result.returncode:
+        raise HelmFailed(result.stderr.strip() or result.stdout.strip())
+    return result.stdout
 
 
 def render(helm: Path, chart: str, values: Json, *args: str, release: str = "north") -> list[Json]:
-    """The objects of a chart, those of its tests included."""
-    found: list[Json] = json.loads(_rendered(helm, chart, json.dumps(values), *args, release=release))
-    return found
+    """Render a chart, including its test hooks, to a list of manifests."""
+    manifests: list[Json] = json.loads(_rendered(helm, chart, json.dumps(values), *args, release=release))
+    return manifests
 
 
 @cache
 def _rendered(helm: Path, chart: str, values: str, *args: str, release: str) -> str:
-    """As JSON: many tests look at the same values, and each may change what it gets."""
+    """Cache the manifests as JSON text, so that each test gets a copy that it may modify."""
     text = run_helm(
-        helm, "template", release, str(CHARTS / chart), f"--kube-version={FLOOR}", f"--namespace={NAMESPACE}", *args,
+        helm, "template", release, str(CHARTS / chart), f"--kube-version={MIN_KUBE_VERSION}",
+        f"--namespace={NAMESPACE}", *args,
         values=json.loads(values),
     )  # fmt: skip
-    return json.dumps([each for each in yaml.load_all(text, _LOADER) if each])
+    return json.dumps([manifest for manifest in yaml.load_all(text, _LOADER) if manifest])
 
 
 def find(objects: list[Json], kind: str, name: str | None = None) -> Json:
-    """The one object of a kind, or of a kind and a name."""
-    (found,) = (each for each in objects if each["kind"] == kind and (name is None or each["metadata"]["name"] == name))
-    return found
+    """Return the only object of a kind, or of a kind and name."""
+    (match,) = (
+        manifest for manifest in objects if manifest["kind"] == kind and name in (None, manifest["metadata"]["name"])
+    )
+    return match
 
 
 def pod_of(workload: Json) -> Json | None:
-    """The metadata and spec of the Pods that an object makes, or is."""
+    """Return the Pod template of a workload, or the Pod itself; None for other kinds."""
     spec = workload.get("spec", {})
     match workload["kind"]:
         case "Pod":
@@ -237,5 +240,6 @@ def pod_of(workload: Json) -> Json | None:
 
 
 def environment(pod: Json) -> dict[str, str]:
-    """The plain environment variables of a Pod's first container."""
-    return {each["name"]: each["value"] for each in pod["spec"]["containers"][0]["env"] if "value" in each}
+    """Return the literal environment variables of a Pod's first container."""
+    variables = pod["spec"]["containers"][0]["env"]
+    return {variable["name"]: variable["value"] for variable in variables if "value" in variable}

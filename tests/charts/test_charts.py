@@ -107,8 +107,9 @@ def test_a_wrong_value_of_the_agent_is_refused_by_its_name(helm: Path, change: J
         ({**AGGREGATOR, "policies": {"brain": {"trigger": {"minHospital": 8}}}}, "'minHospital' not allowed"),
         ({**AGGREGATOR, "baseModels": {"tiny": {"digest": "a"}}}, "'digest' not allowed"),
         ({**AGGREGATOR, "image": {"digest": "0.9.0"}}, "/image/digest"),
-        ({**AGGREGATOR, "backup": {"restore": "newest"}}, "where the copies are"),
-        ({**AGGREGATOR, "backup": {"to": "s3://a/b", "existingClaim": "c"}}, "copies go to one place"),
+        ({**AGGREGATOR, "logLevel": "loud"}, "/logLevel"),
+        ({**AGGREGATOR, "backup": {"restore": "newest"}}, "the target to restore from"),
+        ({**AGGREGATOR, "backup": {"to": "s3://a/b", "existingClaim": "c"}}, "backups have one target"),
         ({**AGGREGATOR, "baseModels": {"Tiny": {}}}, 'baseModels has the name "Tiny"'),
         ({**AGGREGATOR, "limits": {"calls": 0}}, "/limits/calls"),
         ({**AGGREGATOR, "limits": {"uploads": 3}}, "'uploads' not allowed"),
@@ -518,6 +519,15 @@ def test_both_processes_write_their_log_as_they_are_told(helm: Path):
     objects = render(helm, "aggregator", {**AGGREGATOR, "logFormat": "json"})
     assert environment(pod(objects, "north-receiver"))["DATAVECTOR_RECEIVER_LOG_FORMAT"] == "json"
     assert "--log-format=json" in pod(objects, "north-operator")["spec"]["containers"][0]["args"]
+
+
+@pytest.mark.parametrize(("part", "settings"), [("receiver", ClusterReceiverSettings), ("operator", OperatorSettings)])
+def test_the_log_level_is_rendered_unless_it_is_the_default(helm: Path, part: str, settings: type[Section]):
+    prefix = f"DATAVECTOR_{part.upper()}_"
+    variables = environment(pod(render(helm, "aggregator", {**AGGREGATOR, "logLevel": "debug"}), f"north-{part}"))
+    assert load_settings(settings, None, {}, prefix=prefix, environment=variables).log_level == "debug"
+    # Older images reject the variable.
+    assert f"{prefix}LOG_LEVEL" not in environment(pod(render(helm, "aggregator", AGGREGATOR), f"north-{part}"))
 
 
 def test_only_the_operator_may_reach_anybody_and_nobody_jobs(helm: Path):

@@ -60,7 +60,7 @@ def check(receiver: Serving, authority: Path, metrics_port: int) -> Callable[...
 def test_a_site_that_is_right_is_ready(check: Callable[..., tuple[int, list[str]]]):
     code, lines = check(names=["north-receiver.site.svc", "localhost"])
     assert code == 0
-    assert lines[0].startswith("ok    certificate          fits localhost, and the authority")
+    assert lines[0].startswith("ok    certificate          valid for localhost, issued by the CA")
     assert [line[:25].rstrip() for line in lines[1:3]] == ["ok    receiver's metrics", "ok    operator's metrics"]
     assert lines[-1] == "ready"
 

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from datavector.pki.helm_values import SERVICE_NAME, AgentValues
-from tests.charts.rendering import AGGREGATOR, CHARTS, FLOOR, environment, find, render, run_helm
+from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, render, run_helm
 from tests.e2e.pages import ROOT, blocks, page, section, steps
 
 PAGES = (
@@ -44,7 +44,12 @@ def test_every_helm_command_that_a_page_shows_renders_a_chart(helm: Path, name: 
         assert len(charts) == (command in RENDERING), line
         if charts and "--reset-then-reuse-values" not in flags:  # else what was set before is not in the line
             run_helm(
-                helm, "template", "north", str(ROOT / charts[0]), f"--kube-version={FLOOR}", *values(words, tmp_path)
+                helm,
+                "template",
+                "north",
+                str(ROOT / charts[0]),
+                f"--kube-version={MIN_KUBE_VERSION}",
+                *values(words, tmp_path),
             )
 
 
@@ -57,7 +62,9 @@ def test_an_upgrade_on_the_hospitals_page_takes_values_that_the_chart_has(helm: 
     assert upgrades
     for line in upgrades:
         set_now = values(shlex.split(line), Path())
-        run_helm(helm, "template", "north", str(CHARTS / "agent"), f"--kube-version={FLOOR}", *before, *set_now)
+        run_helm(
+            helm, "template", "north", str(CHARTS / "agent"), f"--kube-version={MIN_KUBE_VERSION}", *before, *set_now
+        )
 
 
 def test_a_page_is_followed_in_its_order_with_the_files_that_it_names():

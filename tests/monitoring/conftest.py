@@ -1,4 +1,4 @@
-"""Prometheus' tools, and the sites of other tests."""
+"""Prometheus' command-line tools, and fixtures re-exported from other test packages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RULES = Path(__file__).parent.parent.parent / "charts" / "aggregator" / "rules.y
 
 @pytest.fixture(scope="session")
 def tool() -> Callable[[str], str]:
-    """Finds Prometheus' programs: `tool("promtool")`."""
+    """A function that finds a Prometheus program, or skips the test: `tool("promtool")`."""
 
     def find(name: str) -> str:
         path = shutil.which(name)

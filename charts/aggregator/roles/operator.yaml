@@ -1,4 +1,4 @@
-# What the operator's service account may do, in its namespace only.
+# Permissions of the operator's service account, limited to its namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -11,7 +11,7 @@ rules:
     resources: [datavectors, modelversions]
     verbs: [create, delete]
   - apiGroups: [datavector.dev]
-    resources: [mergepolicies]  # again, after the cluster has lost all objects
+    resources: [mergepolicies]  # to recreate them from the store if the cluster loses its objects
     verbs: [create]
   - apiGroups: [datavector.dev]
     resources: [datavectors, basemodels/status, datavectors/status, mergepolicies/status, modelversions/status]
@@ -30,9 +30,9 @@ rules:
     verbs: [create]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [datavector-operator]  # one operator a namespace
+    resourceNames: [datavector-operator]  # leader election
     verbs: [get, patch]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [datavector-denied]  # the deny list; the chart puts its own name here
+    resourceNames: [datavector-denied]  # the deny list; the chart substitutes <release>-denied
     verbs: [get, list, watch]

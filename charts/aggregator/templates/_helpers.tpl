@@ -1,7 +1,7 @@
-{{/* Labels, names, and what the Deployments share. Templates that need to know which one take
+{{/* Labels, names, and fragments that the Deployments share. Templates that depend on the component ("part") take
      (dict "root" $ "part" "receiver"). */}}
 
-{{/* The Deployments' parts, as a JSON list. */}}
+{{/* The components that run as Deployments, as a JSON list. */}}
 {{- define "aggregator.parts" -}}
 {{- concat (list "receiver" "operator") (ternary (list "serving") list .Values.serving.enabled) | toJson -}}
 {{- end -}}
@@ -19,7 +19,7 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version }}
 {{- end -}}
 
-{{/* Labels of all these processes, which the Service of metrics selects. */}}
+{{/* The labels by which the metrics Service selects the Pods of all Deployments. */}}
 {{- define "aggregator.measured" -}}
 app.kubernetes.io/instance: {{ .Release.Name }}
 datavector.dev/metrics: "true"
@@ -33,7 +33,7 @@ datavector.dev/metrics: "true"
 {{ .Values.tls.secret | default (empty .Values.tls.certManager.issuerRef.name | ternary "aggregator-tls" (printf "%s-tls" .Release.Name)) }}
 {{- end -}}
 
-{{/* The Secret with the key that signs releases; nothing where there is none. An installation that names only
+{{/* Name of the Secret with the release-signing key; empty if there is none. An installation that names only
      tls.secret may have no such Secret, so it gets no default. */}}
 {{- define "aggregator.signingSecret" -}}
 {{- if .Values.signing.secret }}{{ .Values.signing.secret }}
@@ -53,14 +53,19 @@ datavector.dev/metrics: "true"
 {{- list $full $short (printf "%s.%s" $short .Release.Namespace) (printf "%s.cluster.local" $full) | toJson -}}
 {{- end -}}
 
-{{/* What agents in this cluster dial. */}}
+{{/* The host name that agents in this cluster connect to. */}}
 {{- define "aggregator.serviceName" -}}
 {{ include "aggregator.serviceNames" . | fromJsonArray | first }}
 {{- end -}}
 
-{{/* A setting in the environment: text, or JSON. Helm alone would write 1000000 as 1e+06. */}}
+{{/* A setting as an environment value: a string as it is, otherwise JSON. Helm alone would write 1000000 as 1e+06. */}}
 {{- define "aggregator.setting" -}}
 {{- if kindIs "string" . }}{{ . }}{{ else }}{{ toJson . }}{{ end -}}
+{{- end -}}
+
+{{/* The log level; empty for the default, because images before 0.14.0 reject the setting. */}}
+{{- define "aggregator.logLevel" -}}
+{{ if ne .Values.logLevel "info" }}{{ .Values.logLevel }}{{ end }}
 {{- end -}}
 
 {{- define "aggregator.containerSecurity" -}}
@@ -95,7 +100,7 @@ affinity:
 {{- end }}
 {{- end -}}
 
-{{/* Secrets for the registry, also those of the value's older name. */}}
+{{/* Image pull secrets, including those of the deprecated top-level value. */}}
 {{- define "aggregator.imagePullSecrets" -}}
 {{- with concat .Values.global.imagePullSecrets (.Values.imagePullSecrets | default list) | uniq }}
 imagePullSecrets:
@@ -103,7 +108,7 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
-{{/* What every Pod has, that of `helm test` too: image secrets, security, and on which nodes it may be. */}}
+{{/* Pod spec fields common to every Pod, including that of `helm test`: pull secrets, security context, scheduling. */}}
 {{- define "aggregator.placement" -}}
 {{- $values := get .root.Values .part -}}
 enableServiceLinks: false
@@ -123,8 +128,8 @@ tolerations:
 {{- end }}
 {{- end -}}
 
-{{/* Only one node can mount a ReadWriteOnce volume. So the first Pod with the store may go anywhere, and receiver, operator
-     and Jobs follow whichever is there. */}}
+{{/* Only one node can mount a ReadWriteOnce volume. With this affinity the first Pod that mounts the store may go to any
+     node, and the receiver, the operator and the Jobs follow it. */}}
 {{- define "aggregator.besideStore" -}}
 {{- if not (has "ReadWriteMany" .Values.store.accessModes) -}}
 podAffinity:
@@ -134,23 +139,23 @@ podAffinity:
 {{- end -}}
 {{- end -}}
 
-{{/* What Jobs' Pods have of the chart, as JSON. They must be able to follow the operator, so they tolerate the same. */}}
+{{/* The Pod spec fields that the chart sets for Jobs, as JSON. Jobs must follow the operator, so they share its tolerations. */}}
 {{- define "aggregator.jobPod" -}}
 {{- $affinity := include "aggregator.besideStore" . | fromYaml -}}
 {{- dict "securityContext" .Values.podSecurityContext "affinity" $affinity "tolerations" .Values.operator.tolerations | toJson -}}
 {{- end -}}
 
-{{/* Where copies of the store are; nothing where none are made. */}}
+{{/* The backup target; empty if backups are off. */}}
 {{- define "aggregator.backupPlace" -}}
 {{ empty .Values.backup.existingClaim | ternary .Values.backup.to "/backup" }}
 {{- end -}}
 
-{{/* Not empty where the receiver's Pod restores an empty store before it starts. */}}
+{{/* Non-empty if the receiver's Pod restores an empty store before it starts. */}}
 {{- define "aggregator.restores" -}}
 {{ if and (include "aggregator.backupPlace" .) (ne .Values.backup.restore "never") }}true{{ end }}
 {{- end -}}
 
-{{/* What makes copies, and brings them back, but for its name and arguments. */}}
+{{/* The container for backup and restore, without its name and arguments. */}}
 {{- define "aggregator.backupContainer" -}}
 image: {{ include "aggregator.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -178,7 +183,7 @@ volumeMounts:
   {{- end }}
 {{- end -}}
 
-{{/* The volumes of that container, beside store and tmp. */}}
+{{/* The volumes of the backup container, other than store and tmp. */}}
 {{- define "aggregator.backupVolumes" -}}
 {{- with .Values.backup.existingClaim }}
 - name: backup
@@ -190,7 +195,7 @@ volumeMounts:
 {{- end }}
 {{- end -}}
 
-{{/* Whom a copy needs to reach: an object store, or nobody. */}}
+{{/* Egress rules for backup and restore: DNS and the object store, or none if the target is a volume. */}}
 {{- define "aggregator.backupEgress" -}}
 {{- if .Values.backup.existingClaim -}}
 egress: []

@@ -1,4 +1,4 @@
-{{- /* Who may do what. Only the operator has rights: those of roles/, which tests and installations by hand use as they are. */ -}}
+{{- /* Service accounts and RBAC. Only the operator has permissions: those in roles/, which tests and manual installations also apply. */ -}}
 {{- range $part := concat (include "aggregator.parts" . | fromJsonArray) (list "job" "backup") }}
 ---
 apiVersion: v1
@@ -10,9 +10,9 @@ metadata:
     {{- include "aggregator.labels" (dict "root" $ "part" $part) | nindent 4 }}
   {{- if eq $part "operator" }}
   annotations:
-    datavector.dev/store: {{ include "aggregator.storeClaim" $ }}  # the only volume of its Jobs: see charts/crds
+    datavector.dev/store: {{ include "aggregator.storeClaim" $ }}  # the only volume its Jobs may mount: see charts/crds
   {{- end }}
-automountServiceAccountToken: false  # the operator's Pod asks for its own
+automountServiceAccountToken: false  # the operator's Pod overrides this
 {{- include "aggregator.imagePullSecrets" $ }}
 {{- end }}
 ---

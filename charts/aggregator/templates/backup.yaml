@@ -27,14 +27,14 @@ spec:
           restartPolicy: Never
           serviceAccountName: {{ .Release.Name }}-backup
           automountServiceAccountToken: false
-          {{- /* A Pod that must be on the receiver's node is placed as the receiver is. */}}
+          {{- /* If the Pod must run on the receiver's node, it uses the receiver's scheduling settings. */}}
           {{- $followsReceiver := and .Values.backup.existingClaim (include "aggregator.restores" .) (not (include "aggregator.besideStore" .)) }}
           {{- include "aggregator.placement" (dict "root" . "part" (empty $followsReceiver | ternary "operator" "receiver")) | nindent 10 }}
           {{- if include "aggregator.besideStore" . }}
           affinity:
             {{- include "aggregator.besideStore" . | nindent 12 }}
           {{- else if $followsReceiver }}
-          affinity:  # the receiver's Pod has the claim, too, which may be ReadWriteOnce
+          affinity:  # the receiver's Pod also mounts the backup claim, which may be ReadWriteOnce
             podAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
                 - topologyKey: kubernetes.io/hostname

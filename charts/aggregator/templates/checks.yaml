@@ -1,15 +1,15 @@
-{{- /* Checks that values.schema.json cannot make, or only with messages that are hard to read. Makes no object. */ -}}
+{{- /* Validation that values.schema.json cannot express, or only with obscure messages. Renders no object. */ -}}
 {{- with .Values -}}
 {{- $issuer := .tls.certManager.issuerRef.name -}}
-{{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret where there is a Secret, else only the issuer" }}{{ end -}}
+{{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret if you have a Secret, otherwise only the issuer" }}{{ end -}}
 {{- if and .service.nodePort (eq .service.type "ClusterIP") }}{{ fail "service.nodePort needs service.type NodePort or LoadBalancer" }}{{ end -}}
 {{- if has "ReadWriteOncePod" .store.accessModes }}{{ fail "store.accessModes has ReadWriteOncePod, but receiver, operator and Jobs share the volume: use ReadWriteOnce, which one node can mount, or ReadWriteMany" }}{{ end -}}
 {{- range list .receiver .operator .serving }}
 {{- if dig "podAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" .affinity }}{{ fail "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution is the chart's own, which keeps Pods beside the volume: use nodeAffinity, nodeSelector, or preferredDuringSchedulingIgnoredDuringExecution" }}{{ end -}}
 {{- end -}}
-{{- if and .serving.web (not .serving.token) }}{{ fail "serving.web shows what the site knows to whoever opens it: set serving.token to the name of a Secret with a key `token`" }}{{ end -}}
-{{- if and .backup.to .backup.existingClaim }}{{ fail "backup.to and backup.existingClaim exclude one another: copies go to one place" }}{{ end -}}
-{{- if and .backup.restore (ne .backup.restore "never") (not (or .backup.to .backup.existingClaim)) }}{{ fail "backup.restore needs backup.to or backup.existingClaim, where the copies are" }}{{ end -}}
+{{- if and .serving.web (not .serving.token) }}{{ fail "serving.web shows the aggregator's status to anyone who opens it: set serving.token to the name of a Secret with a key `token`" }}{{ end -}}
+{{- if and .backup.to .backup.existingClaim }}{{ fail "backup.to and backup.existingClaim exclude one another: backups have one target" }}{{ end -}}
+{{- if and .backup.restore (ne .backup.restore "never") (not (or .backup.to .backup.existingClaim)) }}{{ fail "backup.restore needs backup.to or backup.existingClaim, the target to restore from" }}{{ end -}}
 {{- if and .backup.caConfigMap (not .backup.to) }}{{ fail "backup.caConfigMap is the CA of an object store, and needs backup.to" }}{{ end -}}
 {{- range .denied }}
 {{- if not (regexMatch "(?i)^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?|serial=[0-9a-f:]+|(sha256:)?[0-9a-f:]{40,95})$" .) }}{{ fail (printf "denied has %q, which is neither a hospital's name nor a certificate's serial=... with hexadecimal digits" .) }}{{ end -}}

@@ -1,4 +1,4 @@
-# Changes by hand act at once.
+# The deny list. Manual edits apply immediately.
 apiVersion: v1
 kind: ConfigMap
 metadata:

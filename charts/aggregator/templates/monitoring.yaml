@@ -16,7 +16,7 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .Values.serviceMonitor.interval }}
-      relabelings:  # one Service is for all processes; the alerts tell them apart by job
+      relabelings:  # one Service covers all components; the alerts distinguish them by job
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_name]
           targetLabel: job
 {{- end }}
@@ -41,6 +41,6 @@ spec:
   {{- $rules = replace "runbook: docs/" (printf "runbook_url: %s/" (trimSuffix "/" .)) $rules }}
   {{- end }}
   {{- end }}
-  {{- /* Every selector with braces gets the namespace: another site's hospitals are not judged by these settings. */}}
+  {{- /* Add the namespace to every selector with braces, so that these thresholds do not apply to another aggregator. */}}
   {{- regexReplaceAll `(\w)\{` $rules (printf `${1}{namespace="%s",` .Release.Namespace) | nindent 2 }}
 {{- end }}

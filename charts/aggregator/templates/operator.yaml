@@ -8,7 +8,7 @@ metadata:
     {{- include "aggregator.labels" $part | nindent 4 }}
 spec:
   replicas: 1
-  strategy: {type: Recreate}  # one operator decides
+  strategy: {type: Recreate}  # only one operator may be active
   selector:
     matchLabels:
       {{- include "aggregator.selector" $part | nindent 6 }}
@@ -28,11 +28,11 @@ spec:
             - --module=aggregator.cluster.operator
             - --standalone
             - --namespace=$(NAMESPACE)
-            - --liveness=http://operator:8080/healthz  # the Pod's addresses, of IPv4 and IPv6
+            - --liveness=http://operator:8080/healthz  # the hostname resolves to the Pod's IPv4 and IPv6 addresses
             - --log-format={{ eq .Values.logFormat "json" | ternary "json" "full" }}
           env:
             - {name: HOME, value: /tmp}
-            - name: HOSTNAME  # whose lease it is
+            - name: HOSTNAME  # with POD_UID, the holder identity in the Lease
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_UID
               valueFrom: {fieldRef: {fieldPath: metadata.uid}}
@@ -46,6 +46,9 @@ spec:
             - {name: DATAVECTOR_OPERATOR_NAMESPACE, value: $(NAMESPACE)}
             - {name: DATAVECTOR_OPERATOR_DENY_LIST_CONFIG_MAP, value: {{ .Release.Name }}-denied}
             - {name: DATAVECTOR_OPERATOR_METRICS_PORT, value: "9090"}
+            {{- with include "aggregator.logLevel" . }}
+            - {name: DATAVECTOR_OPERATOR_LOG_LEVEL, value: {{ . }}}
+            {{- end }}
             {{- if include "aggregator.backupPlace" . }}
             - {name: DATAVECTOR_OPERATOR_BACKED_UP, value: "true"}
             {{- end }}
@@ -54,7 +57,7 @@ spec:
             - {name: DATAVECTOR_OPERATOR_SIGNING__KEY, value: /signing/tls.key}
             {{- end }}
             {{- range $key, $value := .Values.operator }}
-            {{- if not (hasKey $.Values.receiver $key) }}  {{- /* what both have is about their Pods, the rest are settings */}}
+            {{- if not (hasKey $.Values.receiver $key) }}  {{- /* keys shared with the receiver configure the Pod; the rest are settings */}}
             - {name: DATAVECTOR_OPERATOR_{{ $key | snakecase | upper }}, value: {{ include "aggregator.setting" $value | quote }}}
             {{- end }}
             {{- end }}
@@ -64,7 +67,7 @@ spec:
           ports:
             - {name: metrics, containerPort: 9090}
             - {name: health, containerPort: 8080}
-          startupProbe:  # it waits for the API server, for half a day if need be
+          startupProbe:  # the operator may wait for the API server, for up to 12 hours
             httpGet: {path: /healthz, port: health}
             periodSeconds: 5
             timeoutSeconds: 5

@@ -18,7 +18,7 @@ spec:
     spec:
       {{- include "aggregator.pod" $part | nindent 6 }}
       {{- if include "aggregator.restores" . }}
-      initContainers:  # the receiver makes a new store on an empty volume, so the restore comes before it
+      initContainers:  # the restore must run first: the receiver would create a new store on an empty volume
         - name: restore
           args:
             - restore
@@ -41,6 +41,9 @@ spec:
             - {name: DATAVECTOR_RECEIVER_LISTEN, value: "0.0.0.0:8443"}
             - {name: DATAVECTOR_RECEIVER_METRICS_PORT, value: "9090"}
             - {name: DATAVECTOR_RECEIVER_LOG_FORMAT, value: {{ .Values.logFormat }}}
+            {{- with include "aggregator.logLevel" . }}
+            - {name: DATAVECTOR_RECEIVER_LOG_LEVEL, value: {{ . }}}
+            {{- end }}
             - {name: DATAVECTOR_RECEIVER_TLS__CERTIFICATE, value: /tls/tls.crt}
             - {name: DATAVECTOR_RECEIVER_TLS__KEY, value: /tls/tls.key}
             - {name: DATAVECTOR_RECEIVER_TLS__CA, value: /tls/ca.crt}

@@ -54,7 +54,7 @@ spec:
             - --grpc=0.0.0.0:8001
             - --metrics-port=9090
             - --largest={{ .largest }}
-            {{- if .atMostDays }}
+            {{- if .atMostDays }}  {{- /* not --max-stale-days, which images before 0.14.0 reject */}}
             - --at-most={{ .atMostDays }}
             {{- end }}
             - {{ empty $signed | ternary "--unsigned" "--ca=/tls/ca.crt" }}
@@ -77,7 +77,7 @@ spec:
             - {name: http, containerPort: 8000}
             - {name: grpc, containerPort: 8001}
             - {name: metrics, containerPort: 9090}
-          startupProbe:  # it answers once it has opened the models
+          startupProbe:  # the server responds once it has loaded the models
             httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}
             periodSeconds: 1
             timeoutSeconds: 5
@@ -88,7 +88,7 @@ spec:
             timeoutSeconds: 10
           readinessProbe:
             {{- if .web }}
-            httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}  # the page says why there is no model
+            httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}  # the web UI shows why there is no model
             {{- else }}
             exec:
               command:
@@ -102,13 +102,13 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
-            preStop: {sleep: {seconds: 5}}  # until every node knows that this Pod takes no more requests
+            preStop: {sleep: {seconds: 5}}  # until every node has removed this Pod from the Service's endpoints
           resources:
             {{- toYaml .resources | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
-          volumeMounts:  # of the store only what it needs, and never the hospitals' vectors
+          volumeMounts:  # only the folders that serving needs, never the hospitals' vectors
             {{- range $folders }}
             - {name: store, mountPath: /store/{{ . }}, subPath: {{ . }}, readOnly: true}
             {{- end }}
@@ -126,7 +126,7 @@ spec:
         - name: store
           persistentVolumeClaim: {claimName: {{ include "aggregator.storeClaim" $ }}}
         {{- if $signed }}
-        - name: tls  # the authority only
+        - name: tls  # only the CA certificate
           secret:
             secretName: {{ include "aggregator.tlsSecret" $ }}
             items: [{key: ca.crt, path: ca.crt}]
@@ -139,7 +139,7 @@ spec:
         - name: https
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
-        - name: memory  # nothing touches a disk
+        - name: memory  # uploaded images never touch a disk
           emptyDir: {medium: Memory}
 ---
 apiVersion: v1

@@ -52,7 +52,7 @@ spec:
   volumes:
     - name: check
       configMap: {name: {{ .Release.Name }}-test}
-    - name: tls  # the authority only
+    - name: tls  # only the CA certificate
       secret:
         secretName: {{ include "aggregator.tlsSecret" . }}
         items: [{key: ca.crt, path: ca.crt}]
