@@ -52,7 +52,7 @@ class ClusterJobs:
         self._metrics = metrics
         self._lock = threading.Lock()
         self._caches = {kind: Cache[Object](kind, dict, selector=SELECTOR) for kind in (JOBS, PODS, EVENTS)}
-        self._counted_uids: set[str] = set()  # uids of the Jobs whose results are in the metrics
+        self._counted_uids: set[str] = set()  # Jobs whose results are in the metrics
 
     def load(self) -> None:
         """List Jobs and Pods again, and drop cached Events about other objects."""
@@ -75,16 +75,12 @@ class ClusterJobs:
 
     def running(self) -> frozenset[str]:
         unfinished = (job for job in self._jobs() if _final_condition(job) is None or _is_terminating(job))
-        return (
-            frozenset(_version_name(job) for job in unfinished if not self._should_replace(job))
-            | self._versions_with_orphaned_pods()
-        )
+        versions = frozenset(_version_name(job) for job in unfinished if not self._should_replace(job))
+        return versions | self._versions_with_orphaned_pods()
 
     def stopping(self) -> frozenset[str]:
-        return (
-            frozenset(_version_name(job) for job in self._jobs() if _is_terminating(job))
-            | self._versions_with_orphaned_pods()
-        )
+        versions = frozenset(_version_name(job) for job in self._jobs() if _is_terminating(job))
+        return versions | self._versions_with_orphaned_pods()
 
     def start(self, version: ModelVersion) -> None:
         """Create a version's Job. If a failed or stuck Job has the name, delete that instead; call again later."""

@@ -107,8 +107,7 @@ def global_options(
 ) -> None:
     """Asynchronous federated learning for medical image classifiers.
 
-    Hospitals fine-tune a shared base model and upload the weight delta; an aggregator merges the deltas and releases
-    the model as ONNX. Images never leave the hospital.
+    Hospitals keep their images and upload weight deltas, which an aggregator merges and releases as an ONNX model.
     """
 
 

@@ -124,7 +124,7 @@ def test_a_list_whose_rest_the_server_has_forgotten_is_no_missing_kind():
         def __init__(self) -> None:
             self.server = "here"
 
-        def _json(self, method: str, kind: ResourceKind, *path: str, **options: Any) -> dict[str, Any]:
+        def _request_json(self, method: str, kind: ResourceKind, *path: str, **options: Any) -> dict[str, Any]:
             if "continue" in options["query"]:
                 raise ObjectMissing(kind.full_name, "", "too old")
             return {"items": [], "metadata": {"continue": "more"}}

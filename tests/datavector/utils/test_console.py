@@ -14,10 +14,10 @@ from datavector.utils import console
 
 PROGRAM = """
 import time
-from datavector.utils.console import live, say
+from datavector.utils.console import live, print_line
 with live(lambda: "about 3 min left"):
     time.sleep(1)
-    say("a line")
+    print_line("a line")
 """
 
 
