@@ -1,6 +1,6 @@
-"""Merging data vectors: theta_mix = theta_pre + merge(tau_1..tau_N). numpy only."""
+"""Merge data vectors (weight deltas tau) into a model: theta_merged = theta + merge(tau_1, ..., tau_N). NumPy only."""
 
-import datavector.merge.methods  # noqa: F401  they are known by name once they are imported
+import datavector.merge.methods  # noqa: F401  Importing the methods registers them.
 from datavector.merge.engine import MergeInput as MergeInput
 from datavector.merge.engine import gram_matrix as gram_matrix
 from datavector.merge.engine import merge_tensors as merge_tensors

@@ -1,4 +1,4 @@
-"""Writes weights that are made of others: merged ones with a new head, a hospital's own, or a whole model's."""
+"""Assemble weights files from a base model, a vector, merged weights or a refitted head."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from datavector.utils.fs import write_at
 
 
 def replace_tensors(weights: Path, base: BaseModel, tensors: Mapping[str, FloatArray]) -> None:
-    """Writes some tensors, such as a head, into merged weights that nobody reads yet."""
+    """Overwrite some tensors, such as the head, in place. This is not atomic: the file must not be in use yet."""
     with weights.open("r+b") as file:
         for name, tensor in tensors.items():
             write_at(file.fileno(), np.ascontiguousarray(tensor, FLOAT).data.cast("B"), base.tuned_layout.offsets[name])
         os.fsync(file.fileno())
 
 
-def write_tuned(path: Path, base: BaseModel, vector: Path) -> None:
-    """Writes the weights of a hospital's own model: the start of its training plus its vector, with the statistics."""
-    with base.open_start() as pretrained, open_vector(vector, base) as difference:
-        names = (spec.name for spec in base.tuned_layout.tensors)
-        write_tensors(path, base.tuned_layout, (pretrained.read(name) + difference.read(name) for name in names))
+def write_tuned(output: Path, base: BaseModel, vector: Path) -> None:
+    """Write the trainable tensors of a hospital's local model: the weights that it started from plus its vector."""
+    layout = base.tuned_layout
+    with base.open_start() as start, open_vector(vector, base) as delta:
+        write_tensors(output, layout, (start.read(spec.name) + delta.read(spec.name) for spec in layout.tensors))
 
 
-def write_whole(path: Path, base: BaseModel, weights: Path) -> None:
-    """Writes the weights of a whole model: merged ones, and the base model's for tensors that are never trained."""
-    with base.open() as pretrained, base.open_tuned(weights) as file:
-        names = (spec.name for spec in base.layout.tensors)
-        tensors = ((file if name in file.layout.by_name else pretrained).read(name) for name in names)
-        write_tensors(path, base.layout, tensors)
+def write_whole(output: Path, base: BaseModel, weights: Path) -> None:
+    """Write all tensors of a model: the trainable ones from `weights`, and the frozen ones from the base model."""
+    with base.open() as pretrained, base.open_tuned(weights) as tuned:
+
+        def read_tensor(name: str) -> FloatArray:
+            source = tuned if name in tuned.layout.by_name else pretrained
+            return source.read(name)
+
+        write_tensors(output, base.layout, (read_tensor(spec.name) for spec in base.layout.tensors))

@@ -1,7 +1,7 @@
-"""BatchNorm statistics of a merged model: those of the hospitals' own models, pooled.
+"""BatchNorm statistics of a merged model, pooled from those of the hospitals' local models.
 
-The statistics travel with the vectors, as differences. Measuring them anew on the merged model's activations (REPAIR,
-arXiv 2211.08403) would need another visit of every hospital, and gains nothing once the base model knows the task.
+Vectors carry the running statistics as deltas. Recomputing them on the merged model's activations (REPAIR, arXiv
+2211.08403) would need another round trip to every hospital, and gains nothing once the base model is warm-started.
 """
 
 from __future__ import annotations
@@ -19,36 +19,39 @@ from datavector.merge.vector_set import DoubleArray
 
 
 def statistic_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:
-    """The distance of each hospital's BatchNorm statistics from those with which its training started."""
+    """Return the L2 norm of each vector's change to the BatchNorm statistics: `(num_vectors,)`."""
     names = [f"{layer}.{kind}" for layer in base.batchnorm_layers for kind in ("running_mean", "running_var")]
-
-    def norm(path: Path) -> float:
+    norms = []
+    for path in vectors:
         with open_vector(path, base) as vector:
-            return float(np.sqrt(sum(np.square(vector.read(name), dtype=np.float64).sum() for name in names)))
-
-    return np.array([norm(path) for path in vectors])
+            squared_norm = sum(np.square(vector.read(name), dtype=np.float64).sum() for name in names)
+        norms.append(float(np.sqrt(squared_norm)))
+    return np.array(norms)
 
 
 def pooled_statistics(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
-    """The running means and variances of all hospitals' images together. Each hospital counts the same.
+    """Compute the running means and variances over the images of all hospitals, weighting the hospitals equally.
 
     Args:
-        vectors: files of this base model. Another order may round differently.
-    Returns:
-        float32 by the tensors' names: `<layer>.running_mean` and `<layer>.running_var`.
-    """
-    found: dict[str, FloatArray] = {}
-    with ExitStack() as files:
-        pretrained = files.enter_context(base.open_start())
-        differences = [files.enter_context(open_vector(path, base)) for path in vectors]
+        vectors: Vector files of `base`. Their order can affect the rounding.
 
-        def own(name: str) -> DoubleArray:
-            """The statistic of every hospital's own model: shape (hospitals, channels)."""
-            return pretrained.read(name).astype(np.float64) + np.stack([each.read(name) for each in differences])
+    Returns:
+        float32 tensors, keyed by `<layer>.running_mean` and `<layer>.running_var`.
+    """
+    pooled: dict[str, FloatArray] = {}
+    with ExitStack() as stack:
+        start = stack.enter_context(base.open_start())
+        deltas = [stack.enter_context(open_vector(path, base)) for path in vectors]
+
+        def read_local_values(name: str) -> DoubleArray:
+            """Read one statistic of every hospital's local model: `(num_vectors, num_channels)`."""
+            return start.read(name).astype(np.float64) + np.stack([delta.read(name) for delta in deltas])
 
         for layer in base.batchnorm_layers:
-            means, variances = own(f"{layer}.running_mean"), own(f"{layer}.running_var")
-            variance = variances.mean(axis=0) + means.var(axis=0)  # the law of total variance
-            found[f"{layer}.running_mean"] = means.mean(axis=0).astype(FLOAT)
-            found[f"{layer}.running_var"] = np.maximum(variance, 0).astype(FLOAT)  # a rounded tiny one may be below 0
-    return found
+            means = read_local_values(f"{layer}.running_mean")
+            variances = read_local_values(f"{layer}.running_var")
+            variance = variances.mean(axis=0) + means.var(axis=0)  # The law of total variance.
+            variance = np.maximum(variance, 0)  # Rounding in the deltas can make a tiny variance negative.
+            pooled[f"{layer}.running_mean"] = means.mean(axis=0).astype(FLOAT)
+            pooled[f"{layer}.running_var"] = variance.astype(FLOAT)
+    return pooled

@@ -1,7 +1,7 @@
-"""Merges vector files block by block: memory depends neither on the model's size nor on the number of hospitals.
+"""Streaming merge of vector files. It works block by block, so memory depends on neither model size nor vector count.
 
-Every addition of floating-point numbers rounds, so a sum depends on its order. The vectors are therefore added in the
-order of their digests: the same vectors give the same bytes, however they are listed.
+Floating-point addition is not associative. Vectors are therefore added in the order of their digests: the same set of
+vectors always gives the same bytes, in whatever order it is passed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -21,30 +21,42 @@ from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.vector import open_vector
 from datavector.errors import ArtifactError, DataVectorError
 from datavector.merge.registry import Chosen, choose
-from datavector.merge.vector_set import Cohort, DoubleArray, Tensors, WholeTensor
+from datavector.merge.vector_set import Cohort, DoubleArray, TensorSource, WholeTensor
 from datavector.utils.console import Progress
 from datavector.utils.cpu_memory import in_threads
 from datavector.utils.fs import atomic_write, sha256_file, write_at
 
-RUN = 8  # neighbouring blocks that a thread merges in the same buffers
+BLOCKS_PER_TASK = 8  # Consecutive blocks that one thread merges, reusing its buffer.
 
-Write = Callable[[FloatArray, str, int], None]
-"""Writes elements of a tensor, by its name, from one on; called from several threads."""
+SliceWriter = Callable[[FloatArray, str, int], None]
+"""`write(values, tensor_name, start)` stores values at a flat offset in a tensor. It must be thread-safe."""
 
 
 @dataclass(frozen=True)
 class MergeInput:
-    """One hospital's part of a merge.
+    """One hospital's contribution to a merge.
 
     Attributes:
-        path: the vector file.
-        digest: "sha256:<hex>" of the file; if it is "", a merge computes it.
-        samples: number of training images, for methods that weigh.
+        path: The vector file.
+        digest: "sha256:<hex>" of the file. If it is empty, `merge_vectors` computes it.
+        samples: Number of training images, for methods that weight by dataset size.
     """
 
     path: Path
     digest: str = ""
     samples: int = 1
+
+
+class _Task(NamedTuple):
+    """The elements `start:end` of a flattened tensor, which one thread merges."""
+
+    tensor: TensorSpec
+    start: int
+    end: int
+
+    @property
+    def num_elements(self) -> int:
+        return self.end - self.start
 
 
 def merge_vectors(
@@ -58,32 +70,35 @@ def merge_vectors(
     statistics: Mapping[str, FloatArray] = MappingProxyType({}),
     progress: Progress | None = None,
 ) -> None:
-    """Writes the merged weights: theta + share * merge(vectors), where theta is what training started from.
+    """Write theta + participation * merge(vectors), where theta are the weights that the hospitals started from.
 
-    The file has only the tensors that are trained. A head that hospitals refit is no small change that could be scaled
-    or summed: it becomes the plain mean of their heads, whatever the method.
+    The file holds only the trainable tensors. If hospitals refit the head, its delta is too large to be scaled or
+    summed, so the merged head is the plain mean of theirs, whatever the method.
 
     Args:
-        vectors: of this base, in any order: the output's bytes are the same.
-        method: a name from `datavector.merge.method_names()`.
-        output: replaced atomically.
-        share: the part of all hospitals that these vectors come from. The others count as vectors of zero.
-        statistics: BatchNorm statistics by the tensors' names; the others stay those of theta.
-        progress: called with the number of elements merged, and of all.
+        vectors: Vectors of `base`. Their order does not affect the output.
+        method: Name of a registered merge method.
+        parameters: Overrides of the method's default parameters.
+        output: Replaced atomically.
+        share: Fraction of all hospitals that these vectors come from. The others count as zero vectors.
+        statistics: BatchNorm running statistics by tensor name. Those that are omitted are copied from theta.
+        progress: Called with the merged and the total number of elements.
+
     Raises:
-        ArtifactError: the merged weights overflow float32.
+        ArtifactError: The merged weights overflow float32.
     """
-    chosen, layout = choose(method, parameters), base.tuned_layout
-    named = [each if each.digest else replace(each, digest=f"sha256:{sha256_file(each.path)}") for each in vectors]
-    named.sort(key=lambda each: (each.digest, each.samples))
-    with open_cohort(base, named) as cohort, base.open_start() as theta, atomic_write(output) as file:
+    configured_method = choose(method, parameters)
+    layout = base.tuned_layout
+    sorted_vectors = sorted(map(_with_digest, vectors), key=lambda vector: (vector.digest, vector.samples))
+    with open_vector_set(base, sorted_vectors) as vector_set, base.open_start() as theta, atomic_write(output) as file:
 
-        def write(values: FloatArray, tensor: str, start: int) -> None:
-            write_at(file.fileno(), values.data.cast("B"), layout.offsets[tensor] + start * FLOAT.itemsize)
+        def write(values: FloatArray, tensor_name: str, start: int) -> None:
+            write_at(file.fileno(), values.data.cast("B"), layout.offsets[tensor_name] + start * FLOAT.itemsize)
 
-        merge_tensors(theta, cohort, chosen, write, share=share, progress=progress)
-        if heads := _refitted_head(base):
-            merge_tensors(theta, replace(cohort, tensors=heads), choose("mean", {}), write)
+        merge_tensors(theta, vector_set, configured_method, write, scale=share, progress=progress)
+        head_tensors = _refitted_head_tensors(base)
+        if head_tensors:
+            merge_tensors(theta, replace(vector_set, tensors=head_tensors), choose("mean", {}), write)
         write_at(file.fileno(), layout.header, 0)
         for spec in layout.tensors:
             if is_statistic(spec.name):
@@ -92,74 +107,89 @@ def merge_vectors(
 
 
 def merge_tensors(
-    theta: Tensors,
-    cohort: Cohort,
-    chosen: Chosen,
-    write: Write,
+    theta: TensorSource,
+    vectors: Cohort,
+    method: Chosen,
+    write: SliceWriter,
     *,
-    share: float = 1.0,
+    scale: float = 1.0,
     progress: Progress | None = None,
 ) -> None:
-    """Writes theta + share * merged for the cohort's tensors, wherever they are read from and written to."""
-    whole = chosen.method.whole
+    """Compute theta + scale * merge(vectors) for `vectors.tensors`, in parallel and independent of the file format."""
+    needs_whole_tensors = method.method.whole
 
-    def work(part: tuple[TensorSpec, int, int]) -> int:
-        """Merges a part of a tensor: (tensor, first element, end). Returns the number of its elements."""
-        spec, begin, end = part
-        if whole:
-            write_merged(spec, 0, merge(WholeTensor(spec, cohort)).reshape(-1))
+    def run_task(task: _Task) -> int:
+        if needs_whole_tensors:
+            apply_delta(task.tensor, 0, merge(WholeTensor(task.tensor, vectors)).reshape(-1))
         else:
-            for block in cohort.blocks(spec, begin, end):
-                write_merged(spec, block.start, merge(block))
-        return end - begin
+            for block in vectors.blocks(task.tensor, task.start, task.end):
+                apply_delta(task.tensor, block.start, merge(block))
+        return task.num_elements
 
-    def write_merged(spec: TensorSpec, start: int, change: FloatArray | DoubleArray) -> None:
-        weights: FloatArray = np.empty(len(change), dtype=FLOAT)
-        theta.read_slice(weights, spec.name, start)
+    def apply_delta(tensor: TensorSpec, start: int, delta: FloatArray | DoubleArray) -> None:
+        weights: FloatArray = np.empty(len(delta), dtype=FLOAT)
+        theta.read_slice(weights, tensor.name, start)
         with np.errstate(over="ignore", invalid="ignore"):
-            weights += change if share == 1 else share * change
+            weights += delta if scale == 1 else scale * delta
         if not np.isfinite(weights).all():
             raise ArtifactError(
-                f"the merged weights of {spec.name} overflow",
-                remedy="a vector has values out of proportion: check the vectors, or use the mean",
+                f"the merged weights of {tensor.name} overflow",
+                remedy="a vector has extremely large values: check the vectors, or use the method mean",
             )
-        write(weights, spec.name, start)
+        write(weights, tensor.name, start)
 
-    with threadpool_limits(1, "blas"):  # `in_threads` uses the cores; and one thread's sums are the same everywhere
-        merge = chosen.ready(cohort)
-        parts = []
-        for spec in cohort.tensors:
-            length = max(spec.elements, 1) if whole else RUN * cohort.block_length
-            parts += [(spec, at, min(at + length, spec.elements)) for at in range(0, spec.elements, length)]
-        parts.sort(key=lambda part: part[1] - part[2])  # the longest first, so that no thread begins one at the end
-        done, total = 0, sum(end - begin for _, begin, end in parts)
-        for merged in in_threads(work, parts):
-            done += merged
+    # The tasks already use all cores, and single-threaded BLAS rounds the same way whatever the core count.
+    with threadpool_limits(1, "blas"):
+        merge = method.bind(vectors)
+        tasks = _plan_tasks(vectors, whole_tensors=needs_whole_tensors)
+        total_elements = sum(task.num_elements for task in tasks)
+        merged_elements = 0
+        for num_elements in in_threads(run_task, tasks):
+            merged_elements += num_elements
             if progress:
-                progress(done, total)
+                progress(merged_elements, total_elements)
 
 
 def gram_matrix(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
-    """Inner products of all vectors over the tensors that merge methods see: shape (hospitals, hospitals)."""
-    with open_cohort(base, vectors) as cohort, threadpool_limits(1, "blas"):
-        return cohort.gram
-
-
-def _refitted_head(base: BaseModel) -> tuple[TensorSpec, ...]:
-    """The head's tensors, if hospitals refit it. Merge methods, lengths and cosines leave them out."""
-    return tuple(base.layout.by_name[name] for name in base.head_tensors) if base.recipe.refits_head else ()
+    """Compute the vectors' inner products, `(num_vectors, num_vectors)`, over the tensors that merge methods see."""
+    with open_vector_set(base, vectors) as vector_set, threadpool_limits(1, "blas"):
+        return vector_set.gram
 
 
 @contextmanager
-def open_cohort(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[Cohort]:
-    """The vectors, open for reading, in the order given."""
+def open_vector_set(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[Cohort]:
+    """Open the vector files in the given order. The set excludes BatchNorm statistics and a refitted head."""
     if not vectors:
-        raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has sent one")
-    head = _refitted_head(base)
-    with ExitStack() as files:
+        raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has uploaded one")
+    head_tensors = _refitted_head_tensors(base)
+    tensors = [spec for spec in base.tuned_layout.tensors if not is_statistic(spec.name) and spec not in head_tensors]
+    with ExitStack() as stack:
         yield Cohort(
-            tensors=tuple(spec for spec in base.tuned_layout.tensors if not (is_statistic(spec.name) or spec in head)),
-            sources=tuple(files.enter_context(open_vector(each.path, base)) for each in vectors),
-            samples=tuple(each.samples for each in vectors),
-            keys=tuple(each.digest for each in vectors),
+            tensors=tuple(tensors),
+            sources=tuple(stack.enter_context(open_vector(vector.path, base)) for vector in vectors),
+            sample_counts=tuple(vector.samples for vector in vectors),
+            ids=tuple(vector.digest for vector in vectors),
         )
+
+
+def _with_digest(vector: MergeInput) -> MergeInput:
+    if vector.digest:
+        return vector
+    return replace(vector, digest=f"sha256:{sha256_file(vector.path)}")
+
+
+def _plan_tasks(vectors: Cohort, *, whole_tensors: bool) -> list[_Task]:
+    """Split the tensors into tasks, longest first, so that no thread starts a long one at the end."""
+    tasks = []
+    for tensor in vectors.tensors:
+        task_length = max(tensor.elements, 1) if whole_tensors else BLOCKS_PER_TASK * vectors.block_length
+        for start in range(0, tensor.elements, task_length):
+            tasks.append(_Task(tensor, start, min(start + task_length, tensor.elements)))
+    return sorted(tasks, key=lambda task: task.num_elements, reverse=True)
+
+
+def _refitted_head_tensors(base: BaseModel) -> tuple[TensorSpec, ...]:
+    """Return the head's tensors if hospitals refit the head, otherwise none."""
+    if not base.recipe.refits_head:
+        return ()
+    return tuple(base.layout.by_name[name] for name in base.head_tensors)

@@ -1,6 +1,6 @@
-"""Vectors that are out of line with the others, for a person to decide about.
+"""Outlier screening of data vectors, for an operator to review.
 
-Norms and directions tell gross faults: values out of proportion, noise, a flipped sign. They do not tell a hospital
+Norms and cosine similarities reveal gross faults: extreme values, noise, a flipped sign. They do not reveal a hospital
 that trained on wrong labels.
 """
 
@@ -10,111 +10,123 @@ import numpy as np
 
 from datavector.merge.vector_set import DoubleArray, cosines
 
-FEWEST_VECTORS = 3  # among fewer vectors, none can be out of line with the others
-TIMES = 3.0  # a norm may be so many times the median
-STATISTICS_TIMES = 100.0  # the same for BatchNorm statistics, which differ as hospitals' devices do
-DEVIATIONS = 5.0  # a norm may also be so many robust standard deviations above the median
-MAD = 1.4826  # from the median absolute deviation to a normal distribution's standard deviation
-# Of three hospitals, two with much the same images would make the third look odd.
-FEWEST_DIRECTIONS = 4
-LEAST_COSINE = 0.1  # of the median of all mean cosines: noise has a thousandth of it, a flipped sign a negative one
+MIN_VECTORS_FOR_NORMS = 3  # Of two vectors, either could be the outlier.
+MIN_VECTORS_FOR_COSINES = 4  # Of three hospitals, two with similar images would make the third look like an outlier.
+# A norm is an outlier only if it exceeds both of these limits.
+MAX_NORM_RATIO = 3.0  # Relative to the median.
+MAX_ROBUST_Z_SCORE = 5.0
+MAD_TO_STD = 1.4826  # Converts a median absolute deviation to the standard deviation of a normal distribution.
+MAX_BATCHNORM_NORM_RATIO = 100.0  # Lenient, because these statistics differ with the hospitals' imaging devices.
+# A vector's mean cosine relative to the median of all. Noise reaches about 0.001, and a flipped sign is negative.
+MIN_COSINE_RATIO = 0.1
 
-# The limits for fully fine-tuned networks, whose honest vectors are nearly orthogonal.
-STEPS_EXPONENT = 0.75  # a norm may grow as this power of the steps: a random walk has 0.5, a straight line 1
-MAX_ALLOWANCE = 5.0  # but by no more than this factor: the number of images is only what a hospital claims
-HEAD_TIMES = 10.0  # a trained head's norm may be so many times the median
-NOISE_COSINE = 0.002  # ten times what noise of 21 million values has with anything; honest vectors have 0.02 or more
-LEAST_AGREEMENT = 0.02  # directions are judged only if the other vectors have this mean cosine among themselves
-NEGLIGIBLE = 0.05  # of the median norm: a hospital with one class sends only weight decay, whose direction is no matter
-
-
-def find_outliers(gram: DoubleArray, statistics: DoubleArray) -> list[str]:
-    """The reason for which each vector is out of line, with the figure; "" for a vector that is not.
-
-    Args:
-        gram: the vectors' inner products, as `gram_matrix` gives them.
-        statistics: the norms of their BatchNorm statistics, which `gram` leaves out.
-    """
-    count = len(gram)
-    norms = np.sqrt(np.diag(gram))
-    mean_cosines = _mean_cosines(gram)
-    usual_cosine = float(np.median(mean_cosines))
-
-    def reason(index: int) -> str:
-        is_unrelated = (
-            count >= FEWEST_DIRECTIONS and usual_cosine > 0 and mean_cosines[index] < LEAST_COSINE * usual_cosine
-        )
-        return (
-            _too_long(norms, index)
-            or _too_large("BatchNorm statistics", statistics, index, STATISTICS_TIMES)
-            or (_odd_direction(mean_cosines, index) if is_unrelated else "")
-        )
-
-    return [reason(index) for index in range(count)]
+# Limits for fully fine-tuned backbones, whose honest vectors are nearly orthogonal.
+NORM_GROWTH_EXPONENT = 0.75  # A norm may grow as steps to this power: a random walk has 0.5, a straight line 1.
+MAX_NORM_GROWTH = 5.0  # Caps that growth, because the steps follow from a dataset size that the hospital reports.
+MAX_HEAD_NORM_RATIO = 10.0
+MAX_NOISE_COSINE = 0.002  # Ten times the cosine of noise in 21 million dimensions. Honest vectors reach 0.02 or more.
+MIN_PEER_AGREEMENT = 0.02  # A direction is judged only if the other vectors have this mean cosine among themselves.
+# Shorter vectors are exempt from the direction check: that of a hospital with one class is only weight decay.
+NEGLIGIBLE_NORM_RATIO = 0.05
 
 
-def find_fully_tuned_outliers(gram: DoubleArray, heads: DoubleArray, steps: DoubleArray) -> list[str]:
-    """`find_outliers` for vectors of fully fine-tuned networks.
-
-    A larger hospital takes more steps, so its vector may be longer. Hospitals with different patients hardly agree in
-    direction, so only a vector that opposes the others, or is orthogonal to every one, is out of line.
+def find_outliers(gram: DoubleArray, batchnorm_norms: DoubleArray) -> list[str]:
+    """Screen the vectors by norm and direction.
 
     Args:
-        heads: the norms of the hospitals' trained heads, which `gram` leaves out.
-        steps: of each training, in any unit.
+        gram: Inner products of the vectors, `(num_vectors, num_vectors)`.
+        batchnorm_norms: Norms of their BatchNorm deltas, which `gram` excludes.
+
+    Returns:
+        For each vector, why it is an outlier, or "" if it is not.
     """
-    count = len(gram)
+    num_vectors = len(gram)
     norms = np.sqrt(np.diag(gram))
-    allowances = np.clip((steps / np.median(steps)) ** STEPS_EXPONENT, 1, MAX_ALLOWANCE)
     mean_cosines = _mean_cosines(gram)
-    matrix = cosines(gram)
+    median_cosine = float(np.median(mean_cosines))
 
-    def has_odd_direction(index: int) -> bool:
-        if count < FEWEST_DIRECTIONS or norms[index] < NEGLIGIBLE * np.median(norms):
-            return False
-        others = np.delete(np.arange(count), index)
-        agreement = _mean_cosines(gram[np.ix_(others, others)]).mean()
-        is_noise = np.abs(matrix[index, others]).max() < NOISE_COSINE
-        is_flipped = mean_cosines[index] < -agreement / 2
-        return bool(agreement > LEAST_AGREEMENT and (is_noise or is_flipped))
+    def check_direction(index: int) -> str:
+        can_judge = num_vectors >= MIN_VECTORS_FOR_COSINES and median_cosine > 0
+        if can_judge and mean_cosines[index] < MIN_COSINE_RATIO * median_cosine:
+            return _describe_direction(mean_cosines, index)
+        return ""
 
-    def reason(index: int) -> str:
-        return (
-            _too_long(norms, index, allowances[index])
-            or _too_large("head", heads, index, HEAD_TIMES)
-            or (_odd_direction(mean_cosines, index) if has_odd_direction(index) else "")
-        )
+    return [
+        _check_norm(norms, index)
+        or _check_component_norm("BatchNorm statistics", batchnorm_norms, index, MAX_BATCHNORM_NORM_RATIO)
+        or check_direction(index)
+        for index in range(num_vectors)
+    ]
 
-    return [reason(index) for index in range(count)]
+
+def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_steps: DoubleArray) -> list[str]:
+    """Screen the vectors of fully fine-tuned backbones by norm and direction.
+
+    A larger hospital takes more steps, so its vector may be longer. Hospitals with different patients barely agree in
+    direction, so a direction is an outlier only if it opposes the others or is orthogonal to all of them.
+
+    Args:
+        gram: Inner products of the vectors, `(num_vectors, num_vectors)`.
+        head_norms: Norms of the hospitals' trained heads, which `gram` excludes.
+        train_steps: Length of each hospital's training, in any common unit.
+
+    Returns:
+        For each vector, why it is an outlier, or "" if it is not.
+    """
+    num_vectors = len(gram)
+    norms = np.sqrt(np.diag(gram))
+    allowed_growth = np.clip((train_steps / np.median(train_steps)) ** NORM_GROWTH_EXPONENT, 1, MAX_NORM_GROWTH)
+    mean_cosines = _mean_cosines(gram)
+    pairwise_cosines = cosines(gram)
+
+    def check_direction(index: int) -> str:
+        if num_vectors < MIN_VECTORS_FOR_COSINES or norms[index] < NEGLIGIBLE_NORM_RATIO * np.median(norms):
+            return ""
+        peers = np.delete(np.arange(num_vectors), index)
+        peer_agreement = _mean_cosines(gram[np.ix_(peers, peers)]).mean()
+        is_noise = np.abs(pairwise_cosines[index, peers]).max() < MAX_NOISE_COSINE
+        is_flipped = mean_cosines[index] < -peer_agreement / 2
+        if peer_agreement > MIN_PEER_AGREEMENT and (is_noise or is_flipped):
+            return _describe_direction(mean_cosines, index)
+        return ""
+
+    return [
+        _check_norm(norms, index, allowed_growth[index])
+        or _check_component_norm("head", head_norms, index, MAX_HEAD_NORM_RATIO)
+        or check_direction(index)
+        for index in range(num_vectors)
+    ]
 
 
 def _mean_cosines(gram: DoubleArray) -> DoubleArray:
-    """The mean of each vector's cosines to the others."""
-    matrix = cosines(gram)
-    means: DoubleArray = (matrix.sum(axis=1) - np.diag(matrix)) / max(len(gram) - 1, 1)
+    """Return each vector's mean cosine similarity to the other vectors."""
+    pairwise_cosines = cosines(gram)
+    means: DoubleArray = (pairwise_cosines.sum(axis=1) - np.diag(pairwise_cosines)) / max(len(gram) - 1, 1)
     return means
 
 
-def _too_long(norms: DoubleArray, index: int, allowance: float = 1.0) -> str:
-    """The reason if a vector is zero, or much longer than the others. A short one does no harm."""
+def _check_norm(norms: DoubleArray, index: int, allowed_growth: float = 1.0) -> str:
+    """Return a reason if the vector is zero or much longer than the others, otherwise "". A short one is harmless."""
     if norms[index] == 0:
-        return "all of it is 0: nothing was learnt"
+        return "it is all zeros: nothing was learnt"
     median = float(np.median(norms))
-    deviation = MAD * float(np.median(np.abs(norms - median)))
-    limit = max(median * TIMES * allowance, median + DEVIATIONS * deviation)
-    if len(norms) < FEWEST_VECTORS or median <= 0 or norms[index] <= limit:
+    robust_std = MAD_TO_STD * float(np.median(np.abs(norms - median)))
+    limit = max(median * MAX_NORM_RATIO * allowed_growth, median + MAX_ROBUST_Z_SCORE * robust_std)
+    if len(norms) < MIN_VECTORS_FOR_NORMS or median <= 0 or norms[index] <= limit:
         return ""
     return f"its norm is {norms[index] / median:.3g} times the median of {len(norms)} vectors"
 
 
-def _too_large(part: str, norms: DoubleArray, index: int, times: float) -> str:
-    """The reason if a part of a vector that merge methods do not see is out of proportion."""
+def _check_component_norm(component: str, norms: DoubleArray, index: int, max_ratio: float) -> str:
+    """Return a reason if a component that merge methods do not see is much larger than usual, otherwise ""."""
     median = float(np.median(norms))
-    if len(norms) >= FEWEST_VECTORS and 0 < median < norms[index] / times:
-        return f"the norm of its {part} is {norms[index] / median:.3g} times the median of {len(norms)} vectors"
+    if len(norms) >= MIN_VECTORS_FOR_NORMS and 0 < median < norms[index] / max_ratio:
+        return f"the norm of its {component} is {norms[index] / median:.3g} times the median of {len(norms)} vectors"
     return ""
 
 
-def _odd_direction(mean_cosines: DoubleArray, index: int) -> str:
-    usual = f"the median of {len(mean_cosines)} vectors {np.median(mean_cosines):.3f}"
-    return f"its mean cosine to the others is {mean_cosines[index]:.3f}, {usual}"
+def _describe_direction(mean_cosines: DoubleArray, index: int) -> str:
+    return (
+        f"its mean cosine to the others is {mean_cosines[index]:.3f}, "
+        f"while the median of {len(mean_cosines)} vectors is {np.median(mean_cosines):.3f}"
+    )

@@ -1,4 +1,4 @@
-"""Merge methods by name. A method is a function marked with its name; its keywords are its parameters."""
+"""Registry of merge methods. A method is a function decorated with `@method(name)`."""
 
 from __future__ import annotations
 
@@ -14,25 +14,30 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ConfigError
 from datavector.merge.vector_set import Cohort, DoubleArray
 
-Merge = Callable[[Any], FloatArray | DoubleArray]
-"""A method with its parameters set: from a Block, or a WholeTensor, to what is added to the network's weights."""
+MergeFunction = Callable[[Any], FloatArray | DoubleArray]
+"""Maps a `Block` or a `WholeTensor` to the merged delta, which is added to the weights."""
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+REMOVED_METHODS = ("auto", "fisher", "regmean")
 
 
 @dataclass(frozen=True)
 class Range:
-    """The values that a parameter may have: from `low` to `high`; with `whole`, only whole numbers."""
+    """The valid values of a parameter. Both bounds are inclusive."""
 
     low: float = -math.inf
     high: float = math.inf
-    whole: bool = False
+    integers_only: bool = False
 
-    def holds(self, value: float) -> bool:
-        return self.low <= value <= self.high and (not self.whole or value == int(value))
+    def __contains__(self, value: float) -> bool:
+        if not self.low <= value <= self.high:
+            return False
+        return not self.integers_only or value == int(value)
 
     def __str__(self) -> str:
-        return f"a {'whole ' if self.whole else ''}number from {self.low:g} to {self.high:g}"
+        kind = "a whole number" if self.integers_only else "a number"
+        return f"{kind} from {self.low:g} to {self.high:g}"
 
 
 Fraction = Annotated[float, Range(0.0001, 1)]
@@ -41,10 +46,16 @@ Scale = Annotated[float, Range(-100, 100)]
 
 @dataclass(frozen=True)
 class Method:
-    """A registered merge method. `method` describes the attributes that are not listed here.
+    """A registered merge method.
 
     Attributes:
-        parameters: the defaults by name.
+        name: Name in policies and on the command line.
+        function: Merges one block, or one tensor.
+        prepare: Optional pass over all vectors, whose result is passed to `function`.
+        whole: Whether `function` takes whole tensors instead of blocks.
+        singles: What a merged model exposes of individual vectors; see `method`.
+        parameters: Default value of each parameter.
+        ranges: Valid values of each parameter.
     """
 
     name: str
@@ -57,110 +68,124 @@ class Method:
 
     @property
     def summary(self) -> str:
-        """The first paragraph of the method's module: what the method does, and its paper."""
-        return (inspect.getdoc(inspect.getmodule(self.function)) or "").partition("\n\n")[0].replace("\n", " ")
+        """The first paragraph of the docstring of the method's module, as `datavector merge --methods` prints it."""
+        docstring = inspect.getdoc(inspect.getmodule(self.function)) or ""
+        first_paragraph, _, _ = docstring.partition("\n\n")
+        return first_paragraph.replace("\n", " ")
 
 
 @dataclass(frozen=True)
 class Chosen:
-    """A method with all its parameters."""
+    """A merge method with a value for each of its parameters."""
 
     method: Method
     parameters: Mapping[str, float]
 
-    def ready(self, cohort: Cohort) -> Merge:
-        """The function that merges blocks, or whole tensors. If the method has `prepare`, that runs first."""
-        merge = self._set(self.method.function)
+    def bind(self, vectors: Cohort) -> MergeFunction:
+        """Run the method's `prepare` pass, if it has one, and return the function that merges these vectors."""
+        merge = self._with_parameters(self.method.function)
         if self.method.prepare is None:
             return merge
-        prepared = self._set(self.method.prepare)(cohort)
-        return lambda part: merge(part, prepared)
+        prepared = self._with_parameters(self.method.prepare)(vectors)
+        return lambda block_or_tensor: merge(block_or_tensor, prepared)
 
-    def _set(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        return partial(function, **{name: self.parameters[name] for name in _keywords(function)})
+    def _with_parameters(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        return partial(function, **{name: self.parameters[name] for name in _keyword_defaults(function)})
 
 
 _METHODS: dict[str, Method] = {}
 
 
 def method(
-    name: str, *, prepare: Callable[..., Any] | None = None, whole: bool = False, singles: str = ""
+    name: str, *, prepare: Callable[..., Any] | None = None, whole: bool = False, exposure: str = ""
 ) -> Callable[[FunctionT], FunctionT]:
-    """Registers a function as the merge method `name`.
+    """Register a function as the merge method `name`.
 
         @method("sum")
         def sum_vectors(block: Block, *, scale: Scale = 1.0) -> DoubleArray:
             return scale * sum_rows(block.rows)
 
-    The function takes a `Block`, the same elements of every vector, and returns what is added to those elements of
-    the network: shape (elements,). Its result for an element must not depend on the block's other elements, since
-    blocks may be cut anywhere. The hospitals come in the order of their vectors' digests.
+    The function takes a `Block`, which holds the same elements of every vector, and returns the merged delta
+    `(num_elements,)`. Its result for one element must not depend on the others, because block boundaries are arbitrary.
+    Vectors are ordered by their digests.
 
-    Keyword-only arguments, of the function and of `prepare`, are the method's parameters. Each is a number with a
-    default, and its type has the `Range` of what it may be.
+    The keyword-only arguments of the function and of `prepare` are the method's parameters. Each must be a number with
+    a default, annotated with its `Range`. Policies use their names, so they cannot be renamed.
 
     Args:
-        prepare: takes the `Cohort`, all vectors, before the first block; its result is the function's second argument.
-        whole: the function takes a `WholeTensor` instead, and returns a change of the tensor's shape.
-        singles: the end of the sentence "each model ...", which says what a result tells of single hospitals. Empty if
-            a result depends on nothing but the sum of the vectors.
+        prepare: Called with the `VectorSet` before the first block. Its result is the function's second argument.
+        whole: If true, the function takes a `WholeTensor` instead, and returns a delta of the tensor's shape.
+        exposure: For a privacy warning: how the result exposes individual vectors, worded to complete the sentence
+            "each version ...". Empty if the result is a function of the vectors' sum.
     """
 
     def register(function: FunctionT) -> FunctionT:
         if name in _METHODS:
             raise ValueError(f"two merge methods are named {name!r}")
-        functions: list[Callable[..., Any]] = [function] if prepare is None else [prepare, function]
-        defaults = {key: value for each in functions for key, value in _keywords(each).items()}
-        hints = {key: hint for each in functions for key, hint in get_type_hints(each, include_extras=True).items()}
-        ranges = {key: hints[key].__metadata__[0] for key in defaults}
-        _METHODS[name] = Method(name, function, prepare, whole, singles, defaults, ranges)
+        stages: list[Callable[..., Any]] = [function] if prepare is None else [prepare, function]
+        defaults: dict[str, float] = {}
+        hints: dict[str, Any] = {}
+        for stage in stages:
+            defaults |= _keyword_defaults(stage)
+            hints |= get_type_hints(stage, include_extras=True)
+        ranges = {parameter: hints[parameter].__metadata__[0] for parameter in defaults}
+        _METHODS[name] = Method(name, function, prepare, whole, exposure, defaults, ranges)
         return function
 
     return register
 
 
 def method_names() -> tuple[str, ...]:
-    """Names of all merge methods, sorted."""
+    """Return the sorted names of all merge methods."""
     return tuple(sorted(_METHODS))
 
 
 def find(name: str) -> Method:
-    """The method of this name."""
-    if name in ("auto", "fisher", "regmean"):
+    """Look up a merge method.
+
+    Raises:
+        ConfigError: The method is unknown or has been removed.
+    """
+    if name in REMOVED_METHODS:
         raise ConfigError(
-            f"there is no merge method {name!r} any more",
-            remedy="leave the method out to have the default, or choose one that `datavector merge --methods` lists",
+            f"the merge method {name!r} has been removed",
+            remedy="omit the method to use the default, or choose one that `datavector merge --methods` lists",
         )
     if name not in _METHODS:
-        raise ConfigError(f"unknown merge method {name!r}", remedy=_did_you_mean(name, method_names()))
+        raise ConfigError(f"unknown merge method {name!r}", remedy=_suggest(name, method_names()))
     return _METHODS[name]
 
 
 def choose(name: str, parameters: Mapping[str, Any]) -> Chosen:
-    """A method with its parameters set and checked.
+    """Look up a merge method, validate the parameters, and fill in the defaults of the others.
 
     Raises:
-        ConfigError: the method or a parameter is unknown (the nearest valid one is named), or a value is no number or
-            out of range.
+        ConfigError: The method or a parameter is unknown, or a value is not a number in its range.
     """
-    found = find(name)
-    for key, value in parameters.items():
-        if key not in found.parameters:
-            known = tuple(found.parameters)
-            raise ConfigError(f"merge method {name!r} has no parameter {key!r}", remedy=_did_you_mean(key, known))
-        number = isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
-        if not number or not found.ranges[key].holds(value):
-            raise ConfigError(f"{name}.{key} is {value!r}", remedy=f"give {found.ranges[key]}")
-    return Chosen(found, {**found.parameters, **{key: float(value) for key, value in parameters.items()}})
+    merge_method = find(name)
+    values = dict(merge_method.parameters)
+    for parameter, value in parameters.items():
+        if parameter not in merge_method.parameters:
+            raise ConfigError(
+                f"merge method {name!r} has no parameter {parameter!r}",
+                remedy=_suggest(parameter, tuple(merge_method.parameters)),
+            )
+        valid_range = merge_method.ranges[parameter]
+        is_number = isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
+        if not is_number or value not in valid_range:
+            raise ConfigError(f"{name}.{parameter} is {value!r}", remedy=f"give {valid_range}")
+        values[parameter] = float(value)
+    return Chosen(merge_method, values)
 
 
-def _keywords(function: Callable[..., Any]) -> dict[str, float]:
-    """Defaults of the keyword-only arguments."""
+def _keyword_defaults(function: Callable[..., Any]) -> dict[str, float]:
+    """Return the defaults of a function's keyword-only arguments."""
     arguments = inspect.signature(function).parameters.values()
-    return {each.name: float(each.default) for each in arguments if each.kind is each.KEYWORD_ONLY}
+    return {argument.name: float(argument.default) for argument in arguments if argument.kind is argument.KEYWORD_ONLY}
 
 
-def _did_you_mean(word: str, known: tuple[str, ...]) -> str:
-    if not known:
+def _suggest(misspelled: str, valid_names: tuple[str, ...]) -> str:
+    """Return a remedy that names the closest valid name."""
+    if not valid_names:
         return "remove it: this method has no parameters"
-    return f"did you mean {difflib.get_close_matches(word, known, n=1, cutoff=0)[0]!r}?"
+    return f"did you mean {difflib.get_close_matches(misspelled, valid_names, n=1, cutoff=0)[0]!r}?"

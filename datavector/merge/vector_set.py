@@ -1,4 +1,4 @@
-"""The input of a merge method: the hospitals' vectors, block by block, with their sample counts and inner products."""
+"""The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from datavector.utils.cpu_memory import in_threads
 
 DoubleArray = NDArray[np.float64]
 
-BLOCK_ELEMENTS, ROW_ELEMENTS = 1 << 20, 1 << 17  # elements of a block: of all vectors together, and of each
+MAX_BLOCK_ELEMENTS = 1 << 20  # Of all vectors together.
+MAX_ROW_ELEMENTS = 1 << 17  # Of one vector in a block.
 
 
-class Tensors(Protocol):
-    """Named tensors that are read as float32, from any element on. Several threads may read at once."""
+class TensorSource(Protocol):
+    """Named tensors with thread-safe random access as float32."""
 
     def read_slice(self, values: FloatArray, tensor: str, start: int) -> None:
-        """Fills `values` with the elements of a tensor from `start` on."""
+        """Fill `values` with the elements of the flattened tensor, beginning at `start`."""
 
 
 @dataclass(frozen=True, eq=False)
 class Block:
-    """The same elements of the same tensor from every vector.
+    """The same slice of one flattened tensor from every vector.
 
     Attributes:
-        rows: float32, shape (hospitals, elements); a method may overwrite them.
-        tensor: its name.
-        start: the first element's place in the tensor.
+        rows: float32 `(num_vectors, num_elements)`. A merge method may overwrite it.
+        tensor: Name of the tensor.
+        start: Offset of the slice in the flattened tensor.
     """
 
     rows: FloatArray
@@ -42,83 +43,83 @@ class Block:
 
 @dataclass(frozen=True, eq=False)
 class Cohort:
-    """The vectors of a merge.
+    """The vectors of one merge, open for reading.
 
     Attributes:
-        tensors: those that are merged, in order.
-        sources: each hospital's vector.
-        samples: each hospital's number of training images.
-        keys: a text for each vector that tells it from the others, such as its digest.
+        tensors: The tensors to merge, in order.
+        sources: A reader for each vector.
+        sample_counts: Number of training images behind each vector.
+        ids: A unique string for each vector, such as its digest.
     """
 
     tensors: tuple[TensorSpec, ...]
-    sources: tuple[Tensors, ...]
-    samples: tuple[int, ...] = ()
-    keys: tuple[str, ...] = ()
+    sources: tuple[TensorSource, ...]
+    sample_counts: tuple[int, ...] = ()
+    ids: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.sources)
 
     @property
     def block_length(self) -> int:
-        """The number of elements in a block.
+        """The number of elements per vector in a block.
 
-        It depends on nothing but the number of vectors, so a merge rounds the same on every machine.
+        It depends only on the number of vectors, so a merge rounds the same way on every machine.
         """
-        return max(min(ROW_ELEMENTS, BLOCK_ELEMENTS // len(self)), 1)
+        return max(min(MAX_ROW_ELEMENTS, MAX_BLOCK_ELEMENTS // len(self)), 1)
 
     def blocks(self, tensor: TensorSpec, start: int = 0, end: int | None = None) -> Iterator[Block]:
-        """Yields a tensor's elements from `start` to `end` in blocks. Each block overwrites the rows of the last."""
-        end = tensor.elements if end is None else end
-        rows = np.empty((len(self), min(self.block_length, end - start)), dtype=FLOAT)
-        for at in range(start, end, self.block_length):
-            part = rows[:, : end - at]
-            for source, row in zip(self.sources, part, strict=True):
-                source.read_slice(row, tensor.name, at)
-            yield Block(part, tensor.name, at)
+        """Yield the elements `start:end` of a flattened tensor in blocks. All blocks share one buffer."""
+        if end is None:
+            end = tensor.elements
+        buffer = np.empty((len(self), min(self.block_length, end - start)), dtype=FLOAT)
+        for offset in range(start, end, self.block_length):
+            rows = buffer[:, : end - offset]
+            for source, row in zip(self.sources, rows, strict=True):
+                source.read_slice(row, tensor.name, offset)
+            yield Block(rows, tensor.name, offset)
 
     @cached_property
-    def grams(self) -> dict[str, DoubleArray]:
-        """The inner products of all vectors for each tensor, by its name: shape (hospitals, hospitals)."""
+    def tensor_grams(self) -> dict[str, DoubleArray]:
+        """The vectors' inner products within each tensor, by its name: `(num_vectors, num_vectors)`."""
         names = [tensor.name for tensor in self.tensors]
-        return dict(zip(names, in_threads(self._gram_of, self.tensors), strict=True))
+        return dict(zip(names, in_threads(self._compute_gram, self.tensors), strict=True))
 
-    def _gram_of(self, tensor: TensorSpec) -> DoubleArray:
+    @cached_property
+    def gram(self) -> DoubleArray:
+        """The vectors' inner products over all tensors: `(num_vectors, num_vectors)`."""
+        total = np.zeros((len(self), len(self)))
+        for tensor_gram in self.tensor_grams.values():
+            total += tensor_gram
+        return total
+
+    def _compute_gram(self, tensor: TensorSpec) -> DoubleArray:
         total = np.zeros((len(self), len(self)))
         for block in self.blocks(tensor):
             rows = block.rows.astype(np.float64)
             total += rows @ rows.T
-        return (total + total.T) / 2
-
-    @cached_property
-    def gram(self) -> DoubleArray:
-        """The inner products over all tensors together."""
-        total = np.zeros((len(self), len(self)))
-        for matrix in self.grams.values():
-            total += matrix
-        return total
+        return (total + total.T) / 2  # Exactly symmetric, despite rounding.
 
 
 @dataclass(frozen=True, eq=False)
 class WholeTensor:
-    """One tensor of every vector, for methods that look at whole weight matrices."""
+    """One tensor of every vector, for methods that operate on entire weight matrices."""
 
     spec: TensorSpec
-    cohort: Cohort
+    vectors: Cohort
 
     def sum(self) -> DoubleArray:
-        """The sum over hospitals, in the tensor's shape."""
+        """Sum the tensor over all vectors, keeping its shape."""
         total = np.empty(self.spec.elements)
-        for block in self.cohort.blocks(self.spec):
+        for block in self.vectors.blocks(self.spec):
             total[block.start : block.start + block.rows.shape[1]] = sum_rows(block.rows)
         return total.reshape(self.spec.shape)
 
 
 def sum_rows(rows: FloatArray, weights: DoubleArray | None = None) -> DoubleArray:
-    """The sum over hospitals in float64. Each row is multiplied by its weight, if there are weights.
+    """Sum the rows in float64, optionally with one weight per row.
 
-    Rows are added one after the other. So an element's sum does not depend on its neighbours in the block, as it may
-    with `numpy.sum`.
+    Rows are added sequentially. Unlike with `numpy.sum`, an element's result thus never depends on the block's shape.
     """
     total = np.zeros(rows.shape[1])
     for index, row in enumerate(rows):
@@ -127,8 +128,8 @@ def sum_rows(rows: FloatArray, weights: DoubleArray | None = None) -> DoubleArra
 
 
 def cosines(gram: DoubleArray) -> DoubleArray:
-    """Cosines between all vectors, from their inner products; 0 for a vector of zeros."""
+    """Convert a Gram matrix to pairwise cosine similarities. Those of a zero vector are 0."""
     norms = np.sqrt(np.diag(gram))
-    products = norms[:, None] * norms[None, :]
-    shares: DoubleArray = np.divide(gram, products, out=np.zeros_like(gram), where=products > 0)
-    return shares
+    norm_products = norms[:, None] * norms[None, :]
+    similarities: DoubleArray = np.divide(gram, norm_products, out=np.zeros_like(gram), where=norm_products > 0)
+    return similarities

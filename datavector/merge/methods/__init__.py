@@ -1,6 +1,7 @@
-"""Merge methods, each a function in a file of its own.
+"""Merge methods, one per module.
 
-To add a method, write a file with a function marked `@method(name)`, and import it here.
+To add a method, write a module with a function decorated with `@method(name)`, and import it here. The first paragraph
+of its docstring is shown by `datavector merge --methods`.
 """
 
 from datavector.merge.methods import dare as dare

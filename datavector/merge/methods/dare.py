@@ -1,8 +1,9 @@
-"""DARE: each hospital drops many changes at random and rescales the rest (arXiv 2311.03099); then all are summed."""
+"""DARE: randomly drop elements of each vector, rescale the rest, and sum the vectors (arXiv 2311.03099)."""
 
 from __future__ import annotations
 
 import hashlib
+import math
 from typing import Annotated
 
 import numpy as np
@@ -11,40 +12,42 @@ from numpy.typing import NDArray
 from datavector.merge.registry import Fraction, Range, Scale, method
 from datavector.merge.vector_set import Block, Cohort, DoubleArray
 
-PER_DRAW = 8  # 32-bit numbers of one step of Philox's counter
+UINT32_PER_COUNTER_STEP = 8  # Philox yields 256 bits for each value of its counter.
 
 
-def keys_of(cohort: Cohort) -> tuple[str, ...]:
-    return cohort.keys
+def get_vector_ids(vectors: Cohort) -> tuple[str, ...]:
+    return vectors.ids
 
 
-@method("dare", prepare=keys_of, singles="has pieces of single hospitals' vectors")
+@method("dare", prepare=get_vector_ids, exposure="contains elements of individual hospitals' vectors")
 def dare(
     block: Block,
-    keys: tuple[str, ...],
+    vector_ids: tuple[str, ...],
     *,
     density: Fraction = 0.5,
-    seed: Annotated[float, Range(0, 2**31, whole=True)] = 0,
+    seed: Annotated[float, Range(0, 2**31, integers_only=True)] = 0,
     scale: Scale = 1.0,
 ) -> DoubleArray:
-    """The sum of what is left after random drops, divided by the density.
+    """Compute scale * sum(mask_j * tau_j) / density, with Bernoulli masks.
 
-    What a hospital drops depends on the seed, its vector's digest and the place in the tensor, on nothing else.
+    A mask element depends only on the seed, the vector's digest, the tensor's name and the position in the tensor.
 
     Args:
-        density: share of the changes that stay.
+        density: Probability of keeping an element: 1 minus the paper's drop rate p.
     """
-    last = np.uint32(round(density * 2**32) - 1)
+    threshold = np.uint32(round(density * 2**32) - 1)
     total = np.zeros(block.rows.shape[1])
-    for row, key in zip(block.rows, keys, strict=True):
-        total += row * (_draw(repr(("dare", int(seed), key, block.tensor)), block.start, len(row)) <= last)
+    for row, vector_id in zip(block.rows, vector_ids, strict=True):
+        stream_name = repr(("dare", int(seed), vector_id, block.tensor))
+        keep_mask = _random_uint32(stream_name, block.start, len(row)) <= threshold
+        total += row * keep_mask
     return scale / density * total
 
 
-def _draw(name: str, start: int, count: int) -> NDArray[np.uint32]:
-    """Random numbers for `count` elements from `start` on. They depend on the name, not on where a block begins."""
-    key = int.from_bytes(hashlib.sha256(name.encode()).digest()[:16], "little")
-    first, skipped = divmod(start, PER_DRAW)
-    steps = -(-(skipped + count) // PER_DRAW)
-    drawn = np.random.Philox(key=key, counter=first).random_raw(steps * PER_DRAW // 2)
-    return drawn.view(np.uint32)[skipped : skipped + count]
+def _random_uint32(stream_name: str, start: int, count: int) -> NDArray[np.uint32]:
+    """Return the elements `start : start + count` of a named random stream, using a counter-based generator."""
+    key = int.from_bytes(hashlib.sha256(stream_name.encode()).digest()[:16], "little")
+    counter, offset = divmod(start, UINT32_PER_COUNTER_STEP)
+    num_steps = math.ceil((offset + count) / UINT32_PER_COUNTER_STEP)
+    random_uint64 = np.random.Philox(key=key, counter=counter).random_raw(num_steps * UINT32_PER_COUNTER_STEP // 2)
+    return random_uint64.view(np.uint32)[offset : offset + count]

@@ -1,6 +1,6 @@
-"""The geometric median: the vector whose distances to all hospitals' add up to the least (arXiv 1912.13445).
+"""Geometric median: the point with the smallest sum of L2 distances to all vectors (arXiv 1912.13445).
 
-It is a weighted mean, and its weights follow from the inner products of the vectors alone (Weiszfeld's algorithm).
+It is a weighted mean, and the smoothed Weiszfeld algorithm finds its weights from the Gram matrix alone.
 """
 
 from __future__ import annotations
@@ -10,25 +10,28 @@ import numpy as np
 from datavector.merge.registry import Scale, method
 from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
 
-MOST_STEPS = 1000
-CLOSE = 1e-12  # change of the weights at which they have settled
-NEAR = 1e-9  # of the mean norm: a distance that counts as none
+MAX_ITERATIONS = 1000
+WEIGHT_TOLERANCE = 1e-12  # The iteration has converged once all weights change by less than this.
+MIN_RELATIVE_DISTANCE = 1e-9  # Smoothing: distances are at least this fraction of the root-mean-square norm.
 
 
-def weiszfeld(cohort: Cohort) -> DoubleArray:
-    """The hospitals' weights, which sum to 1."""
-    gram = cohort.gram
+def weiszfeld_weights(vectors: Cohort) -> DoubleArray:
+    """Iterate w_j ∝ 1 / |median - tau_j|, with median = sum(w_j * tau_j). The weights sum to 1."""
+    gram = vectors.gram
+    squared_norms = np.diag(gram)
+    min_distance = MIN_RELATIVE_DISTANCE * np.sqrt(squared_norms.mean()) or 1.0
     weights = np.full(len(gram), 1 / len(gram))
-    floor = NEAR * np.sqrt(np.diag(gram).mean()) or 1.0
-    for _ in range(MOST_STEPS):
-        squared = weights @ gram @ weights - 2 * (gram @ weights) + np.diag(gram)
-        inverse = 1 / np.maximum(np.sqrt(np.maximum(squared, 0.0)), floor)
-        before, weights = weights, inverse / inverse.sum()
-        if np.abs(weights - before).max() < CLOSE:
+    for _ in range(MAX_ITERATIONS):
+        squared_distances = weights @ gram @ weights - 2 * (gram @ weights) + squared_norms
+        distances = np.sqrt(np.maximum(squared_distances, 0.0))
+        inverse_distances = 1 / np.maximum(distances, min_distance)
+        previous_weights = weights
+        weights = inverse_distances / inverse_distances.sum()
+        if np.abs(weights - previous_weights).max() < WEIGHT_TOLERANCE:
             break
     return weights
 
 
-@method("geometric-median", prepare=weiszfeld, singles="weighs each hospital anew")
+@method("geometric-median", prepare=weiszfeld_weights, exposure="gives each hospital's vector a new weight")
 def geometric_median(block: Block, weights: DoubleArray, *, scale: Scale = 1.0) -> DoubleArray:
     return sum_rows(block.rows, scale * weights)

@@ -1,7 +1,8 @@
-"""Iso-C: the summed change of each weight matrix with all its singular values made equal (arXiv 2502.04959, section 4).
+"""Iso-C: sum the vectors, then flatten the singular value spectrum of each weight matrix (arXiv 2502.04959, section 4).
 
-The paper sets the singular values to their mean. Here they are set so that the matrix keeps the Frobenius norm of the
-sum, which suits data vectors better. Tensors that are no matrices (biases, norms, depthwise kernels) are only summed.
+The paper sets all singular values to their mean. Here they are set to their root mean square, which preserves the
+Frobenius norm of the sum and suits data vectors better. Other tensors (biases, normalization parameters, depthwise
+kernels) are only summed.
 """
 
 from __future__ import annotations
@@ -11,31 +12,33 @@ import numpy as np
 from datavector.merge.registry import Scale, method
 from datavector.merge.vector_set import DoubleArray, WholeTensor
 
-SMALLEST = 1e-12  # eigenvalue over the largest, below which a direction is rounding
+MIN_RELATIVE_EIGENVALUE = 1e-12  # Eigenvalues below this fraction of the largest are rounding errors.
 
 
 @method("iso-c", whole=True)
 def iso_c(tensor: WholeTensor, *, scale: Scale = 1.0) -> DoubleArray:
     total = tensor.sum()
-    if total.ndim >= 2 and min(total.shape[:2]) >= 2:  # outputs x inputs; a depthwise kernel has one input
-        total = isotropic(total.reshape(len(total), -1)).reshape(total.shape)
+    is_matrix = total.ndim >= 2 and min(total.shape[:2]) >= 2  # (outputs, inputs): a depthwise kernel has one input.
+    if is_matrix:
+        total = equalize_singular_values(total.reshape(len(total), -1)).reshape(total.shape)
     return scale * total
 
 
-def isotropic(matrix: DoubleArray) -> DoubleArray:
-    """A matrix of the same singular vectors and the same Frobenius norm, whose singular values are all equal.
+def equalize_singular_values(matrix: DoubleArray) -> DoubleArray:
+    """Map M = U S Vᵀ to rms(S) U Vᵀ, over the non-zero singular values.
 
-    U V^T is M (M^T M)^(-1/2), taken from the smaller side; directions that are only rounding stay zero.
+    The polar factor U Vᵀ is computed as (M Mᵀ)^(-1/2) M, with M transposed if that makes M Mᵀ smaller.
     """
     if matrix.shape[0] > matrix.shape[1]:
-        return isotropic(matrix.T).T
-    largest = max(matrix.max(initial=0.0), -matrix.min(initial=0.0))
-    if largest == 0:
+        return equalize_singular_values(matrix.T).T
+    max_magnitude = max(matrix.max(initial=0.0), -matrix.min(initial=0.0))
+    if max_magnitude == 0:
         return matrix
-    scaled = matrix / largest
-    values, vectors = np.linalg.eigh(scaled @ scaled.T)
-    used = values > SMALLEST * values[-1]
-    vectors, values = vectors[:, used], values[used]
-    polar: DoubleArray = (vectors / np.sqrt(values)) @ vectors.T @ scaled
-    polar *= np.sqrt(values.sum() / len(values)) * largest
-    return polar
+    normalized = matrix / max_magnitude
+    eigenvalues, eigenvectors = np.linalg.eigh(normalized @ normalized.T)  # Ascending squared singular values.
+    is_nonzero = eigenvalues > MIN_RELATIVE_EIGENVALUE * eigenvalues[-1]
+    eigenvalues = eigenvalues[is_nonzero]
+    eigenvectors = eigenvectors[:, is_nonzero]
+    result: DoubleArray = (eigenvectors / np.sqrt(eigenvalues)) @ eigenvectors.T @ normalized
+    result *= np.sqrt(eigenvalues.sum() / len(eigenvalues)) * max_magnitude
+    return result

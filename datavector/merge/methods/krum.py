@@ -1,4 +1,4 @@
-"""Krum: the one vector that is nearest to its neighbours (arXiv 1703.02757). Robust, and merges nothing."""
+"""Krum: select the single vector that is closest to its neighbours (arXiv 1703.02757). Robust, but merges nothing."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ from datavector.merge.registry import Range, method
 from datavector.merge.vector_set import Block, Cohort
 
 
-def central(cohort: Cohort, *, byzantine: Annotated[float, Range(0, 1000, whole=True)] = 1) -> int:
-    """The hospital whose squared distances to its nearest neighbours add up to the least.
+def select_vector(vectors: Cohort, *, byzantine: Annotated[float, Range(0, 1000, integers_only=True)] = 1) -> int:
+    """Return the index of the vector with the smallest sum of squared distances to its n - f - 2 nearest neighbours.
 
     Args:
-        byzantine: number of hospitals that may send anything.
+        byzantine: The paper's f: the number of hospitals that may send arbitrary vectors.
     """
-    norms = np.diag(cohort.gram)
-    distances = np.maximum(norms[:, None] + norms - 2 * cohort.gram, 0.0)
-    neighbours = max(1, len(cohort) - int(byzantine) - 2)
-    nearest = np.sort(distances, axis=1)[:, 1 : neighbours + 1]  # the first is its own: 0
-    return int(np.argmin(nearest.sum(axis=1)))
+    squared_norms = np.diag(vectors.gram)
+    squared_distances = np.maximum(squared_norms[:, None] + squared_norms - 2 * vectors.gram, 0.0)
+    num_neighbours = max(1, len(vectors) - int(byzantine) - 2)
+    nearest = np.sort(squared_distances, axis=1)[:, 1 : num_neighbours + 1]  # Column 0 is the distance to itself.
+    scores = nearest.sum(axis=1)
+    return int(np.argmin(scores))
 
 
-@method("krum", prepare=central, singles="is one hospital's vector as it is")
-def krum(block: Block, chosen: int) -> FloatArray:
-    vector: FloatArray = block.rows[chosen]
+@method("krum", prepare=select_vector, exposure="is a single hospital's unchanged vector")
+def krum(block: Block, selected_index: int) -> FloatArray:
+    vector: FloatArray = block.rows[selected_index]
     return vector

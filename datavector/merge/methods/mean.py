@@ -1,4 +1,4 @@
-"""The mean of data vectors, each hospital counting the same: one round of federated averaging (arXiv 1602.05629)."""
+"""Unweighted mean of the vectors: one round of federated averaging with equal weights (arXiv 1602.05629)."""
 
 from __future__ import annotations
 

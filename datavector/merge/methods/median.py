@@ -1,4 +1,4 @@
-"""The coordinate-wise median, which half of the hospitals must agree to move (arXiv 1803.01498)."""
+"""Coordinate-wise median, which is robust to a minority of faulty hospitals (arXiv 1803.01498)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from datavector.merge.registry import Scale, method
 from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 
 
-@method("median", singles="has pieces of single hospitals' vectors")
+@method("median", exposure="contains elements of individual hospitals' vectors")
 def median(block: Block, *, scale: Scale = 1.0) -> DoubleArray:
-    """Each element's median; of an even number of hospitals the mean of the two middle ones."""
-    hospitals = len(block.rows)
-    middle = np.sort(block.rows, axis=0)[(hospitals - 1) // 2 : hospitals // 2 + 1]
+    """Take the median of each element. With an even number of vectors, average the two middle values."""
+    num_vectors = len(block.rows)
+    middle = np.sort(block.rows, axis=0)[(num_vectors - 1) // 2 : num_vectors // 2 + 1]
     return scale / len(middle) * sum_rows(middle)

@@ -1,4 +1,4 @@
-"""Model Stock: the mean, drawn towards the base the more, the less the vectors agree (arXiv 2403.19522, section 4)."""
+"""Model Stock: the mean, shrunk towards the base model where the vectors disagree (arXiv 2403.19522, section 4)."""
 
 from __future__ import annotations
 
@@ -10,22 +10,23 @@ from datavector.merge.registry import Scale, method
 from datavector.merge.vector_set import Block, Cohort, DoubleArray, cosines, sum_rows
 
 
-def ratios_of(cohort: Cohort) -> Mapping[str, float]:
-    """The share of the mean that is taken of each tensor: N cos / (1 + (N - 1) cos).
+def interpolation_ratios(vectors: Cohort) -> Mapping[str, float]:
+    """Compute the paper's ratio t = N cos / (1 + (N - 1) cos) for each tensor, by name.
 
-    N is the number of vectors, and cos the mean cosine between two of them. If it is negative, the share is 0.
+    N is the number of vectors, and cos their mean pairwise cosine similarity. If that is negative, t is 0.
     """
-    return {name: _ratio(gram) for name, gram in cohort.grams.items()}
+    return {name: _interpolation_ratio(gram) for name, gram in vectors.tensor_grams.items()}
 
 
-def _ratio(gram: DoubleArray) -> float:
-    hospitals = len(gram)
-    if hospitals == 1:
+def _interpolation_ratio(gram: DoubleArray) -> float:
+    num_vectors = len(gram)
+    if num_vectors == 1:
         return 1.0
-    cosine = max(0.0, float(cosines(gram)[np.triu_indices(hospitals, 1)].mean()))
-    return hospitals * cosine / (1 + (hospitals - 1) * cosine)
+    pairwise_cosines = cosines(gram)[np.triu_indices(num_vectors, 1)]
+    cosine = max(0.0, float(pairwise_cosines.mean()))
+    return num_vectors * cosine / (1 + (num_vectors - 1) * cosine)
 
 
-@method("model-stock", prepare=ratios_of)
+@method("model-stock", prepare=interpolation_ratios)
 def model_stock(block: Block, ratios: Mapping[str, float], *, scale: Scale = 1.0) -> DoubleArray:
     return scale * ratios[block.tensor] / len(block.rows) * sum_rows(block.rows)

@@ -1,7 +1,7 @@
-"""The sum of data vectors over the square root of their number: about as long as one of them, however many there are.
+"""Sum of the N vectors divided by sqrt(N), which keeps about the norm of a single vector for any N.
 
-The plain sum (arXiv 2408.13038) moves the weights farther with every hospital, and the mean moves them less;
-bench/README.md compares them.
+The plain sum (arXiv 2408.13038) moves the weights farther with every hospital, and the mean moves them less.
+bench/README.md compares the three.
 """
 
 from __future__ import annotations

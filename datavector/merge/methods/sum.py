@@ -1,4 +1,4 @@
-"""The plain sum of data vectors: arXiv 2408.13038, section 3; with a scale, task arithmetic (arXiv 2212.04089)."""
+"""Plain sum of the vectors (arXiv 2408.13038, section 3). With a scale, this is task arithmetic (arXiv 2212.04089)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""TIES: trim small changes, elect a sign, average those that agree with it (arXiv 2306.01708).
+"""TIES: trim small values, elect a sign per element, and average the values with that sign (arXiv 2306.01708).
 
-The threshold below which a hospital's changes are small depends on its own vector alone, tensor by tensor. To find the
-thresholds takes one pass over each file, or two over its large tensors, and the merge takes one more.
+Each vector is trimmed on its own, tensor by tensor. Finding the thresholds takes one pass over each file (two over its
+large tensors), and the merge takes another.
 """
 
 from __future__ import annotations
@@ -13,45 +13,72 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.merge.registry import Fraction, Scale, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, Tensors, sum_rows
+from datavector.merge.vector_set import Block, Cohort, DoubleArray, TensorSource, sum_rows
 from datavector.utils.cpu_memory import in_threads
 
-SELECTED = 1 << 22  # a tensor of at most so many elements is searched in memory: 16 MiB
-HALF = 1 << 16  # a larger one is searched by its values' bits, in two steps of 16 bits each
-PASS = 1 << 18  # elements read at once
+MAX_IN_MEMORY_ELEMENTS = 1 << 22  # 16 MiB. Larger tensors are streamed through a radix select.
+NUM_RADIX_BINS = 1 << 16
+CHUNK_ELEMENTS = 1 << 18  # Per read while streaming.
 
-Cutoffs = Mapping[str, FloatArray]
-"""By tensor the smallest magnitude that each hospital keeps: float32, shape (hospitals, 1)."""
-
-
-def thresholds_of(cohort: Cohort, *, density: Fraction = 0.2) -> Cutoffs:
-    """The thresholds with which each hospital keeps a share `density` of each tensor, and at least one element."""
-
-    def of(tensor: TensorSpec) -> FloatArray:
-        keep = max(1, int(density * tensor.elements))
-        return np.array([[kth_largest(source, tensor, keep)] for source in cohort.sources], dtype=FLOAT)
-
-    found = in_threads(of, cohort.tensors)
-    return {tensor.name: values for tensor, values in zip(cohort.tensors, found, strict=True)}
+Thresholds = Mapping[str, FloatArray]
+"""By tensor name, the smallest magnitude that each vector keeps: float32 `(num_vectors, 1)`."""
 
 
-def kth_largest(source: Tensors, tensor: TensorSpec, k: int) -> float:
-    """The k-th largest magnitude of a tensor, exactly, in bounded memory.
+def trim_thresholds(vectors: Cohort, *, density: Fraction = 0.2) -> Thresholds:
+    """Find the magnitudes at which each vector keeps the top `density` of each tensor, and at least one element."""
 
-    Without their sign, float32 values are ordered as their bits are. In a large tensor, a first pass counts the values
-    by their upper 16 bits, and so finds the upper bits of the k-th largest. A second pass counts the values with these
-    upper bits by their lower 16.
+    def tensor_thresholds(tensor: TensorSpec) -> FloatArray:
+        k = max(1, int(density * tensor.elements))
+        return np.array([[kth_largest_magnitude(source, tensor, k)] for source in vectors.sources], dtype=FLOAT)
+
+    names = [tensor.name for tensor in vectors.tensors]
+    return dict(zip(names, in_threads(tensor_thresholds, vectors.tensors), strict=True))
+
+
+@method("ties", prepare=trim_thresholds, exposure="contains elements of individual hospitals' vectors")
+def ties(block: Block, thresholds: Thresholds, *, scale: Scale = 1.0) -> DoubleArray:
+    """Apply the paper's three steps. Buffers are reused: allocating them would cost more than the arithmetic."""
+    # 1. Trim.
+    trimmed = block.rows
+    magnitudes = np.abs(trimmed)
+    trimmed *= magnitudes >= thresholds[block.tensor]
+
+    # 2. Elect the sign of the sum.
+    positive = np.maximum(trimmed, 0, out=magnitudes)
+    negative = np.minimum(trimmed, 0, out=trimmed)
+    positive_sum = sum_rows(positive)
+    negative_sum = sum_rows(negative)
+    is_positive_elected = positive_sum + negative_sum >= 0
+
+    # 3. Disjoint merge: average the values that have the elected sign.
+    agreeing_sum = np.where(is_positive_elected, positive_sum, negative_sum)
+    num_agreeing = np.where(is_positive_elected, _count_nonzero_rows(positive), _count_nonzero_rows(negative))
+    return scale * agreeing_sum / np.maximum(num_agreeing, 1)
+
+
+def _count_nonzero_rows(rows: FloatArray) -> NDArray[np.uint32]:
+    """Compute `np.count_nonzero(rows, axis=0)`, but faster."""
+    counts: NDArray[np.uint32] = (rows != 0).view(np.uint8).sum(axis=0, dtype=np.uint32)
+    return counts
+
+
+def kth_largest_magnitude(source: TensorSource, tensor: TensorSpec, k: int) -> float:
+    """Find the exact k-th largest absolute value of a tensor, in bounded memory. The largest has k = 1.
+
+    Large tensors use a radix select: without the sign bit, float32 values sort like their bit patterns. A histogram of
+    the upper 16 bits gives the upper bits of the result. A histogram of the lower 16 bits of the values in that bin
+    gives the rest.
     """
     if not tensor.elements:
         return 0.0
-    if tensor.elements <= SELECTED:
-        return _select(source, tensor, k)
-    upper, above = _bin_of(_histogram(source, tensor, None), k)
-    lower, _ = _bin_of(_histogram(source, tensor, upper), k - above)
-    return float(np.array([(upper << 16) | lower], dtype=np.uint32).view(FLOAT)[0])
+    if tensor.elements <= MAX_IN_MEMORY_ELEMENTS:
+        return _select_in_memory(source, tensor, k)
+    upper_bits, num_larger = _find_kth_bin(_radix_histogram(source, tensor, upper_bits=None), k)
+    lower_bits, _ = _find_kth_bin(_radix_histogram(source, tensor, upper_bits), k - num_larger)
+    return float(np.array([(upper_bits << 16) | lower_bits], dtype=np.uint32).view(FLOAT)[0])
 
 
-def _select(source: Tensors, tensor: TensorSpec, k: int) -> float:
+def _select_in_memory(source: TensorSource, tensor: TensorSpec, k: int) -> float:
     values: FloatArray = np.empty(tensor.elements, dtype=FLOAT)
     source.read_slice(values, tensor.name, 0)
     np.abs(values, out=values)
@@ -59,41 +86,23 @@ def _select(source: Tensors, tensor: TensorSpec, k: int) -> float:
     return float(values[tensor.elements - k])
 
 
-def _histogram(source: Tensors, tensor: TensorSpec, upper: int | None) -> NDArray[np.int64]:
-    counts = np.zeros(HALF, dtype=np.int64)
-    buffer = np.empty(min(PASS, tensor.elements), dtype=FLOAT)
-    for start in range(0, tensor.elements, PASS):
-        values = buffer[: min(PASS, tensor.elements - start)]
+def _radix_histogram(source: TensorSource, tensor: TensorSpec, upper_bits: int | None) -> NDArray[np.int64]:
+    """Count the magnitudes by their upper 16 bits, or those that have `upper_bits` by their lower 16 bits."""
+    counts = np.zeros(NUM_RADIX_BINS, dtype=np.int64)
+    buffer = np.empty(min(CHUNK_ELEMENTS, tensor.elements), dtype=FLOAT)
+    for start in range(0, tensor.elements, CHUNK_ELEMENTS):
+        values = buffer[: min(CHUNK_ELEMENTS, tensor.elements - start)]
         source.read_slice(values, tensor.name, start)
         bits = values.view(np.uint32)
-        bits &= 0x7FFFFFFF
-        part = bits >> 16 if upper is None else bits[bits >> 16 == upper] & 0xFFFF
-        counts += np.bincount(part, minlength=HALF)
+        bits &= 0x7FFFFFFF  # Clears the sign bit.
+        bins = bits >> 16 if upper_bits is None else bits[bits >> 16 == upper_bits] & 0xFFFF
+        counts += np.bincount(bins, minlength=NUM_RADIX_BINS)
     return counts
 
 
-def _bin_of(counts: NDArray[np.int64], k: int) -> tuple[int, int]:
-    """The bin of the k-th largest, and how many are in the bins above it."""
-    from_top = np.cumsum(counts[::-1])
-    place = int(np.searchsorted(from_top, k))
-    return HALF - 1 - place, int(from_top[place] - counts[HALF - 1 - place])
-
-
-@method("ties", prepare=thresholds_of, singles="has pieces of single hospitals' vectors")
-def ties(block: Block, thresholds: Cutoffs, *, scale: Scale = 1.0) -> DoubleArray:
-    """Trims each hospital's changes, elects each element's sign by the sum, and averages the changes of that sign."""
-    kept = block.rows  # overwritten: fresh arrays of this size would cost more than what is computed in them
-    rising = np.abs(kept)
-    kept *= rising >= thresholds[block.tensor]
-    np.maximum(kept, 0, out=rising)
-    falling = np.minimum(kept, 0, out=kept)
-    rise, fall = sum_rows(rising), sum_rows(falling)
-    total = np.where(rise + fall >= 0, rise, fall)
-    agreeing = np.where(rise + fall >= 0, _count(rising), _count(falling))
-    return scale * total / np.maximum(agreeing, 1)
-
-
-def _count(rows: FloatArray) -> NDArray[np.uint32]:
-    """The number of hospitals whose value is not 0, by element. Faster than numpy's count over an axis."""
-    found: NDArray[np.uint32] = (rows != 0).view(np.uint8).sum(axis=0, dtype=np.uint32)
-    return found
+def _find_kth_bin(counts: NDArray[np.int64], k: int) -> tuple[int, int]:
+    """Return the bin that holds the k-th largest value, and the number of values in higher bins."""
+    cumulative_from_top = np.cumsum(counts[::-1])
+    index_from_top = int(np.searchsorted(cumulative_from_top, k))
+    bin_index = NUM_RADIX_BINS - 1 - index_from_top
+    return bin_index, int(cumulative_from_top[index_from_top] - counts[bin_index])

@@ -1,4 +1,4 @@
-"""The mean of data vectors, weighted by training images: federated averaging's own weights (arXiv 1602.05629)."""
+"""Mean of the vectors, weighted by the number of training images, as in FedAvg (arXiv 1602.05629)."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from datavector.merge.registry import method
 from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
 
 
-def shares_of(cohort: Cohort) -> DoubleArray:
-    """Each hospital's share of all training images."""
-    samples = np.array(cohort.samples, dtype=np.float64)
-    if (samples < 0).any() or not samples.any():
+def fedavg_weights(vectors: Cohort) -> DoubleArray:
+    """Return each hospital's fraction of all training images."""
+    sample_counts = np.array(vectors.sample_counts, dtype=np.float64)
+    if (sample_counts < 0).any() or not sample_counts.any():
         raise DataVectorError(
-            f"the hospitals have {list(cohort.samples)} images", remedy="give each hospital's number of training images"
+            f"the hospitals have {list(vectors.sample_counts)} images",
+            remedy="give each hospital's number of training images",
         )
-    shares: DoubleArray = samples / samples.sum()
-    return shares
+    weights: DoubleArray = sample_counts / sample_counts.sum()
+    return weights
 
 
-@method("weighted-mean", prepare=shares_of, singles="weighs hospitals by their images")
-def weighted_mean(block: Block, shares: DoubleArray) -> DoubleArray:
-    return sum_rows(block.rows, shares)
+@method("weighted-mean", prepare=fedavg_weights, exposure="weights hospitals by their number of images")
+def weighted_mean(block: Block, weights: DoubleArray) -> DoubleArray:
+    return sum_rows(block.rows, weights)

@@ -1,4 +1,4 @@
-"""Small merges: files of a few tensors, and each method written plainly, in float64, over whole arrays."""
+"""Helpers for merge tests: a base model of a few small tensors, random vectors for it, and readers."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ SHAPES = {
 }
 
 
-def singles(*values: float) -> st.SearchStrategy[float]:
-    """Draws from these values, each rounded to float32: `npst.arrays(np.float32, ...)` takes no others."""
+def float32_values(*values: float) -> st.SearchStrategy[float]:
+    """Sample from these values, rounded to float32 as `npst.arrays(np.float32, ...)` requires."""
     return st.sampled_from([float(np.float32(value)) for value in values])
 
 
@@ -45,12 +45,13 @@ def small_base(folder: Path) -> BaseModel:
 
 
 def small_input(folder: Path, base: BaseModel, seed: int, scale: float = 0.01) -> MergeInput:
-    """A hospital's vector."""
+    """Write a random vector: a component that all hospitals share, plus one that depends on `seed`."""
     random = np.random.default_rng([7, seed])
-    shared = np.random.default_rng(6)  # what all hospitals have in common
+    shared = np.random.default_rng(6)
     folder.mkdir(parents=True, exist_ok=True)
-    path, specs = folder / f"{seed}.vector", base.layout.tensors
-    taus = [scale * (shared.standard_normal(each.shape) + random.standard_normal(each.shape)) for each in specs]
+    path = folder / f"{seed}.vector"
+    specs = base.layout.tensors
+    taus = [scale * (shared.standard_normal(spec.shape) + random.standard_normal(spec.shape)) for spec in specs]
     write_tensors(path, base.vector_layout, (tau.astype(np.float32) for tau in taus))
     return MergeInput(path, f"sha256:{sha256_file(path)}", 10 + seed)
 
@@ -60,14 +61,14 @@ def read(path: Path, layout):
         return {spec.name: file.read(spec.name) for spec in layout.tensors}
 
 
-def read_changes(vector: MergeInput, base: BaseModel):
-    """What a merge takes of a vector, in float64: every tensor but BatchNorm statistics."""
+def read_deltas(vector: MergeInput, base: BaseModel):
+    """Read the tensors that merge methods see, in float64: all non-empty ones except BatchNorm statistics."""
     tensors = read(vector.path, base.vector_layout)
     return {name: values.astype(float) for name, values in tensors.items() if values.size and "running" not in name}
 
 
-def flat(changes):
-    return np.concatenate([values.reshape(-1) for values in changes.values()])
+def flat(deltas):
+    return np.concatenate([values.reshape(-1) for values in deltas.values()])
 
 
 def merged_bytes(base: BaseModel, inputs, output: Path, method: str, **parameters) -> bytes:
@@ -76,7 +77,7 @@ def merged_bytes(base: BaseModel, inputs, output: Path, method: str, **parameter
 
 
 def matrix(array):
-    """A weight as (outputs, inputs), or None where it is none."""
+    """Reshape a weight to (outputs, inputs), or return None if it is not a matrix."""
     if array.ndim < 2 or min(array.shape[:2]) < 2:
         return None
     return array.reshape(array.shape[0], -1)

@@ -6,18 +6,18 @@ import pytest
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.errors import ArtifactError, ConfigError, DataVectorError, WrongLayout
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
-from tests.datavector.merge.small import flat, read, read_changes
+from tests.datavector.merge.small import flat, read, read_deltas
 
 
 def test_progress_ends_at_the_total(base, inputs, tmp_path):
     seen = []
     merge_vectors(base, inputs, "sum", {}, tmp_path / "out", progress=lambda *counts: seen.append(counts))
-    merged = len(flat(read_changes(inputs[0], base)))
+    merged = len(flat(read_deltas(inputs[0], base)))
     assert seen[-1] == (merged, merged)
 
 
 def test_the_inner_products_are_those_of_everything_that_is_merged(base, inputs):
-    rows = np.stack([flat(read_changes(each, base)) for each in inputs])
+    rows = np.stack([flat(read_deltas(each, base)) for each in inputs])
     np.testing.assert_allclose(gram_matrix(base, inputs), rows @ rows.T, rtol=1e-12)
 
 

@@ -11,10 +11,10 @@ from hypothesis.extra import numpy as npst
 from datavector.artifacts.safetensors_io import TensorSpec
 from datavector.errors import ConfigError, DataVectorError
 from datavector.merge import MergeInput, choose, method_names
-from datavector.merge.methods.model_stock import ratios_of
+from datavector.merge.methods.model_stock import interpolation_ratios
 from datavector.merge.methods.rescaled_mean import rescaling_factor
-from datavector.merge.methods.ties import kth_largest
-from tests.datavector.merge.small import flat, matrix, merged_bytes, read, read_changes
+from datavector.merge.methods.ties import kth_largest_magnitude
+from tests.datavector.merge.small import flat, matrix, merged_bytes, read, read_deltas
 
 HOSPITALS = 5
 
@@ -107,7 +107,7 @@ PLAIN = {
 
 @pytest.mark.parametrize("method", PLAIN)
 def test_a_method_gives_what_its_plain_definition_gives(base, inputs, tmp_path, method):
-    expected = PLAIN[method]([read_changes(each, base) for each in inputs], inputs)
+    expected = PLAIN[method]([read_deltas(each, base) for each in inputs], inputs)
     merged_bytes(base, inputs, tmp_path / "out", method)
     pretrained, found = read(base.path / "base.safetensors", base.layout), read(tmp_path / "out", base.layout)
     for name in found:
@@ -117,7 +117,7 @@ def test_a_method_gives_what_its_plain_definition_gives(base, inputs, tmp_path, 
 
 def test_vectors_that_point_away_from_each_other_leave_the_base_as_it_is():
     gram = np.array([[1, -0.999_999], [-0.999_999, 1]])
-    assert ratios_of(SimpleNamespace(grams={"head.bias": gram})) == {"head.bias": 0}
+    assert interpolation_ratios(SimpleNamespace(tensor_grams={"head.bias": gram})) == {"head.bias": 0}
 
 
 @pytest.mark.parametrize(
@@ -191,13 +191,13 @@ def test_the_kth_largest_magnitude_is_found_in_memory_and_by_bits(values, rank):
     spec, k = TensorSpec("a", values.shape), min(rank, len(values))
     expected = np.sort(np.abs(values))[-k]
     with pytest.MonkeyPatch.context() as patch:
-        assert kth_largest(Whole(values), spec, k) == expected
-        patch.setattr("datavector.merge.methods.ties.SELECTED", 0)
-        patch.setattr("datavector.merge.methods.ties.PASS", 7)
-        assert kth_largest(Whole(values), spec, k) == expected
+        assert kth_largest_magnitude(ArraySource(values), spec, k) == expected
+        patch.setattr("datavector.merge.methods.ties.MAX_IN_MEMORY_ELEMENTS", 0)
+        patch.setattr("datavector.merge.methods.ties.CHUNK_ELEMENTS", 7)
+        assert kth_largest_magnitude(ArraySource(values), spec, k) == expected
 
 
-class Whole:
+class ArraySource:
     """Tensors that are all the same array."""
 
     def __init__(self, values):

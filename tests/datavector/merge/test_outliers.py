@@ -9,14 +9,14 @@ HONEST = RANDOM.standard_normal(5000) + RANDOM.standard_normal((5, 5000))
 NOISE = 1.4 * RANDOM.standard_normal(5000)
 
 
-def look(*vectors, statistics=None):
+def screen(*vectors, statistics=None):
     rows = np.stack(vectors)
     return find_outliers(rows @ rows.T, np.ones(len(rows)) if statistics is None else np.array(statistics))
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_honest_vectors_are_in_line(count):
-    assert look(*HONEST[:count]) == [""] * count
+    assert screen(*HONEST[:count]) == [""] * count
 
 
 @pytest.mark.parametrize(
@@ -29,28 +29,28 @@ def test_honest_vectors_are_in_line(count):
     ],
 )
 def test_what_is_no_training_is_out_of_line_with_its_figure(odd, says):
-    first, *others = look(odd, *HONEST[1:])
+    first, *others = screen(odd, *HONEST[1:])
     assert says in first
     assert others == [""] * 4
 
 
 def test_a_hospital_with_few_images_learns_little_and_is_in_line():
-    assert look(HONEST[0] / 10, *HONEST[1:]) == [""] * 5
+    assert screen(HONEST[0] / 10, *HONEST[1:]) == [""] * 5
 
 
 def test_statistics_out_of_proportion_are_out_of_line():
-    first, *others = look(*HONEST, statistics=[1e9, 30.0, 1.0, 1.0, 0.0])
+    first, *others = screen(*HONEST, statistics=[1e9, 30.0, 1.0, 1.0, 0.0])
     assert "BatchNorm statistics is 1e+09 times the median of 5 vectors" in first
     assert others == [""] * 4
 
 
 def test_of_two_vectors_nobody_can_say_which_is_out_of_line():
-    assert look(100 * HONEST[0], HONEST[1]) == ["", ""]
+    assert screen(100 * HONEST[0], HONEST[1]) == ["", ""]
 
 
 def test_of_three_vectors_nobody_can_say_whose_direction_is_odd():
-    assert look(-HONEST[0], *HONEST[1:3]) == ["", "", ""]
-    assert look(-HONEST[0], *HONEST[1:4])[0]
+    assert screen(-HONEST[0], *HONEST[1:3]) == ["", "", ""]
+    assert screen(-HONEST[0], *HONEST[1:4])[0]
 
 
 # The cosines of four real clinics' fully fine-tuned vectors, and a fifth direction that is orthogonal to all.
@@ -65,7 +65,7 @@ CLINICS = np.linalg.cholesky(
 )
 
 
-def look_at_clinics(first, *, head=1.0, steps=200.0):
+def screen_clinics(first, *, head=1.0, steps=200.0):
     """The reason for the first of four vectors. The others must be in line."""
     rows = np.stack([first, *CLINICS[1:4]])
     reason, *others = find_fully_tuned_outliers(
@@ -86,7 +86,7 @@ def look_at_clinics(first, *, head=1.0, steps=200.0):
     ids=["usual", "fifty times the images", "very different patients", "one class"],
 )
 def test_honest_fully_tuned_vectors_are_in_line(vector, changes):
-    assert look_at_clinics(vector, **changes) == ""
+    assert screen_clinics(vector, **changes) == ""
 
 
 @pytest.mark.parametrize(
@@ -102,4 +102,4 @@ def test_honest_fully_tuned_vectors_are_in_line(vector, changes):
     ids=["long", "long, whatever images it claims", "flipped", "noise", "head", "zero"],
 )
 def test_faulty_fully_tuned_vectors_are_out_of_line(vector, changes, says):
-    assert says in look_at_clinics(vector, **changes)
+    assert says in screen_clinics(vector, **changes)

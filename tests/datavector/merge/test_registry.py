@@ -9,7 +9,7 @@ BLOCK = np.array([[1, 2], [3, 5]], dtype=np.float32)
 
 
 def merged(name, **parameters):
-    return choose(name, parameters).ready(Cohort((), ()))(Block(BLOCK))
+    return choose(name, parameters).bind(Cohort((), ()))(Block(BLOCK))
 
 
 def test_a_parameter_reaches_its_method():

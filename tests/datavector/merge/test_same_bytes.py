@@ -7,10 +7,9 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.merge import MergeInput, engine, method_names
-from datavector.merge import vector_set as cohort
+from datavector.merge import MergeInput, engine, method_names, vector_set
 from datavector.utils import cpu_memory as pool
-from tests.datavector.merge.small import merged_bytes, singles
+from tests.datavector.merge.small import float32_values, merged_bytes
 
 # Their weights follow from inner products, which are added block by block.
 BY_INNER_PRODUCTS = {"geometric-median", "model-stock"}
@@ -38,8 +37,8 @@ def test_whether_or_not_somebody_has_computed_the_digests(base, inputs, expected
 def test_in_any_blocks_and_threads(base, inputs, expected, tmp_path, monkeypatch, method):
     for length, run, threads in ((64, 2, 3), (333, 100, 1), (5000, 1, 4)):
         if method not in BY_INNER_PRODUCTS:
-            monkeypatch.setattr(cohort, "ROW_ELEMENTS", length)
-        monkeypatch.setattr(engine, "RUN", run)
+            monkeypatch.setattr(vector_set, "MAX_ROW_ELEMENTS", length)
+        monkeypatch.setattr(engine, "BLOCKS_PER_TASK", run)
         monkeypatch.setattr(pool, "MOST_THREADS", threads)
         assert merged_bytes(base, inputs, tmp_path / str(length), method) == expected[method]
 
@@ -54,7 +53,7 @@ def test_one_hospital_taken_out_leaves_what_would_have_been_without_it(base, inp
 
 usual = st.floats(-1, 1, width=32)
 huge = st.floats(-(2.0**40), 2.0**40, width=32)
-tiny = singles(0.0, -0.0, 1e-45, -1e-45, 1e-38, 2.0**-46, 3 * 2.0**-46)
+tiny = float32_values(0.0, -0.0, 1e-45, -1e-45, 1e-38, 2.0**-46, 3 * 2.0**-46)
 
 
 @pytest.mark.slow
