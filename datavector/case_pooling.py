@@ -1,122 +1,160 @@
-"""Cases: several pictures that have one label together, as the slices of a CT have one diagnosis.
+"""Multiple-instance pooling for *cases*: several images that share one label, such as the slices of a CT study.
 
-A network answers each picture. The logits of a case are the soft maximum over its pictures, so that the few slices
-decide which show a finding. Of a finding, that is the maximum of the difference between "there" and "not there".
+The model scores each image. A case's logit is the log-mean-exp of its images' logits z_1..z_n,
 
-The pictures of all cases lie one after the other, and `Sizes` says how many each case has.
+    pooled = log(mean(exp(r * z_i))) / r,    with r = SHARPNESS.
+
+This is a smooth maximum, so the few slices that show a finding dominate. Multi-label models pool the log-odds of each
+finding: the logit of its positive class minus that of its negative class.
+
+The images of all cases are stored consecutively, and a `CaseSizes` gives the number of images in each case.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 FloatArray = NDArray[np.float32]
 
-MOST_PICTURES = 64  # of a case, unless a base model says otherwise
-SHARPNESS = 4.0  # 0 would be the mean over the pictures, infinity their maximum
+SHARPNESS = 4.0  # Near 0, pooling is the mean over the images; towards infinity, their maximum.
 
 Sizes = Sequence[int]
-"""The number of pictures of each case, at least 1; empty where each picture has its own label."""
+"""The number of images in each case, at least 1. Empty if every image has its own label."""
+
+DecisionRule = Callable[[FloatArray], tuple[Sequence[int], object]]
+"""Maps a case's logits to the predicted class indices and to any further decisions, such as alarms."""
 
 
-def join_logits(logits: FloatArray, sizes: Sizes, *, several: bool) -> FloatArray:
-    """The logits of cases, shape (cases, classes), from those of their pictures, shape (pictures, classes)."""
-    if not len(sizes):
+def join_logits(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> FloatArray:
+    """Pool image logits `(num_images, num_classes)` into case logits `(num_cases, num_classes)`.
+
+    Without cases, return the image logits unchanged.
+    """
+    if not len(case_sizes):
         return logits
-    given, ends = _comparable(logits, several=several), np.cumsum(sizes)[:-1]
-    joined = [_soft_maximum(part) for part in np.split(given, ends)]
-    return np.stack(joined).astype(logits.dtype)
+    cases = _split_cases(_poolable_logits(logits, is_multilabel=several), case_sizes)
+    return np.stack([_log_mean_exp(case) for case in cases]).astype(logits.dtype)
 
 
-def shares(logits: FloatArray, sizes: Sizes, *, several: bool) -> FloatArray:
-    """How much each logit of a case rests on each of its pictures: shape (pictures, classes).
+def shares(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> FloatArray:
+    """Compute each image's weight in its case's logits: softmax(r * z) over the images of the case.
 
-    Over the pictures of a case the shares of a class add up to 1.
+    Returns:
+        `(num_images, num_classes)`. Within a case, the weights of each class sum to 1.
     """
-    given, ends = _comparable(logits, several=several), np.cumsum(sizes)[:-1]
-    found = [_odds(part) for part in np.split(given, ends)]
-    return np.concatenate([odds / odds.sum(axis=0) for odds in found]).astype(logits.dtype)
+    weights = []
+    for case in _split_cases(_poolable_logits(logits, is_multilabel=several), case_sizes):
+        exponentials = _stable_exp(case)
+        weights.append(exponentials / exponentials.sum(axis=0))
+    return np.concatenate(weights).astype(logits.dtype)
 
 
-def without(logits: FloatArray, share: FloatArray, left_out: NDArray[np.bool_]) -> FloatArray:
-    """The logits of a case if some of its pictures were not there.
+def pool_without_images(case_logits: FloatArray, weights: FloatArray, is_excluded: NDArray[np.bool_]) -> FloatArray:
+    """Compute the logits that a case would have without some of its images.
 
     Args:
-        logits: of the case, shape (classes,).
-        share: of each picture, as `shares` returns them for this case.
-        left_out: for each picture; not all may be.
+        case_logits: Pooled over all images, `(num_classes,)`.
+        weights: Pooling weights of the case's images, `(num_images, num_classes)`.
+        is_excluded: `(num_images,)`. At least one image must remain.
     """
-    odds = share[~left_out].sum(axis=0, dtype=np.float64) / (~left_out).mean()
-    return np.asarray(logits + np.log(np.maximum(odds, np.finfo(np.float64).tiny)) / SHARPNESS).astype(logits.dtype)
+    is_included = ~is_excluded
+    # The mean of exp(r * z) over the remaining images, divided by its mean over all images.
+    ratio = weights[is_included].sum(axis=0, dtype=np.float64) / is_included.mean()
+    correction = np.log(np.maximum(ratio, np.finfo(np.float64).tiny)) / SHARPNESS
+    return np.asarray(case_logits + correction).astype(case_logits.dtype)
 
 
-Judge = Callable[[FloatArray], tuple[Sequence[int], object]]
-"""Says what logits of a case mean: the places of the classes that the answer names, and whatever else it says."""
+def is_unfamiliar(
+    is_image_ood: NDArray[np.bool_], case_logits: FloatArray, weights: FloatArray, decide: DecisionRule
+) -> bool:
+    """Return whether a case's prediction must not be used because of out-of-distribution (OOD) images.
 
-
-def is_unfamiliar(unfamiliar: NDArray[np.bool_], logits: FloatArray, share: FloatArray, judge: Judge) -> bool:
-    """True if the answer about a case must not be used, as pictures are unlike all that the model knows.
-
-    Half of the pictures are, or one of them decides: the answer rests most on it, or would be another one without such
-    pictures.
+    That holds if at least half of the images are OOD, if an OOD image has the highest pooling weight for a predicted
+    class, or if the decision would change without the OOD images.
 
     Args:
-        unfamiliar: for each picture whether it is unlike all.
-        logits, share: as for `without`.
+        is_image_ood: `(num_images,)`.
+        case_logits: Pooled over all images, `(num_classes,)`.
+        weights: Pooling weights of the case's images, `(num_images, num_classes)`.
+        decide: The decision to protect.
     """
-    if not unfamiliar.any() or 2 * unfamiliar.sum() >= len(unfamiliar):
-        return bool(unfamiliar.any())
-    judged = judge(logits)
-    decided = any(unfamiliar[share[:, place].argmax()] for place in judged[0])
-    return decided or judge(without(logits, share, unfamiliar)) != judged
+    if not is_image_ood.any():
+        return False
+    if 2 * is_image_ood.sum() >= len(is_image_ood):
+        return True
+    decision = decide(case_logits)
+    predicted_classes, _ = decision
+    if any(is_image_ood[weights[:, class_index].argmax()] for class_index in predicted_classes):
+        return True
+    return decide(pool_without_images(case_logits, weights, is_image_ood)) != decision
 
 
 def unfamiliar_cases(
-    unfamiliar: NDArray[np.bool_], logits: FloatArray, sizes: Sizes, *, several: bool
+    is_image_ood: NDArray[np.bool_], logits: FloatArray, case_sizes: Sizes, *, several: bool
 ) -> NDArray[np.bool_]:
-    """For each case whether its answer must not be used, as `is_unfamiliar` says for labels, not for alarms.
-
-    Where there are no cases, that is `unfamiliar` itself.
+    """Apply `is_case_ood` to every case. The decision is the predicted labels; alarm thresholds are not considered.
 
     Args:
-        unfamiliar: for each picture whether it is unlike all that the model knows.
-        logits: of the pictures.
+        is_image_ood: Whether each image is out of distribution, `(num_images,)`.
+        logits: `(num_images, num_classes)`.
+
+    Returns:
+        `(num_cases,)`, or `is_image_ood` itself without cases.
     """
-    if not len(sizes):
-        return unfamiliar
-    shown = logits[:, 1::2] - logits[:, ::2] if several else logits
+    if not len(case_sizes):
+        return is_image_ood
+    if several:
+        logits = logits[:, 1::2] - logits[:, ::2]  # One column of log-odds per finding.
 
-    def judge(case: FloatArray) -> tuple[Sequence[int], object]:
-        return np.flatnonzero(case > 0).tolist() if several else [int(case.argmax())], None
+    def predict_labels(case_logits: FloatArray) -> tuple[Sequence[int], object]:
+        if several:
+            return np.flatnonzero(case_logits > 0).tolist(), None
+        return [int(case_logits.argmax())], None
 
-    found, ends = [], np.cumsum(sizes)[:-1]
-    for own, case in zip(np.split(unfamiliar, ends), np.split(shown, ends), strict=True):
-        joined, share = (each(case, (len(case),), several=False) for each in (join_logits, shares))
-        found.append(is_unfamiliar(own, joined[0], share, judge))
-    return np.array(found)
-
-
-def decisive(logits: FloatArray, sizes: Sizes, *, several: bool) -> NDArray[np.int64]:
-    """The number of the picture on which each logit of a case rests most: shape (cases, classes)."""
-    given, ends = _comparable(logits, several=several), np.cumsum(sizes)
-    if several:  # the picture that most shows a finding also decides that it is not there
-        given = np.repeat(given[:, 1::2], 2, axis=1)
-    places = [part.argmax(axis=0) for part in np.split(given, ends[:-1])]
-    return np.asarray(np.stack(places) + (ends - np.asarray(sizes))[:, None])
+    flags = []
+    cases = zip(_split_cases(is_image_ood, case_sizes), _split_cases(logits, case_sizes), strict=True)
+    for image_flags, image_logits in cases:
+        single_case = (len(image_logits),)
+        case_logits = join_logits(image_logits, single_case, several=False)[0]
+        weights = shares(image_logits, single_case, several=False)
+        flags.append(is_unfamiliar(image_flags, case_logits, weights, predict_labels))
+    return np.array(flags)
 
 
-def _comparable(logits: FloatArray, *, several: bool) -> NDArray[np.float64]:
-    """Logits that can be compared between pictures. Of findings that is only the difference of both classes."""
-    given = logits.astype(np.float64)
-    return given - np.repeat(given[:, ::2], 2, axis=1) if several else given
+def decisive(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> NDArray[np.int64]:
+    """Find the image with the highest pooling weight for each case and class.
+
+    Returns:
+        Row indices into `logits`, `(num_cases, num_classes)`.
+    """
+    scores = _poolable_logits(logits, is_multilabel=several)
+    if several:  # The most suspicious image also decides that a finding is absent.
+        scores = np.repeat(scores[:, 1::2], 2, axis=1)
+    indices_in_case = np.stack([case.argmax(axis=0) for case in _split_cases(scores, case_sizes)])
+    case_starts = np.cumsum(case_sizes) - np.asarray(case_sizes)
+    return np.asarray(indices_in_case + case_starts[:, None])
 
 
-def _soft_maximum(logits: NDArray[np.float64]) -> NDArray[np.float64]:
-    return np.asarray(logits.max(axis=0) + np.log(_odds(logits).mean(axis=0)) / SHARPNESS)
+def _split_cases(rows: NDArray[Any], case_sizes: Sizes) -> list[NDArray[Any]]:
+    return np.split(rows, np.cumsum(case_sizes)[:-1])
 
 
-def _odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
+def _poolable_logits(logits: FloatArray, *, is_multilabel: bool) -> NDArray[np.float64]:
+    """Convert to float64, and turn each multi-label pair into (0, log-odds), which is comparable between images."""
+    values = logits.astype(np.float64)
+    if is_multilabel:
+        return values - np.repeat(values[:, ::2], 2, axis=1)
+    return values
+
+
+def _log_mean_exp(logits: NDArray[np.float64]) -> NDArray[np.float64]:
+    return np.asarray(logits.max(axis=0) + np.log(_stable_exp(logits).mean(axis=0)) / SHARPNESS)
+
+
+def _stable_exp(logits: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Compute exp(r * (z - max z)), which cannot overflow."""
     return np.asarray(np.exp(SHARPNESS * (logits - logits.max(axis=0))))

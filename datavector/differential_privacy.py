@@ -1,9 +1,10 @@
-"""Sums over patients with a guarantee: nobody can tell better than stated whether a given patient is in them.
+"""The Gaussian mechanism for sums over patients, with patient-level differential privacy.
 
-Each patient's values are cut to a fixed length, and noise is added that hides so much. docs/privacy.md has the proof.
+Each patient's values are clipped to an L2 norm of 1, and discrete Gaussian noise is added to their sum. docs/privacy.md
+has the proof.
 
-The measure is the distance: that of two normal distributions of variance 1 which are as hard to tell apart as the sums
-with and without a patient (Gaussian differential privacy, arXiv 1905.02383). Squares of distances add up.
+Privacy loss is measured as mu, of Gaussian differential privacy (GDP, arXiv 1905.02383): the outputs with and without a
+patient are at least as hard to distinguish as N(0, 1) and N(mu, 1). Queries compose as sqrt(mu_1² + mu_2² + ...).
 """
 
 from __future__ import annotations
@@ -16,97 +17,118 @@ from statistics import NormalDist
 import numpy as np
 from numpy.typing import NDArray
 
-STEPS = 2**20  # of the grid on which sums lie, in a patient's length; so the noise differs little from a normal one
-DELTA = 1e-5  # of `epsilon_at`
+# Sums are fixed-point integers in which a norm of 1 is this many units. On so fine a grid, the discrete Gaussian
+# differs little from a continuous one.
+STEPS = 2**20
+DELTA = 1e-5  # The delta at which epsilon is reported.
+MAX_MEANINGFUL_MU = 20  # Above this, epsilon is reported as infinite.
+BISECTION_ITERATIONS = 60
 
 _NORMAL = NormalDist()
 
 
 def distance_of(auroc: float) -> float:
-    """The distance at which the best of all tests has this AUROC, which is above .5 and below 1."""
+    """Return the mu at which the optimal membership inference attack has this AUROC, between 0.5 and 1 exclusive."""
     return math.sqrt(2) * _NORMAL.inv_cdf(auroc)
 
 
-def auroc_at(distance: float) -> float:
-    """The AUROC of the best of all tests at a distance."""
-    return _NORMAL.cdf(distance / math.sqrt(2))
+def auroc_at(mu: float) -> float:
+    """Return the AUROC of the optimal membership inference attack under mu-GDP: Phi(mu / sqrt(2))."""
+    return _NORMAL.cdf(mu / math.sqrt(2))
 
 
-def epsilon_at(distance: float, delta: float = DELTA) -> float:
-    """The epsilon of (epsilon, delta)-differential privacy at a distance; infinite if that guarantees nothing."""
-    if distance > 20:
+def epsilon_at(mu: float, delta: float = DELTA) -> float:
+    """Return the smallest epsilon for which mu-GDP implies (epsilon, delta)-DP, rounded up by bisection."""
+    if mu > MAX_MEANINGFUL_MU:
         return math.inf
-    low, high = 0.0, distance**2 / 2 + distance * 10  # delta is far smaller there
-    for _ in range(60):
-        middle = (low + high) / 2
-        lost = math.exp(middle) * _NORMAL.cdf(-middle / distance - distance / 2)
-        too_low = _NORMAL.cdf(-middle / distance + distance / 2) - lost > delta
-        low, high = (middle, high) if too_low else (low, middle)
+    low = 0.0
+    high = mu**2 / 2 + mu * 10  # Here delta is below Phi(-10), about 1e-23.
+    for _ in range(BISECTION_ITERATIONS):
+        epsilon = (low + high) / 2
+        if _delta_at(epsilon, mu) > delta:
+            low = epsilon
+        else:
+            high = epsilon
     return high
 
 
-def sum_with_noise(
-    patients: Iterable[NDArray[np.float64]], columns: int, distance: float
+def _delta_at(epsilon: float, mu: float) -> float:
+    """Return the delta for which mu-GDP implies (epsilon, delta)-DP."""
+    return _NORMAL.cdf(-epsilon / mu + mu / 2) - math.exp(epsilon) * _NORMAL.cdf(-epsilon / mu - mu / 2)
+
+
+def noisy_clipped_sum(
+    patient_vectors: Iterable[NDArray[np.float64]], num_values: int, mu: float
 ) -> tuple[NDArray[np.int64], int]:
-    """Sums values over patients, so that the sums with and without any one of them have at most this distance.
+    """Sum one vector per patient under mu-GDP.
 
     Args:
-        patients: all values of each, shape (columns,), in units of a patient's length. Longer ones are cut to it.
+        patient_vectors: Each `(num_values,)`. Vectors with an L2 norm above 1 are clipped.
+
     Returns:
-        The sums, shape (columns,), and the standard deviation of the noise in each. Both are in STEPS of a length.
+        The noisy sum `(num_values,)`, and the standard deviation of the noise in each value. Both are multiplied by
+        `FIXED_POINT_SCALE`.
     """
-    summed, deviation = np.zeros(columns, dtype=np.int64), math.ceil(STEPS / distance)
-    for values in patients:
-        summed += _cut(values)
-    summed += [draw_noise(deviation) for _ in range(columns)]
-    return summed, deviation
+    noise_std = math.ceil(STEPS / mu)
+    total = np.zeros(num_values, dtype=np.int64)
+    for vector in patient_vectors:
+        total += _clip_and_quantize(vector)
+    total += [draw_noise(noise_std) for _ in range(num_values)]
+    return total, noise_std
 
 
-def _cut(values: NDArray[np.float64]) -> NDArray[np.int64]:
-    """A patient's values on the grid. Their length, in whole numbers, is at most STEPS, whatever was computed."""
-    length = math.hypot(*values)
-    if not math.isfinite(length):
-        return np.zeros(len(values), dtype=np.int64)
-    steps = np.trunc(values / max(length, 1.0) * STEPS).astype(np.int64)
-    while int(steps @ steps) > STEPS**2:  # by rounding
-        steps -= np.sign(steps)
-    return steps
+def _clip_and_quantize(vector: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Convert a vector to fixed point. The result's exact L2 norm is at most `FIXED_POINT_SCALE`, for any input."""
+    norm = math.hypot(*vector)
+    if not math.isfinite(norm):
+        return np.zeros(len(vector), dtype=np.int64)
+    quantized = np.trunc(vector / max(norm, 1.0) * STEPS).astype(np.int64)
+    while int(quantized @ quantized) > STEPS**2:  # Floating-point rounding can leave the norm slightly too large.
+        quantized -= np.sign(quantized)
+    return quantized
 
 
-# --- The discrete Gaussian (arXiv 2004.00010), in whole numbers: roundings would tell something ------------------
+# --- Exact samplers of Canonne, Kamath and Steinke (arXiv 2004.00010) --------------------------------------------
+# They use only integer arithmetic, because floating-point rounding would leak information.
 
 
-def draw_noise(deviation: int) -> int:
-    """A whole number x with a probability proportional to exp(-x² / (2 deviation²)), from the system's generator."""
-    scale = deviation + 1
+def draw_noise(sigma: int) -> int:
+    """Sample an integer x with probability proportional to exp(-x² / (2 sigma²)), using the operating system's RNG.
+
+    This is rejection sampling: a discrete Laplace proposal y of scale t is accepted with probability
+    exp(-(|y| - sigma² / t)² / (2 sigma²)).
+    """
+    scale = sigma + 1
     while True:
-        proposed = _draw_laplace(scale)
-        if _happens((abs(proposed) * scale - deviation**2) ** 2, 2 * (deviation * scale) ** 2):
-            return proposed
+        proposal = _sample_discrete_laplace(scale)
+        if _bernoulli_exp((abs(proposal) * scale - sigma**2) ** 2, 2 * (sigma * scale) ** 2):
+            return proposal
 
 
-def _draw_laplace(scale: int) -> int:
-    """A whole number x with a probability proportional to exp(-|x| / scale)."""
+def _sample_discrete_laplace(scale: int) -> int:
+    """Sample an integer x with probability proportional to exp(-|x| / scale)."""
     while True:
-        rest, times = secrets.randbelow(scale), 0
-        if not _happens(rest, scale):
+        remainder = secrets.randbelow(scale)
+        if not _bernoulli_exp(remainder, scale):
             continue
-        while _happens(1, 1):
-            times += 1
-        found = rest + scale * times
-        if not secrets.randbelow(2):
-            return found
-        if found:  # else 0 would count twice
-            return -found
+        quotient = 0
+        while _bernoulli_exp(1, 1):
+            quotient += 1
+        magnitude = remainder + scale * quotient
+        is_positive = secrets.randbelow(2) == 0
+        if is_positive:
+            return magnitude
+        if magnitude != 0:  # Reject -0, which would double the probability of 0.
+            return -magnitude
 
 
-def _happens(over: int, under: int) -> bool:
-    """True with the probability exp(-over / under)."""
-    while over > under:
-        if not _happens(1, 1):
+def _bernoulli_exp(numerator: int, denominator: int) -> bool:
+    """Return True with probability exp(-gamma), where gamma = numerator / denominator."""
+    while numerator > denominator:  # exp(-gamma) = exp(-1) * exp(-(gamma - 1))
+        if not _bernoulli_exp(1, 1):
             return False
-        over -= under
-    tries = 1
-    while secrets.randbelow(under * tries) < over:  # with the probability over / under / tries
-        tries += 1
-    return tries % 2 == 1
+        numerator -= denominator
+    trial = 1
+    while secrets.randbelow(denominator * trial) < numerator:  # Bernoulli(gamma / trial)
+        trial += 1
+    return trial % 2 == 1

@@ -1,9 +1,8 @@
-"""The last layer of a model of cases: several pictures that have one label together.
+"""The linear classification head, and the one-vs-rest encoding in which case-level heads are solved.
 
-A case counts as the mean of its pictures' features, weighted by how much its logit rests on each
-(`datavector.case_pooling`).
-So a case has other features for each class. Classes of which a case has only one are therefore solved like findings:
-each is there or not. As findings, exclusive classes are pairs, and their layer has two rows for each.
+The features of a case are the mean of its images' features, weighted by their pooling weights (see
+`datavector.case_pooling`). These weights differ by class, so a case has different features for each class. A case-level
+multi-class head is therefore solved one-vs-rest: like a multi-label head, with a pair of rows per class.
 """
 
 from __future__ import annotations
@@ -18,46 +17,54 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.case_pooling import Sizes, shares
 from datavector.evaluation.patient_counts import softmax
-from datavector.head.ridge import FeatureSums, solve_heads
+from datavector.head.ridge import FeatureSums, solve_head_by_group
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, known_labels
 
-LEVELLED = 100  # steps of `level`: the surer the answers of a layer are, the more it takes
+BIAS_OFFSET_ITERATIONS = 100  # The more confident a head is, the more iterations its offsets need to converge.
 
 
 def solved_apart(classes: Classes) -> bool:
-    """True if each class is solved as a finding, though a case has only one."""
+    """Return whether the head is solved one-vs-rest, which holds for case-level multi-class models."""
     return classes.is_case_level and not classes.is_multilabel
 
 
 def apart(classes: Classes) -> Classes:
-    """The classes of sums of features: for a model of cases always pairs."""
+    """Return the class layout of the feature statistics: a (rest, class) pair per class if solved one-vs-rest."""
     if not solved_apart(classes):
         return classes
-    names = (each for label in classes for each in (f"others than {label}", label))
+    names = []
+    for name in classes:
+        names += [f"other than {name}", name]
     return Classes(names, is_multilabel=True, pictures=classes.pictures)
 
 
 def labels_apart(labels: Labels, classes: Classes) -> Labels:
-    """The labels of cases as findings, shape (cases, classes)."""
+    """Convert class indices to one-hot rows `(num_cases, num_classes)` if the head is solved one-vs-rest."""
     if not solved_apart(classes):
         return labels
-    return np.where(labels[:, None] == UNKNOWN, UNKNOWN, labels[:, None] == np.arange(len(classes)))
+    one_hot = labels[:, None] == np.arange(len(classes))
+    return np.where(labels[:, None] == UNKNOWN, UNKNOWN, one_hot)
 
 
 def counts_apart(counts: Sequence[int], classes: Classes) -> Sequence[int]:
-    """The number of cases of each of `apart(classes)`, from those of each class."""
+    """Convert per-class case counts to (rest, class) pairs of counts if the head is solved one-vs-rest."""
     if not solved_apart(classes):
         return counts
-    return [number for own in counts for number in (sum(counts) - own, own)]
+    total = sum(counts)
+    pair_counts = []
+    for count in counts:
+        pair_counts += [total - count, count]
+    return pair_counts
 
 
 @dataclass(frozen=True, eq=False)
 class Layer:
-    """A last layer, which knows its classes.
+    """A linear head in the layout in which it is solved: one row per class of `one_vs_rest_classes(classes)`.
 
     Attributes:
-        weight, bias: with a row for each of `apart(classes)`: shapes (rows, features) and (rows,).
-        classes: the base model's.
+        weight: `(num_rows, num_features)`.
+        bias: `(num_rows,)`.
+        classes: The base model's classes.
     """
 
     weight: FloatArray
@@ -66,98 +73,121 @@ class Layer:
 
     @classmethod
     def from_network(cls, weight: FloatArray, bias: FloatArray, classes: Classes) -> Layer:
-        """A layer as networks have it, with a row for each class. The rows for its absence are zero."""
+        """Convert from the network's layout, with one row per class. One-vs-rest heads get zeros as the rest rows."""
         if solved_apart(classes):
-            weight, bias = (np.stack([0 * part, part], axis=1) for part in (weight, bias))
-            weight, bias = weight.reshape(-1, weight.shape[2]), bias.ravel()
+            weight = np.stack([0 * weight, weight], axis=1).reshape(-1, weight.shape[1])
+            bias = np.stack([0 * bias, bias], axis=1).ravel()
         return cls(weight, bias, classes)
 
     @classmethod
     def read(cls, file: TensorFile, base: BaseModel) -> Layer:
-        """The last layer of a network, or the change of one."""
+        """Read the head from a weights file, or the head's delta from a vector file."""
         return cls.from_network(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
-    def for_network(self) -> tuple[FloatArray, FloatArray]:
-        """Weight and bias as networks have them: the opposite of `from_network`."""
+    def to_network(self) -> tuple[FloatArray, FloatArray]:
+        """Return the weight and bias in the network's layout, with one row per class."""
         if not solved_apart(self.classes):
             return self.weight, self.bias
         return self.weight[1::2] - self.weight[::2], self.bias[1::2] - self.bias[::2]
 
     def tensors(self, base: BaseModel) -> dict[str, FloatArray]:
-        """The same by the names that the network gives them."""
-        return dict(zip((f"{base.head}.weight", f"{base.head}.bias"), self.for_network(), strict=True))
+        """Return the weight and bias in the network's layout, keyed by their state dict names."""
+        weight, bias = self.to_network()
+        return {f"{base.head}.weight": weight, f"{base.head}.bias": bias}
 
     @property
     def norm(self) -> float:
-        """The Euclidean norm of weight and bias together."""
+        """The L2 norm of the weight and bias together."""
         return float(np.linalg.norm(np.column_stack([self.weight, self.bias]).astype(np.float64)))
 
     def logits(self, features: FloatArray) -> FloatArray:
-        """The answers for images, or for pictures of cases: shape (images, classes)."""
-        weight, bias = self.for_network()
+        """Map features `(num_images, num_features)` to image logits `(num_images, num_classes)`."""
+        weight, bias = self.to_network()
         logits: FloatArray = features @ weight.T + bias
         return logits
 
-    def shifted(self, logits: FloatArray) -> Layer:
-        """The layer that adds these numbers to the logits of the classes."""
-        weight, bias = self.for_network()
-        return Layer.from_network(weight, bias + logits, self.classes)
+    def shifted(self, offsets: FloatArray) -> Layer:
+        """Return a head that adds `offsets`, `(num_classes,)`, to the logits."""
+        weight, bias = self.to_network()
+        return Layer.from_network(weight, bias + offsets, self.classes)
 
-    def turned(self, directions: FloatArray) -> Layer:
-        """The layer for features in other directions: each row is multiplied with them."""
-        return replace(self, weight=(self.weight @ directions).astype(FLOAT))
+    def turned(self, matrix: FloatArray) -> Layer:
+        """Return a head whose weight is `weight @ matrix`: this head in another feature basis."""
+        return replace(self, weight=(self.weight @ matrix).astype(FLOAT))
 
-    def solved(self, sums: FeatureSums, *, strength: float, kept: float = 0.0) -> Layer:
-        """The layer that sums of features determine, drawn to this one: `solve_heads` has the arguments."""
-        rivals = apart(self.classes).softmax_size
-        weight, bias = solve_heads(sums, self.weight, self.bias, rivals, strength=strength, kept=kept)
+    def solved(self, statistics: FeatureSums, *, strength: float, kept: float = 0.0) -> Layer:
+        """Fit a ridge classifier from feature statistics, with this head as the prior to shrink towards.
+
+        Args:
+            strength: Ridge penalty, in units of the mean feature variance.
+            kept: Fraction of this head's logits at the feature centroid that is retained in the new bias.
+        """
+        softmax_size = apart(self.classes).softmax_size
+        weight, bias = solve_head_by_group(
+            statistics, self.weight, self.bias, softmax_size, penalty=strength, prior_bias_fraction=kept
+        )
         return replace(self, weight=weight, bias=bias)
 
 
 def features_by_label(
-    features: FloatArray, labels: Labels, sizes: Sizes, logits: FloatArray, classes: Classes
+    features: FloatArray, labels: Labels, case_sizes: Sizes, logits: FloatArray, classes: Classes
 ) -> tuple[FloatArray, NDArray[np.int64]]:
-    """The features of the image, or case, of each known label, and the label's class.
+    """Build one feature row per known label. For a case, pool its images' features with the weights of that label.
 
     Args:
-        features: of all images, shape (images, features).
-        labels: as `labels_apart` returns them. So are the classes that are returned.
-        logits: of all images, shape (images, classes). They only count where labels are of cases.
-        classes: the base model's.
+        features: `(num_images, num_features)`.
+        labels: In one-vs-rest encoding where that applies; see `one_vs_rest_labels`.
+        case_sizes: Number of images in each case. Empty if every image has its own label.
+        logits: `(num_images, num_classes)`. They determine the pooling weights, and are unused without cases.
+        classes: The base model's classes.
+
+    Returns:
+        The rows `(num_known, num_features)`, and their indices into `one_vs_rest_classes(classes)`, `(num_known,)`.
     """
-    samples, truth = known_labels(labels)
+    samples, class_indices = known_labels(labels)
     if not classes.is_case_level:
-        return features[samples], truth
-    parts, ends = shares(logits, sizes, several=classes.is_multilabel), np.cumsum(sizes)
-    parts = parts[:, classes.output_slice]
-    found = np.zeros((len(truth), features.shape[1]), dtype=features.dtype)
-    for row, (case, label) in enumerate(zip(samples.tolist(), truth.tolist(), strict=True)):
-        own = slice(ends[case] - sizes[case], ends[case])
-        found[row] = parts[own, label // 2] @ features[own]
-    return found, truth
+        return features[samples], class_indices
+    weights = shares(logits, case_sizes, several=classes.is_multilabel)[:, classes.output_slice]
+    case_ends = np.cumsum(case_sizes)
+    pooled = np.zeros((len(class_indices), features.shape[1]), dtype=features.dtype)
+    for row, (case, class_index) in enumerate(zip(samples.tolist(), class_indices.tolist(), strict=True)):
+        case_images = slice(case_ends[case] - case_sizes[case], case_ends[case])
+        pair = class_index // 2
+        pooled[row] = weights[case_images, pair] @ features[case_images]
+    return pooled, class_indices
 
 
 def level(logits: FloatArray, labels: Labels, softmax_size: int) -> FloatArray:
-    """The numbers to add to the logits of cases, so that each class is expected as often as it is there.
+    """Fit logit offsets with which each class is predicted as often as it occurs, in expectation.
 
-    A soft maximum over few pictures that decide is lower than one over many that are alike. So a layer that was solved
-    from the pictures that count would name a class too rarely that few pictures show.
+    Log-mean-exp pooling gives a lower logit when few images show a class than when many do. A head that was solved from
+    pooled features would therefore predict focal findings too rarely. The offsets are fitted by iterative scaling, with
+    all classes weighted equally.
 
     Args:
-        logits, labels: of cases whose labels are known; all classes count alike, however many cases they have.
+        logits: Case logits `(num_cases, num_classes)`.
+        labels: Labels of those cases.
+        softmax_size: Number of mutually exclusive classes in each softmax group.
+
     Returns:
-        float32, shape (classes,).
+        float32 `(num_classes,)`.
     """
-    cases, truth = known_labels(labels)
-    places, counts = competing_classes(truth, softmax_size), np.bincount(truth, minlength=logits.shape[1])
-    given = np.take_along_axis(logits.astype(np.float64)[cases], places, axis=1)
-    several = (counts.reshape(-1, softmax_size) > 0).sum(
-        axis=1
-    ) > 1  # else there is nothing to weigh against each other
-    there = (counts > 0) & np.repeat(several, softmax_size)
-    shift = np.zeros(logits.shape[1])
-    for _ in range(LEVELLED):
-        expected = np.zeros(len(shift))
-        np.add.at(expected, places, softmax(given + shift[places], softmax_size) / counts[truth][:, None])
-        shift[there] -= np.log(expected[there])
-    return shift.astype(np.float32)
+    num_classes = logits.shape[1]
+    cases, class_indices = known_labels(labels)
+    class_counts = np.bincount(class_indices, minlength=num_classes)
+    group_classes = competing_classes(class_indices, softmax_size)
+    group_logits = np.take_along_axis(logits.astype(np.float64)[cases], group_classes, axis=1)
+    true_class_counts = class_counts[class_indices][:, None]
+
+    is_present = class_counts > 0
+    has_two_classes = is_present.reshape(-1, softmax_size).sum(axis=1) > 1  # Other groups have nothing to balance.
+    is_fitted = is_present & np.repeat(has_two_classes, softmax_size)
+
+    offsets = np.zeros(num_classes)
+    for _ in range(BIAS_OFFSET_ITERATIONS):
+        probabilities = softmax(group_logits + offsets[group_classes], softmax_size)
+        # The cases of each class have a total weight of 1, so the target for every predicted mass is 1.
+        predicted_mass = np.zeros(num_classes)
+        np.add.at(predicted_mass, group_classes, probabilities / true_class_counts)
+        offsets[is_fitted] -= np.log(predicted_mass[is_fitted])
+    return offsets.astype(np.float32)

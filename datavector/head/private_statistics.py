@@ -1,8 +1,8 @@
-"""Guests: hospitals of whose images the site gets nothing but sums with a guarantee
-(`datavector.differential_privacy`).
+"""Differentially private feature statistics of *guests*: hospitals that upload nothing but noisy sums.
 
-A guest sums features by class, without a second moment: those of the site and the other hospitals serve. The site says
-where its own images lie (`Frame`), since noise hides less of what is measured from there.
+A guest sends per-class patient counts and feature sums (see `datavector.differential_privacy`), but no second moment:
+it borrows that of the aggregator and the other hospitals. Features are first centred and scaled on the aggregator's
+reference set (`ClippingFrame`), so that clipping and noise destroy as little signal as possible.
 """
 
 from __future__ import annotations
@@ -15,51 +15,53 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.differential_privacy import STEPS, sum_with_noise
-from datavector.head.ridge import FeatureSums
+from datavector.differential_privacy import STEPS, noisy_clipped_sum
+from datavector.head.ridge import TINY, FeatureSums, class_means
 from datavector.merge.vector_set import DoubleArray
 
-MOST_DIRECTIONS = 24  # the first ones tell classes apart best, and each further one brings more noise
-# The parts of a patient's length that count the patient, and that have its features. Their squares add up to 1.
+MAX_GUEST_DIMENSIONS = 24  # The leading projection dimensions separate the classes best; each further one adds noise.
+# A patient's unit norm is split between its count and its features. The squares of the two weights sum to 1.
 COUNTED = 0.35
 TOLD = (1 - COUNTED**2) ** 0.5
 
 
 @dataclass(frozen=True, eq=False)
 class Frame:
-    """Where the site's images lie in the first directions of a network.
+    """The ball to which guests clip their features, fitted on the reference set in the leading projection dimensions.
 
     Attributes:
-        centre: between the means of the classes, shape (directions,).
-        length: the distance from there of half of the images. A guest's patients are cut to it.
+        centre: Mean of the class means, `(num_dimensions,)`.
+        length: Median distance of the reference features from the centre.
     """
 
     centre: DoubleArray
     length: float
 
     @classmethod
-    def find(cls, features: FloatArray, labels: NDArray[np.int64]) -> Frame | None:
-        """The frame of the site's images; None if they are all alike.
+    def find(cls, features: FloatArray, class_indices: NDArray[np.int64]) -> Frame | None:
+        """Fit the frame on the reference set. Return None if that is empty, or its median distance is 0 or not finite.
 
         Args:
-            features: in the directions of hospitals' sums: a row for each known label.
-            labels: its class.
+            features: Projected features, one row per known label.
+            class_indices: The class of each row.
         """
-        told = features[:, :MOST_DIRECTIONS].astype(np.float64)
-        means = [told[labels == label].mean(axis=0) for label in np.unique(labels)]
-        centre = np.mean(means, axis=0) if means else np.zeros(0)
-        length = float(np.median(np.linalg.norm(told - centre, axis=1))) if means else 0.0
-        return cls(centre, length) if 0 < length < np.inf else None
+        if not len(class_indices):
+            return None
+        leading = features[:, :MAX_GUEST_DIMENSIONS].astype(np.float64)
+        means = [leading[class_indices == class_index].mean(axis=0) for class_index in np.unique(class_indices)]
+        centre = np.mean(means, axis=0)
+        median_distance = float(np.median(np.linalg.norm(leading - centre, axis=1)))
+        return cls(centre, median_distance) if 0 < median_distance < np.inf else None
 
 
 @dataclass(frozen=True, eq=False)
 class GuestSums:
-    """The sums of one guest, in STEPS of a patient's length.
+    """The noisy statistics of one guest, as fixed-point integers. The field names are stored and sent on the wire.
 
     Attributes:
-        counts: int64, shape (classes,): patients of each class.
-        sums: int64, shape (classes, directions): their features in the frame.
-        noise: standard deviation of the noise in each number.
+        counts: Weighted number of patients per class, `(num_classes,)`.
+        sums: Weighted sum of their clipped features, `(num_classes, num_dimensions)`.
+        noise: Standard deviation of the noise in each value.
     """
 
     counts: NDArray[np.int64]
@@ -67,19 +69,26 @@ class GuestSums:
     noise: int
 
     def scaled(self, softmax_size: int) -> tuple[DoubleArray, DoubleArray, tuple[float, float]]:
-        """The patients of each class, the sums of their features in lengths of the frame, and the noise in both."""
-        unit = np.sqrt(len(self.counts) / softmax_size) / STEPS  # a patient's length is divided among its labels
-        noise = float(self.noise * unit / COUNTED), float(self.noise * unit / TOLD)
-        return self.counts * unit / COUNTED, self.sums * unit / TOLD, noise
+        """Undo the weights and the fixed-point scale.
+
+        Returns:
+            The number of patients per class, the feature sums in units of the clipping radius, and the standard
+            deviations of the noise in these two.
+        """
+        num_groups = len(self.counts) / softmax_size
+        unit = np.sqrt(num_groups) / STEPS  # A patient's norm is divided among the softmax groups.
+        count_noise_std = float(self.noise * unit / COUNTED)
+        sum_noise_std = float(self.noise * unit / TOLD)
+        return self.counts * unit / COUNTED, self.sums * unit / TOLD, (count_noise_std, sum_noise_std)
 
 
 @dataclass(frozen=True, eq=False)
 class Guests:
-    """The guests of a merged network.
+    """The statistics that guests have computed on one merged backbone.
 
     Attributes:
-        frame: the one in which they have summed; None if there was none yet.
-        sums: by hospital.
+        frame: The clipping frame that they used. None until one has been fitted.
+        sums: Each guest's statistics, by hospital name.
     """
 
     frame: Frame | None = None
@@ -88,77 +97,96 @@ class Guests:
 
 def sum_as_guest(
     features: FloatArray,
-    labels: NDArray[np.int64],
+    class_indices: NDArray[np.int64],
     patients: Sequence[str],
     frame: Frame,
-    classes: int,
+    num_classes: int,
     softmax_size: int,
-    distance: float,
+    mu: float,
 ) -> GuestSums:
-    """Sums features by class and patient, however many images a patient has.
+    """Compute per-class counts and feature sums with patient-level differential privacy.
 
     Args:
-        features: in the directions of the visit: a row for each known label.
-        labels, patients: the class and the patient of each row.
-        classes, softmax_size: the number of classes, and of those that compete for a label.
-        distance: the most that the sums may tell, as `sum_with_noise` takes it.
+        features: Projected features, one row per known label.
+        class_indices: The class of each row.
+        patients: The patient of each row.
+        softmax_size: Number of mutually exclusive classes in each softmax group.
+        mu: The privacy budget to spend, in Gaussian differential privacy.
     """
-    of_patient = defaultdict[str, list[int]](list)
-    for row, name in enumerate(patients):
-        of_patient[name].append(row)
+    num_dimensions = len(frame.centre)
+    num_groups = num_classes / softmax_size
+    rows_by_patient = defaultdict[str, list[int]](list)
+    for row, patient in enumerate(patients):
+        rows_by_patient[patient].append(row)
 
-    def patient(rows: list[int]) -> DoubleArray:
-        """The values of one patient by class, from its own images alone.
+    def patient_vector(rows: list[int]) -> DoubleArray:
+        """Compute a patient's contribution, of norm at most 1, from that patient's rows alone.
 
-        They count as one: for each label that they compete for the mean.
+        The rows of each softmax group are averaged, so a patient counts once, however many images they have.
         """
-        own, told = labels[rows], (features[rows, : len(frame.centre)] - frame.centre) / frame.length
-        told /= np.maximum(np.linalg.norm(told, axis=1, keepdims=True), 1)
-        share = 1 / np.bincount(own // softmax_size)[own // softmax_size] / np.sqrt(classes / softmax_size)
-        by_class = np.zeros((classes, 1 + len(frame.centre)))
-        np.add.at(by_class, own, share[:, None] * np.insert(TOLD * told, 0, COUNTED, axis=1))
+        clipped = (features[rows, :num_dimensions] - frame.centre) / frame.length
+        clipped /= np.maximum(np.linalg.norm(clipped, axis=1, keepdims=True), 1)
+        values = np.insert(TOLD * clipped, 0, COUNTED, axis=1)  # Column 0 is the count.
+        groups = class_indices[rows] // softmax_size
+        row_weights = 1 / np.bincount(groups)[groups] / np.sqrt(num_groups)
+        by_class = np.zeros((num_classes, 1 + num_dimensions))
+        np.add.at(by_class, class_indices[rows], row_weights[:, None] * values)
         return by_class.ravel()
 
-    summed, noise = sum_with_noise(map(patient, of_patient.values()), classes * (1 + len(frame.centre)), distance)
-    summed = summed.reshape(classes, -1)
-    return GuestSums(summed[:, 0], summed[:, 1:], noise)
+    patient_vectors = map(patient_vector, rows_by_patient.values())
+    total, noise_std = noisy_clipped_sum(patient_vectors, num_classes * (1 + num_dimensions), mu)
+    total = total.reshape(num_classes, -1)
+    return GuestSums(total[:, 0], total[:, 1:], noise_std)
 
 
 def weigh_guests(
-    guests: Guests, others: FeatureSums, softmax_size: int
+    guests: Guests, exact: FeatureSums, softmax_size: int
 ) -> tuple[dict[str, FeatureSums], dict[str, DoubleArray]]:
-    """The sums of guests like those of hospitals without noise, and the noise in each class's mean, by hospital.
+    """Apply `to_effective_statistics` to every guest.
 
     Args:
-        others: the sums of all places that are no guests.
+        exact: Pooled statistics of all participants that add no noise.
+
+    Returns:
+        By hospital name: the effective statistics, and the standard deviation of the noise in each class mean.
     """
-    assert guests.frame  # noqa: S101  else there are no sums
-    frame = guests.frame
-    weighed = {name: weigh_guest(sums, frame, others, softmax_size) for name, sums in guests.sums.items()}
-    return {name: sums for name, (sums, _) in weighed.items()}, {name: noise for name, (_, noise) in weighed.items()}
+    assert guests.frame  # noqa: S101  Without a frame, no guest has statistics.
+    statistics = {}
+    mean_noise_stds = {}
+    for hospital, guest in guests.sums.items():
+        statistics[hospital], mean_noise_stds[hospital] = weigh_guest(guest, guests.frame, exact, softmax_size)
+    return statistics, mean_noise_stds
 
 
 def weigh_guest(
-    guest: GuestSums, frame: Frame, others: FeatureSums, softmax_size: int
+    guest: GuestSums, frame: Frame, exact: FeatureSums, softmax_size: int
 ) -> tuple[FeatureSums, DoubleArray]:
-    """A guest's sums as those of fewer images without noise: so many as tell as much of their mean.
+    """Convert a guest's noisy statistics to noise-free ones with the same effective sample size.
 
-    The mean of n patients has the variance v/n in each direction, and with noise of a standard deviation s in their sum
-    v/n + s²/n². Without noise n²/(n + s²/v) patients would have that.
+    With a within-class variance v per dimension, the mean of n patients has variance v/n. Noise of standard deviation s
+    in their sum raises that to v/n + s²/n², which is the variance of a noise-free mean of n² / (n + s²/v) patients.
 
-    Classes that nobody else has are left out: of some nothing would be known but noise. In further directions, of which
-    the guest does not tell, it is taken to be like the others.
+    Classes that only guests have are dropped, because their statistics might be pure noise. The within-class covariance
+    is taken from `exact`, and so are the class means in the dimensions that the guest does not report.
+
+    Args:
+        exact: Pooled statistics of all participants that add no noise.
 
     Returns:
-        The sums, and the standard deviation of the noise in each class's mean: shape (classes,).
+        The statistics, and the standard deviation of the noise in each class mean, `(num_classes,)`.
     """
-    patients, features, (_, noise) = guest.scaled(softmax_size)
-    patients, noise, told = np.maximum(patients, 0) * (others.counts > 0), noise * frame.length, len(frame.centre)
-    means = others.sums / np.maximum(others.counts, 1)[:, None]
-    within = (others.second - (means.T * others.counts) @ means) / others.counts.sum()
-    variance = max(float(np.trace(within[:told, :told])) / told, 1e-30)
-    counts = patients**2 / np.maximum(patients + noise**2 / variance, 1e-30)
-    there = counts > 0
-    means[there, :told] = features[there] * frame.length / patients[there, None] + frame.centre
-    second = counts.sum() * within + (means.T * counts) @ means
-    return FeatureSums(counts, counts[:, None] * means, second), noise / np.maximum(patients, 1e-30)
+    num_dimensions = len(frame.centre)
+    num_patients, feature_sums, (_, noise_std) = guest.scaled(softmax_size)
+    num_patients = np.where(exact.counts > 0, np.maximum(num_patients, 0), 0.0)
+    noise_std *= frame.length
+
+    means = class_means(exact)
+    within_covariance = (exact.second - (means.T * exact.counts) @ means) / exact.counts.sum()
+    variance = max(float(np.trace(within_covariance[:num_dimensions, :num_dimensions])) / num_dimensions, TINY)
+    effective_counts = num_patients**2 / np.maximum(num_patients + noise_std**2 / variance, TINY)
+
+    present = effective_counts > 0
+    means[present, :num_dimensions] = feature_sums[present] * frame.length / num_patients[present, None] + frame.centre
+    second_moment = effective_counts.sum() * within_covariance + (means.T * effective_counts) @ means
+    statistics = FeatureSums(effective_counts, effective_counts[:, None] * means, second_moment)
+    return statistics, noise_std / np.maximum(num_patients, TINY)

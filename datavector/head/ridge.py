@@ -1,13 +1,13 @@
-"""The closed-form head: a linear classifier on a merged network's features, solved from sums over images.
+"""Closed-form ridge classifier on a merged backbone's features, solved from sufficient statistics.
 
-A place is a hospital or the site. Each place sums over its images: their number and features by class, and one second
-moment over all classes. The pooled sums determine the head, even if places hold different classes. The site sums all
-features of its images. Hospitals sum features in few directions, for privacy: if a second moment had as many directions
-as there are images, anybody could tell whether a picture was among them.
+Each *participant* (a hospital, or the aggregator with its reference set) computes per-class counts and feature sums,
+and one second moment over all classes. The pooled statistics determine the head, even if participants hold different
+classes. The aggregator can use all features of its own images. Hospitals first project theirs to a few dimensions: a
+second moment with as many dimensions as images would allow membership inference.
 
-The method is a ridge regression on the classes (Hoerl and Kennard, doi 10.1080/00401706.1970.10488634). Each class
-weighs the same, however many images it has: classes are taken to share one covariance around their means. The solution
-is drawn to a given head instead of to zero (targeted ridge regression, arXiv 1509.09169).
+The method is ridge regression on one-hot targets (Hoerl and Kennard, doi 10.1080/00401706.1970.10488634). All classes
+weigh the same, whatever their size, and are assumed to share one within-class covariance. The solution is shrunk
+towards a prior head instead of zero (targeted ridge regression, arXiv 1509.09169).
 """
 
 from __future__ import annotations
@@ -24,19 +24,23 @@ from datavector.evaluation.classification import capped
 from datavector.labels import known_labels
 from datavector.merge.vector_set import DoubleArray
 
-IMAGES_PER_DIRECTION = 8  # a place has at least so many; docs/privacy.md says what fewer would reveal
-MOST_OF_HEADS = 32  # directions of heads. So a hospital with 256 images always has enough for them
-MOST_DIRECTIONS = 100  # with more, large hospitals' models gained nothing
+IMAGES_PER_DIRECTION = 8  # Per projection dimension. docs/privacy.md shows what fewer would reveal.
+MAX_HEAD_DIMENSIONS = 32  # Limits the dimensions taken from heads, so that 256 images are always enough for them.
+MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
+RANK_TOLERANCE = 1e-6  # Singular values below this fraction of the largest count as zero.
+TINY = 1e-30  # Lower bound for values that must not be zero.
 
 
 @dataclass(frozen=True, eq=False)
 class FeatureSums:
-    """The sums of one place over its images' features h, which a network gives to its head. All values are finite.
+    """Sufficient statistics of the features h, the input of the head. All values are finite float64.
+
+    The field names are stored in files. Do not rename them.
 
     Attributes:
-        counts: float64, shape (classes,): images of each class.
-        sums: float64, shape (classes, features): sum of h over each class's images.
-        second: float64, shape (features, features): sum of h h^T over all the images that are counted; symmetric.
+        counts: Number of samples per class, `(num_classes,)`.
+        sums: Sum of h per class, `(num_classes, num_features)`.
+        second: Uncentred second moment: the sum of h hᵀ over all counted samples, `(num_features, num_features)`.
     """
 
     counts: DoubleArray
@@ -44,220 +48,290 @@ class FeatureSums:
     second: DoubleArray
 
     def __post_init__(self) -> None:
-        remedy = "sum the features again, with a matching version"
-        classes, features = self.sums.shape if self.sums.ndim == 2 else (-1, -1)
-        if self.counts.shape != (classes,) or self.second.shape != (features, features) or (self.counts < 0).any():
+        remedy = "compute the statistics again, with a matching version"
+        num_classes, num_features = self.sums.shape if self.sums.ndim == 2 else (-1, -1)
+        shapes_match = self.counts.shape == (num_classes,) and self.second.shape == (num_features, num_features)
+        if not shapes_match or (self.counts < 0).any():
             raise WrongLayout(
-                f"sums of features have shapes {self.counts.shape}, {self.sums.shape} and {self.second.shape}, "
-                "or a negative count",
+                f"feature statistics have inconsistent shapes ({self.counts.shape}, {self.sums.shape} and "
+                f"{self.second.shape}) or a negative count",
                 remedy=remedy,
             )
-        if not all(np.isfinite(each).all() for each in (self.counts, self.sums, self.second)):
-            raise ArtifactError("sums of features hold NaN or infinity", remedy=remedy)
+        if not all(np.isfinite(array).all() for array in (self.counts, self.sums, self.second)):
+            raise ArtifactError("feature statistics contain NaN or infinity", remedy=remedy)
 
 
-def sum_features(features: ArrayLike, labels: ArrayLike, classes: int) -> FeatureSums:
-    """Sums features by class. With several labels, an image counts for each that is known.
-
-    Args:
-        features: shape (images, features).
-        labels: as `datavector.labels.Labels`.
-    """
-    images, truth = known_labels(labels)
-    return sum_values(np.asarray(features)[images], truth, classes)
+# --- Statistics --------------------------------------------------------------------------------------------------
 
 
-def sum_values(features: ArrayLike, labels: NDArray[np.int64], classes: int) -> FeatureSums:
-    """Sums features by class. There is a row for each label."""
-    values = np.asarray(features, dtype=np.float64)
-    sums = np.zeros((classes, values.shape[1]))
-    np.add.at(sums, labels, values)
-    return FeatureSums(np.bincount(labels, minlength=classes).astype(np.float64), sums, values.T @ values)
-
-
-def weigh_sums(places: Sequence[FeatureSums], softmax_size: int) -> list[FeatureSums]:
-    """Scales the sums of places so that none weighs more than all the others, however many images it has.
-
-    Each group of rivals (`datavector.labels`) is weighed alone, as few places may know it.
-    """
-    if not places or len({each.sums.shape for each in places}) > 1:
-        raise DataVectorError("there are no sums of features, or of different models", remedy="pool those of one model")
-    images = np.array([each.counts.reshape(-1, softmax_size).sum(axis=1) for each in places])
-    weights = np.repeat(capped(images) / np.maximum(images, 1), softmax_size, axis=1)
-    return [_weighed(each, own) for each, own in zip(places, weights, strict=True)]
-
-
-def _weighed(place: FeatureSums, weights: DoubleArray) -> FeatureSums:
-    """The sums with a weight for each class. Means stay, and so does the covariance around them."""
-    means = place.sums / np.maximum(place.counts, 1)[:, None]
-    counts, images = weights * place.counts, max(place.counts.sum(), 1)
-    within = place.second - (means.T * place.counts) @ means
-    return FeatureSums(counts, counts[:, None] * means, counts.sum() / images * within + (means.T * counts) @ means)
-
-
-def add_sums(places: Sequence[FeatureSums]) -> FeatureSums:
-    """The sums of several places together."""
-    kinds = ("counts", "sums", "second")
-    return FeatureSums(*(np.asarray(sum(getattr(each, kind) for each in places)) for kind in kinds))
-
-
-def choose_directions(head: FloatArray, hospitals: Sequence[FloatArray], count: int, softmax_size: int) -> FloatArray:
-    """The directions in which hospitals sum features: those that tell classes apart.
-
-    The directions of the site's head come first, then the strongest that the hospitals' own heads add.
+def sum_features(features: ArrayLike, labels: ArrayLike, num_classes: int) -> FeatureSums:
+    """Compute the statistics of labelled images. A multi-label image counts once per known finding.
 
     Args:
-        head: float32, shape (classes, features).
-        hospitals: the weights of their own heads, of the same shape.
-        count: the largest number of directions.
-        softmax_size: as in `datavector.labels`.
+        features: `(num_images, num_features)`.
+        labels: Class indices `(num_images,)`, or 0 and 1 `(num_images, num_findings)`. `UNKNOWN` labels are skipped.
+    """
+    images, class_indices = known_labels(labels)
+    return sum_values(np.asarray(features)[images], class_indices, num_classes)
+
+
+def sum_values(features: ArrayLike, class_indices: NDArray[np.int64], num_classes: int) -> FeatureSums:
+    """Compute the statistics of feature rows that each belong to exactly one class."""
+    rows = np.asarray(features, dtype=np.float64)
+    counts = np.bincount(class_indices, minlength=num_classes).astype(np.float64)
+    sums = np.zeros((num_classes, rows.shape[1]))
+    np.add.at(sums, class_indices, rows)
+    return FeatureSums(counts, sums, rows.T @ rows)
+
+
+def class_means(statistics: FeatureSums) -> DoubleArray:
+    """Return the mean features of each class, `(num_classes, num_features)`. Counts below 1 are treated as 1."""
+    return statistics.sums / np.maximum(statistics.counts, 1)[:, None]
+
+
+def weigh_sums(participants: Sequence[FeatureSums], softmax_size: int) -> list[FeatureSums]:
+    """Scale the participants' statistics down so that none outweighs all the others together.
+
+    Each softmax group is weighted separately, because only a few participants may have labels for a finding.
+    """
+    if not participants or len({statistics.sums.shape for statistics in participants}) > 1:
+        raise DataVectorError(
+            "the feature statistics are missing, or from different models", remedy="pool the statistics of one model"
+        )
+    group_counts = np.array([statistics.counts.reshape(-1, softmax_size).sum(axis=1) for statistics in participants])
+    group_weights = capped(group_counts) / np.maximum(group_counts, 1)
+    class_weights = np.repeat(group_weights, softmax_size, axis=1)
+    return [_scale_counts(statistics, weights) for statistics, weights in zip(participants, class_weights, strict=True)]
+
+
+def _scale_counts(statistics: FeatureSums, class_weights: DoubleArray) -> FeatureSums:
+    """Multiply each class's count by its weight, preserving the class means and the within-class covariance."""
+    means = class_means(statistics)
+    within_scatter = statistics.second - (means.T * statistics.counts) @ means
+    counts = class_weights * statistics.counts
+    scatter_scale = counts.sum() / max(statistics.counts.sum(), 1)
+    second_moment = scatter_scale * within_scatter + (means.T * counts) @ means
+    return FeatureSums(counts, counts[:, None] * means, second_moment)
+
+
+def add_sums(participants: Sequence[FeatureSums]) -> FeatureSums:
+    """Add up the statistics of several participants."""
+    return FeatureSums(
+        counts=np.asarray(sum(statistics.counts for statistics in participants)),
+        sums=np.asarray(sum(statistics.sums for statistics in participants)),
+        second=np.asarray(sum(statistics.second for statistics in participants)),
+    )
+
+
+# --- Projection --------------------------------------------------------------------------------------------------
+
+
+def choose_directions(
+    head: FloatArray, hospital_heads: Sequence[FloatArray], max_dimensions: int, softmax_size: int
+) -> FloatArray:
+    """Choose a projection that preserves the directions in which the heads separate the classes.
+
+    The span of the aggregator's head comes first, then the principal directions that the hospitals' heads add to it.
+
+    Args:
+        head: Weight of the aggregator's head, `(num_classes, num_features)`.
+        hospital_heads: Weights of the hospitals' heads, of the same shape.
+        softmax_size: Number of mutually exclusive classes in each softmax group.
+
     Returns:
-        float32, shape (directions, features): orthonormal rows.
+        float32 `(num_dimensions, num_features)` with orthonormal rows.
     """
-    found = _orthonormal(_centred(head, softmax_size))
-    others = np.concatenate([_centred(each, softmax_size) for each in hospitals])
-    found = np.concatenate([found, _orthonormal(others - others @ found.T @ found)])
-    return found[:count].astype(FLOAT)
+    basis = _orthonormal_basis(_centre_groups(head, softmax_size))
+    hospital_rows = np.concatenate([_centre_groups(weight, softmax_size) for weight in hospital_heads])
+    residual = hospital_rows - hospital_rows @ basis.T @ basis
+    basis = np.concatenate([basis, _orthonormal_basis(residual)])
+    return basis[:max_dimensions].astype(FLOAT)
 
 
-def add_directions(directions: FloatArray, features: FloatArray, images: Sequence[int]) -> FloatArray:
-    """The directions, then those in which the site's images vary most beside them.
+def add_directions(projection: FloatArray, features: FloatArray, hospital_sizes: Sequence[int]) -> FloatArray:
+    """Append the principal components of the reference features that are orthogonal to `projection`.
 
-    They are so few that each hospital with enough images for the first ones has enough for all, and the site, too.
+    Their number is limited so that every hospital with enough images for `projection` also has enough for the result,
+    and so that the reference set has enough for the added dimensions.
 
     Args:
-        directions: as `choose_directions` returns them.
-        features: of the site's images, shape (images, features).
-        images: training images of each hospital.
+        projection: `(num_dimensions, num_features)` with orthonormal rows.
+        features: Of the reference set, `(num_images, num_features)`.
+        hospital_sizes: Number of training images of each hospital.
     """
-    able = (number // IMAGES_PER_DIRECTION for number in images)
-    most = min((count for count in able if count >= len(directions)), default=0)
-    most = min(most, len(directions) + len(features) // IMAGES_PER_DIRECTION, MOST_DIRECTIONS)
-    left = _centred(features, len(features))
-    found = _orthonormal(left - left @ directions.T @ directions)
-    return np.concatenate([directions, found[: max(most - len(directions), 0)]]).astype(FLOAT)
+    hospital_limits = [size // IMAGES_PER_DIRECTION for size in hospital_sizes]
+    hospital_limit = min((limit for limit in hospital_limits if limit >= len(projection)), default=0)
+    reference_limit = len(projection) + len(features) // IMAGES_PER_DIRECTION
+    num_dimensions = min(hospital_limit, reference_limit, MAX_PROJECTION_DIMENSIONS)
+    num_added = max(num_dimensions - len(projection), 0)
+
+    centred = _centre_groups(features, group_size=len(features))
+    components = _orthonormal_basis(centred - centred @ projection.T @ projection)
+    return np.concatenate([projection, components[:num_added]]).astype(FLOAT)
 
 
-def count_directions(images: Sequence[int], ways: int) -> int:
-    """The largest number of heads' directions for which half of the hospitals, and at least two, have images.
+def count_directions(hospital_sizes: Sequence[int], min_dimensions: int) -> int:
+    """Return the most dimensions from heads for which half of the hospitals, and at least two, have enough images.
 
     Args:
-        images: training images of each hospital.
-        ways: the fewest directions that can tell all rivals apart.
-    Returns:
-        0 if there would be fewer than `ways`.
+        hospital_sizes: Number of training images of each hospital.
+        min_dimensions: The fewest dimensions that can separate all classes. If the result would be lower, it is 0.
     """
-    able = sorted((number // IMAGES_PER_DIRECTION for number in images), reverse=True)
-    most = min(able[: max((len(able) + 1) // 2, 2)][-1], MOST_OF_HEADS)
-    return most if most >= ways else 0
+    limits = sorted((size // IMAGES_PER_DIRECTION for size in hospital_sizes), reverse=True)
+    num_required_hospitals = max((len(limits) + 1) // 2, 2)
+    num_dimensions = min(*limits[:num_required_hospitals], MAX_HEAD_DIMENSIONS)
+    return num_dimensions if num_dimensions >= min_dimensions else 0
 
 
-def _centred(weight: FloatArray, softmax_size: int) -> DoubleArray:
-    """The part of a head that tells rivals apart: adding one vector to all their rows changes no answer."""
-    groups = weight.astype(np.float64).reshape(-1, softmax_size, weight.shape[1])
-    centred: DoubleArray = (groups - groups.mean(axis=1, keepdims=True)).reshape(weight.shape)
+def _centre_groups(rows: FloatArray, group_size: int) -> DoubleArray:
+    """Subtract the mean from each group of consecutive rows. For a head's softmax groups, predictions do not change."""
+    groups = rows.astype(np.float64).reshape(-1, group_size, rows.shape[1])
+    centred: DoubleArray = (groups - groups.mean(axis=1, keepdims=True)).reshape(rows.shape)
     return centred
 
 
-def _orthonormal(rows: DoubleArray) -> DoubleArray:
-    """An orthonormal basis of what the rows span, the strongest direction first."""
-    _, strengths, directions = np.linalg.svd(rows, full_matrices=False)
-    kept: DoubleArray = directions[strengths > 1e-6 * max(strengths.max(initial=0.0), 1e-30)]
-    return kept
+def _orthonormal_basis(rows: DoubleArray) -> DoubleArray:
+    """Return an orthonormal basis of the row space, ordered by decreasing singular value."""
+    _, singular_values, right_vectors = np.linalg.svd(rows, full_matrices=False)
+    threshold = RANK_TOLERANCE * max(singular_values.max(initial=0.0), TINY)
+    basis: DoubleArray = right_vectors[singular_values > threshold]
+    return basis
 
 
-def solvable(given: FeatureSums, softmax_size: int) -> bool:
-    """True if there are images of two rivals, so that there is anything to tell apart."""
-    return bool((given.counts > 0).reshape(-1, softmax_size).sum(axis=1).max() >= 2)
+# --- Solver ------------------------------------------------------------------------------------------------------
 
 
-def solve_heads(
-    given: FeatureSums, weight: FloatArray, bias: FloatArray, softmax_size: int, *, strength: float, kept: float = 0.0
+def solvable(statistics: FeatureSums, softmax_size: int) -> bool:
+    """Return whether some softmax group has samples of at least two classes."""
+    classes_per_group = (statistics.counts > 0).reshape(-1, softmax_size).sum(axis=1)
+    return bool(classes_per_group.max() >= 2)
+
+
+def solve_head_by_group(
+    statistics: FeatureSums,
+    prior_weight: FloatArray,
+    prior_bias: FloatArray,
+    softmax_size: int,
+    *,
+    penalty: float,
+    prior_bias_fraction: float = 0.0,
 ) -> tuple[FloatArray, FloatArray]:
-    """`solve_head` for each group of rivals, as if it were a model of its own.
+    """Apply `solve_ridge_head` to each softmax group separately, and return the whole weight and bias.
 
-    All groups share one covariance around their classes' means. A group with images of fewer than two classes keeps the
-    other head's answers.
+    All groups share one within-class covariance. A group with samples of fewer than two classes keeps the prior's rows.
     """
-    counts = given.counts[:, None]
-    means = given.sums / np.maximum(counts, 1)
-    within = (given.second - means.T @ (counts * means)) / max(counts.sum(), 1)
-    weight, bias = weight.copy(), bias.copy()
-    for first in range(0, len(counts), softmax_size):
-        own = slice(first, first + softmax_size)
-        second = counts[own].sum() * within + means[own].T @ (counts[own] * means[own])
-        sums = FeatureSums(given.counts[own], given.sums[own], second)
-        if solvable(sums, softmax_size):
-            weight[own], bias[own] = solve_head(sums, weight[own], bias[own], strength=strength, kept=kept)
+    counts = statistics.counts[:, None]
+    means = class_means(statistics)
+    within_covariance = (statistics.second - means.T @ (counts * means)) / max(counts.sum(), 1)
+    weight = prior_weight.copy()
+    bias = prior_bias.copy()
+    for start in range(0, len(counts), softmax_size):
+        group = slice(start, start + softmax_size)
+        second_moment = counts[group].sum() * within_covariance + means[group].T @ (counts[group] * means[group])
+        group_statistics = FeatureSums(statistics.counts[group], statistics.sums[group], second_moment)
+        if solvable(group_statistics, softmax_size):
+            weight[group], bias[group] = solve_head(
+                group_statistics, weight[group], bias[group], strength=penalty, kept=prior_bias_fraction
+            )
     return weight, bias
 
 
 def solve_head(
-    given: FeatureSums, weight: FloatArray, bias: FloatArray, *, strength: float, kept: float = 0.0
+    statistics: FeatureSums, prior_weight: FloatArray, prior_bias: FloatArray, *, strength: float, kept: float = 0.0
 ) -> tuple[FloatArray, FloatArray]:
-    """The head that the sums determine, starting from another one.
+    """Fit a class-balanced ridge classifier from pooled feature statistics, shrunk towards a prior head.
 
-    A class without images keeps the other head's answers relative to the other classes', scaled to the new ones.
+    Let C be the covariance of the features, and B their cross-covariance with the one-hot labels, both with all K
+    observed classes weighted equally. With the rescaled prior W0, the ridge solution is
+
+        W = W0 + (B - W0 C) (C + lambda I)⁻¹.
+
+    W is then rescaled by least squares to logit targets of K - 1 for the true class and -1 for the others. This makes
+    the probabilities roughly calibrated where classes are hard to separate. A class without samples keeps the prior's
+    logits relative to the other classes, at the scale of the new ones.
 
     Args:
-        given: the sums of all places together.
-        weight: of the other head, shape (classes, features).
-        bias: of the other head, shape (classes,).
-        strength: how strongly the result is drawn to the other head: in units of the features' mean variance.
-        kept: share of the other head's answers that stays at the centre of the features, between the classes' means.
-            With 0, all classes are equally likely there.
+        statistics: Pooled over all participants.
+        prior_weight: `(num_classes, num_features)`.
+        prior_bias: `(num_classes,)`.
+        strength: lambda, in units of the mean feature variance.
+        kept: Fraction of the prior's logits at the centroid (the mean of the class means) that is retained in the new
+            bias. With 0, all observed classes are equally likely at the centroid.
+
     Returns:
-        float32: weight, shape (classes, features), and bias, shape (classes,). If n classes have images, their logits
-        are fitted by least squares to n - 1 for an image's own class and -1 for the others. Probabilities are then
-        about right where classes are hard to tell apart.
+        float32 weight `(num_classes, num_features)` and bias `(num_classes,)`.
     """
-    if not solvable(given, len(given.counts)):
-        known = f"{np.count_nonzero(given.counts)} of {len(given.counts)} classes"
-        raise DataVectorError(f"features came of {known}, and a head needs two", remedy="sum images of more classes")
-    if weight.shape != given.sums.shape or bias.shape != given.counts.shape:
-        raise WrongLayout(
-            f"the head has shapes {weight.shape} and {bias.shape}, the features' sums {given.sums.shape}",
-            remedy="solve with the features of the same model",
+    if not solvable(statistics, len(statistics.counts)):
+        raise DataVectorError(
+            f"the feature statistics cover {np.count_nonzero(statistics.counts)} of {len(statistics.counts)} classes, "
+            "and a head needs at least two",
+            remedy="include images of more classes",
         )
-    present = given.counts > 0
-    counts = given.counts[present]
-    classes, features = len(counts), given.sums.shape[1]
-    means = given.sums[present] / counts[:, None]
-    centre = means.mean(axis=0)
-    offsets = means - centre  # they sum to zero, and so do the logits of the classes with images
-    within = (given.second - means.T @ (counts[:, None] * means)) / counts.sum()
-    # Features that hardly vary leave rounding errors; with as much on the diagonal no variance is below them.
-    rounding = np.finfo(np.float64).eps * np.trace(given.second) / counts.sum()
-    covariance = within + offsets.T @ offsets / classes + rounding * np.eye(features)
-    cross = offsets / classes  # covariance of the classes, as 0 and 1, and the features
+    if prior_weight.shape != statistics.sums.shape or prior_bias.shape != statistics.counts.shape:
+        raise WrongLayout(
+            f"the head has shapes {prior_weight.shape} and {prior_bias.shape}, "
+            f"but the feature sums have shape {statistics.sums.shape}",
+            remedy="use the feature statistics of the same model",
+        )
+    observed = statistics.counts > 0
+    num_observed = int(observed.sum())
+    num_features = statistics.sums.shape[1]
+    centroid, covariance, cross_covariance = _balanced_moments(statistics, observed)
 
-    # The classes with images: a ridge regression on what the other head's answers miss.
-    other = weight - weight[present].mean(axis=0, dtype=np.float64)
-    target = max(_fit(other[present], cross, covariance), 0.0) * other[present]  # 0 where it is mostly wrong
-    shrinkage = strength * (np.trace(covariance) / features or 1.0)
-    missed = cross - target @ covariance
-    solved = target + np.linalg.solve(covariance + shrinkage * np.eye(features), missed.T).T
-    solved *= classes * _fit(solved, cross, covariance)  # shrinkage had made its answers too small
+    # Observed classes: ridge regression on the residual of the prior. A prior that is mostly wrong is scaled to 0.
+    centred_prior = prior_weight - prior_weight[observed].mean(axis=0, dtype=np.float64)
+    prior_scale = max(_least_squares_scale(centred_prior[observed], cross_covariance, covariance), 0.0)
+    ridge_target = prior_scale * centred_prior[observed]
+    ridge_lambda = strength * (np.trace(covariance) / num_features or 1.0)
+    residual = cross_covariance - ridge_target @ covariance
+    solution = ridge_target + np.linalg.solve(covariance + ridge_lambda * np.eye(num_features), residual.T).T
+    solution *= num_observed * _least_squares_scale(solution, cross_covariance, covariance)  # Also undoes shrinkage.
 
-    # Those without keep the other head's rows, at the size of the solved ones.
-    before, after = _spread(other[present], covariance), _spread(solved, covariance)
-    size = np.sqrt(after / before) if before > 0 else 1.0
-    answers = weight @ centre + bias
-    all_weights = size * other
-    all_weights[present] = solved
-    at_centre = np.where(present, kept, 1.0) * size * (answers - answers[present].mean())
-    found = all_weights.astype(FLOAT), (at_centre - all_weights @ centre).astype(FLOAT)
-    if not all(np.isfinite(each).all() for each in found):
-        raise ArtifactError("the closed-form head is not finite", remedy="check the images that were summed")
-    return found
+    # Unobserved classes: the prior's rows, at the scale of the solution.
+    prior_variance = _logit_variance(centred_prior[observed], covariance)
+    solution_variance = _logit_variance(solution, covariance)
+    scale = np.sqrt(solution_variance / prior_variance) if prior_variance > 0 else 1.0
+    full_weight = scale * centred_prior
+    full_weight[observed] = solution
 
-
-def _fit(weight: DoubleArray, cross: DoubleArray, covariance: DoubleArray) -> float:
-    """The factor with which the weight's answers fit the classes best, by least squares; 0 if they never vary."""
-    spread = _spread(weight, covariance)
-    return float(np.sum(weight * cross) / spread) if spread > 0 else 0.0
+    # The bias follows from the logits that are wanted at the centroid.
+    prior_logits = prior_weight @ centroid + prior_bias
+    centroid_logits = np.where(observed, kept, 1.0) * scale * (prior_logits - prior_logits[observed].mean())
+    weight = full_weight.astype(FLOAT)
+    bias = (centroid_logits - full_weight @ centroid).astype(FLOAT)
+    if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
+        raise ArtifactError("the closed-form head is not finite", remedy="check the images behind the statistics")
+    return weight, bias
 
 
-def _spread(weight: DoubleArray, covariance: DoubleArray) -> float:
-    """The sum of the variances of the weight's answers."""
+def _balanced_moments(
+    statistics: FeatureSums, observed: NDArray[np.bool_]
+) -> tuple[DoubleArray, DoubleArray, DoubleArray]:
+    """Compute the moments of the features as if all observed classes were equally frequent.
+
+    Returns:
+        The mean `(num_features,)`, the covariance `(num_features, num_features)`, and the cross-covariance with the
+        one-hot labels `(num_observed, num_features)`.
+    """
+    counts = statistics.counts[observed]
+    num_observed = len(counts)
+    means = statistics.sums[observed] / counts[:, None]
+    centroid = means.mean(axis=0)
+    centred_means = means - centroid  # They sum to zero, and so do the fitted logits.
+    within_covariance = (statistics.second - means.T @ (counts[:, None] * means)) / counts.sum()
+    between_covariance = centred_means.T @ centred_means / num_observed
+    # Cancellation leaves rounding errors of this size. Adding it keeps the variance of constant features positive.
+    jitter = np.finfo(np.float64).eps * np.trace(statistics.second) / counts.sum()
+    covariance = within_covariance + between_covariance + jitter * np.eye(len(centroid))
+    return centroid, covariance, centred_means / num_observed
+
+
+def _least_squares_scale(weight: DoubleArray, cross_covariance: DoubleArray, covariance: DoubleArray) -> float:
+    """Return the factor with which the weight's logits best fit the one-hot labels, or 0 if they are constant."""
+    variance = _logit_variance(weight, covariance)
+    return float(np.sum(weight * cross_covariance) / variance) if variance > 0 else 0.0
+
+
+def _logit_variance(weight: DoubleArray, covariance: DoubleArray) -> float:
+    """Return the variance of the logits, summed over classes: trace(W C Wᵀ)."""
     return float(np.sum((weight @ covariance) * weight))

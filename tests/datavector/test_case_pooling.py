@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from datavector.backbones.factory import soft_maximum
-from datavector.case_pooling import SHARPNESS, decisive, join_logits, shares, without
+from datavector.case_pooling import SHARPNESS, decisive, join_logits, pool_without_images, shares
 
 SIZES = (1, 3, 2)
 
@@ -54,5 +54,7 @@ def test_the_shares_of_a_case_add_up_to_one() -> None:
 
 def test_a_case_can_be_judged_without_some_of_its_pictures() -> None:
     logits, left_out = draw(3), np.array([False, True, False, False, True, False])
-    found = without(join_logits(logits, (6,), several=False)[0], shares(logits, (6,), several=False), left_out)
+    found = pool_without_images(
+        join_logits(logits, (6,), several=False)[0], shares(logits, (6,), several=False), left_out
+    )
     np.testing.assert_allclose(found, join_logits(logits[~left_out], (4,), several=False)[0], rtol=1e-4)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from bench.guarantee import attack
-from datavector.differential_privacy import STEPS, auroc_at, distance_of, draw_noise, epsilon_at, sum_with_noise
+from datavector.differential_privacy import STEPS, auroc_at, distance_of, draw_noise, epsilon_at, noisy_clipped_sum
 
 DRAWS = 1000
 
@@ -44,8 +44,8 @@ def test_the_figures_agree_with_each_other_and_with_their_definitions():
 def test_no_patient_changes_the_sums_by_more_than_its_length(values, monkeypatch):
     monkeypatch.setattr("datavector.differential_privacy.draw_noise", lambda _: 0)
     others = [np.array([0.5, -0.25]), np.array([0.0, 1.0])]
-    without, _ = sum_with_noise(others, 2, 1.0)
-    having, _ = sum_with_noise([*others, np.array(values, dtype=float)], 2, 1.0)
+    without, _ = noisy_clipped_sum(others, 2, 1.0)
+    having, _ = noisy_clipped_sum([*others, np.array(values, dtype=float)], 2, 1.0)
     assert without.tolist() == [STEPS / 2, 3 * STEPS / 4]
     assert sum((having - without).tolist()[place] ** 2 for place in (0, 1)) <= STEPS**2
 

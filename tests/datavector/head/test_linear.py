@@ -61,7 +61,7 @@ def test_a_layer_from_sums_of_cases_finds_the_pictures_that_decide(classes: Clas
 def test_a_layer_comes_back_as_it_was() -> None:
     random = np.random.default_rng(0)
     layer = random.normal(size=(3, 5)).astype(np.float32), random.normal(size=3).astype(np.float32)
-    for one, other in zip(Layer.from_network(*layer, DIAGNOSES).for_network(), layer, strict=True):
+    for one, other in zip(Layer.from_network(*layer, DIAGNOSES).to_network(), layer, strict=True):
         np.testing.assert_array_equal(one, other)
 
 

@@ -87,7 +87,7 @@ def test_sums_that_do_not_belong_together_are_refused():
     with pytest.raises(ArtifactError, match="NaN or infinity"):
         FeatureSums(good.counts, good.sums * np.nan, good.second)
     for places in ([], [good, sum_features(np.ones((3, 5)), [0, 1, 2], CLASSES)]):
-        with pytest.raises(DataVectorError, match="no sums of features, or of different models"):
+        with pytest.raises(DataVectorError, match="missing, or from different models"):
             pool(places)
 
 
@@ -244,7 +244,7 @@ def test_a_class_that_nobody_gave_is_answered_as_by_the_other_head(rows):
 def test_images_of_one_class_alone_make_no_head():
     given = sums_of(*hospital(1, classes=(2,)))
     assert not solvable(given, len(given.counts))
-    with pytest.raises(DataVectorError, match="of 1 of 3 classes"):
+    with pytest.raises(DataVectorError, match="cover 1 of 3 classes"):
         solve(given)
 
 
