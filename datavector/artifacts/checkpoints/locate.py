@@ -1,0 +1,79 @@
+"""Resolve the path that a user gave to the files of a checkpoint."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from datavector.errors import ArtifactError
+from datavector.utils.console import format_list
+
+INDEX_SUFFIX = ".index.json"
+CHECKPOINT_SUFFIXES = (".safetensors", ".pth", ".pt", ".bin", ".ckpt", ".pth.tar")
+# What `save_pretrained` writes, in transformers' order of preference.
+STANDARD_FILES = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+)
+TRAINING_STATE_FILES = ("training_args", "optimizer", "scheduler", "scaler", "rng_state")
+ACCEPTED_PATHS = "give a .safetensors or PyTorch file, the index of a sharded checkpoint, or a save_pretrained folder"
+
+
+def split_key(source: str | Path) -> tuple[Path, str]:
+    """Split `FILE#KEY` into the path and the key. The key is "" if there is none, or if `#` is part of a file name."""
+    path = Path(source)
+    name, _, key = path.name.rpartition("#")
+    if not name or path.exists():
+        return path, ""
+    return path.with_name(name), key
+
+
+def find_checkpoint_file(path: Path) -> Path:
+    """Return the checkpoint file or shard index in a folder, or `path` itself if it is a file."""
+    if path.is_file():
+        return path
+    if not path.is_dir():
+        problem = "is not a regular file" if path.exists() else "does not exist"
+        raise ArtifactError(f"{path} {problem}", remedy=ACCEPTED_PATHS)
+    for name in STANDARD_FILES:
+        if (path / name).is_file():
+            return path / name
+    if (path / "adapter_config.json").is_file():
+        raise ArtifactError(
+            f"{path} contains a PEFT adapter, not the weights of a model",
+            remedy="save the full model with model.merge_and_unload().save_pretrained(FOLDER)",
+        )
+    names = sorted(file.name for file in path.iterdir() if not file.name.startswith((".", *TRAINING_STATE_FILES)))
+    indexes = [name for name in names if name.endswith(INDEX_SUFFIX)]
+    candidates = indexes or [name for name in names if name.endswith(CHECKPOINT_SUFFIXES)]
+    if not candidates:
+        raise ArtifactError(
+            f"{path} has no model.safetensors or other checkpoint file", remedy="give the weights file itself"
+        )
+    if len(candidates) > 1:
+        raise ArtifactError(
+            f"{path} has several checkpoint files and no shard index: {format_list(candidates)}",
+            remedy="give one of the files",
+        )
+    return path / candidates[0]
+
+
+def read_shard_index(index: Path) -> dict[str, Path]:
+    """Return the shard file of each tensor, by the tensor's name. All shards must exist."""
+    try:
+        weight_map = json.loads(index.read_bytes())["weight_map"]
+        shards = {name: index.with_name(shard) for name, shard in weight_map.items()}
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ArtifactError(
+            f"{index} is not a shard index: it needs a weight_map that names files in the same folder",
+            remedy=ACCEPTED_PATHS,
+        ) from error
+    missing = sorted(shard.name for shard in set(shards.values()) if not shard.is_file())
+    if missing:
+        raise ArtifactError(
+            f"{index} lists shards that are missing: {format_list(missing)}",
+            remedy=f"download or copy them into {index.parent}",
+        )
+    return shards

@@ -1,0 +1,83 @@
+"""Find the model's weights in an unpickled training checkpoint, beside optimiser state and hyperparameters."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from datavector.artifacts.checkpoints.unpickler import PickledTensor, Placeholder
+
+# Keys under which training frameworks store the weights, in order of preference. The EMA copy comes last.
+STATE_DICT_KEYS = (
+    "state_dict", "model_state_dict", "model", "model_state", "module", "net", "network", "teacher",
+    "state_dict_ema", "model_ema", "ema",
+)  # fmt: skip
+TRAINING_STATE_KEY = re.compile(
+    r"(^|_)(opt|optim|optimi[sz]ers?|schedulers?|scaler|rng|callbacks|loops|hyper_parameters|hparams|args)(_|$)"
+)
+
+# A tensor, or the placeholder of one that cannot be read: sparse, quantised, distributed or on the meta device.
+Leaf = PickledTensor | Placeholder
+
+
+def select_state_dict(content: Any) -> tuple[str, list[str]]:
+    """Return the dotted key of the model's weights ("" for the whole file), and the keys of other sets of weights."""
+    prefix = ""
+    other_keys: list[str] = []
+    while True:
+        nested = [key for key, value in _children(content).items() if not _is_leaf(value) and flatten(value, key)]
+        preferred = next((key for key in STATE_DICT_KEYS if key in nested), None)
+        if preferred is None or _is_module(content):
+            return prefix.removesuffix("."), other_keys
+        other_keys += [prefix + key for key in nested if key != preferred]
+        content = _children(content)[preferred]
+        prefix += f"{preferred}."
+
+
+def flatten(content: Any, key: str = "") -> dict[str, Leaf]:
+    """Return all tensors in nested mappings and pickled modules by their dotted names, which begin with `key`."""
+    return dict(_walk(content, key, parents=()))
+
+
+def _walk(content: Any, name: str, parents: tuple[int, ...]) -> Iterator[tuple[str, Leaf]]:
+    if _is_leaf(content):
+        if name:
+            yield name, content
+    elif id(content) not in parents:  # configuration objects can be cyclic
+        for key, value in _children(content).items():
+            yield from _walk(value, f"{name}.{key}" if name else key, (*parents, id(content)))
+
+
+def _children(content: Any) -> dict[str, Any]:
+    """Return the named entries of a mapping or a pickled module, without training state."""
+    if _is_module(content):
+        return _module_children(content.state)
+    entries = content.entries if isinstance(content, Placeholder) else content
+    if not isinstance(entries, dict):
+        return {}
+    return {
+        key: value
+        for key, value in entries.items()
+        if isinstance(key, str) and (_is_leaf(value) or not TRAINING_STATE_KEY.search(key))
+    }
+
+
+def _module_children(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what `nn.Module.state_dict` would visit, given the module's attributes."""
+    children = {**attributes["_parameters"], **attributes["_buffers"], **attributes["_modules"]}
+    non_persistent = attributes.get("_non_persistent_buffers_set", ())
+    if isinstance(non_persistent, Placeholder):  # pickle protocol 2 writes a set as the call set([...])
+        non_persistent = non_persistent.args[0] if non_persistent.args else ()
+    return {name: child for name, child in children.items() if name not in non_persistent}
+
+
+def _is_module(content: Any) -> bool:
+    """Return True for an `nn.Module` that was pickled whole, by `torch.save(model)`."""
+    return isinstance(content, Placeholder) and isinstance(content.state, dict) and "_modules" in content.state
+
+
+def _is_leaf(content: Any) -> bool:
+    if isinstance(content, Placeholder):
+        return content.global_name.startswith("torch._utils._rebuild")
+    return isinstance(content, PickledTensor)

@@ -1,0 +1,213 @@
+"""The checkpoint loader reads what torch and safetensors write, and never executes code."""
+
+import argparse
+import collections
+import io
+import json
+import pickle
+import struct
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch import nn
+
+from datavector.artifacts.checkpoints import load_checkpoint
+from datavector.artifacts.checkpoints.torch_tensors import to_torch
+from datavector.errors import ArtifactError
+
+SAVE_OPTIONS = {
+    "zip": {},
+    "zip, protocol 4": {"pickle_protocol": 4},
+    "stream": {"_use_new_zipfile_serialization": False},
+}
+in_every_format = pytest.mark.parametrize("options", SAVE_OPTIONS.values(), ids=SAVE_OPTIONS)
+STATE = {"conv.weight": torch.arange(6.0).reshape(2, 3), "conv.bias": torch.ones(2)}
+
+
+class AttributeDict(dict):
+    """Like Lightning's class for hyperparameters."""
+
+
+class CreatesFile:
+    """Unpickling this object with a plain unpickler creates a file."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def __reduce__(self):
+        return Path.touch, (self.path,)
+
+
+def assert_loads(source, expected):
+    loaded = {name: to_torch(tensor) for name, tensor in load_checkpoint(source).tensors.items()}
+    torch.testing.assert_close(loaded, dict(expected), rtol=0, atol=0)
+
+
+@in_every_format
+def test_every_dtype_and_memory_layout_is_read_as_it_was_saved(tmp_path, options):
+    values = torch.arange(120.0).reshape(2, 3, 4, 5)
+    dtypes = (torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int8, torch.uint8, torch.bool)
+    state = {str(dtype): values.to(dtype) for dtype in dtypes} | {
+        "channels_last": values.to(torch.bfloat16, memory_format=torch.channels_last),
+        "transposed": values.transpose(0, 3),
+        "view": values[1, 1:],
+        "strided": values[:, ::2, 1],
+        "expanded": torch.ones(1).expand(4),
+        "scalar": torch.tensor(3.0),
+        "empty": torch.zeros(0, 3),
+        "parameter": nn.Parameter(values),
+    }
+    torch.save(state, tmp_path / "w.pth", **options)
+    assert_loads(tmp_path / "w.pth", state)
+    for name in ("channels_last", "transposed", "view", "torch.float16"):
+        part = np.empty(17, np.float32)
+        load_checkpoint(tmp_path / "w.pth").tensors[name].read_slice(part, 9)
+        assert part.tolist() == state[name].flatten()[9:26].tolist()
+
+
+def test_the_tar_format_of_the_first_pytorch_is_read_as_torch_reads_it(tmp_path):
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, value):
+            return "7" if isinstance(value, torch.Tensor) else None
+
+    def pickled(*values):
+        return b"".join(pickle.dumps(value, 2) for value in values)
+
+    content = io.BytesIO()
+    Pickler(content, 2).dump(collections.OrderedDict(weight=torch.ones(1)))
+    data = struct.pack("<q7f", 7, *range(7))
+    members = {
+        "storages": pickled(1, (5, "cpu", torch.FloatStorage)) + data + pickled([]),
+        "tensors": pickled(1, (7, 5, None)) + struct.pack("<i4x5q", 2, 2, 3, 3, 1, 1),
+        "pickle": content.getvalue(),
+    }
+    with tarfile.open(tmp_path / "w.pth", "w", format=tarfile.PAX_FORMAT) as archive:
+        for name, member in members.items():
+            header = tarfile.TarInfo(name)
+            header.size = len(member)
+            archive.addfile(header, io.BytesIO(member))
+    expected = torch.load(tmp_path / "w.pth", weights_only=False)
+    assert expected["weight"].tolist() == [[1, 2, 3], [4, 5, 6]]
+    assert_loads(tmp_path / "w.pth", expected)
+
+
+@in_every_format
+def test_training_state_and_pickled_objects_beside_the_weights_are_skipped(tmp_path, options):
+    cyclic = AttributeDict(path=Path("data"), classes={"a", "b"})
+    cyclic["parent"] = cyclic
+    checkpoint = {
+        "args": argparse.Namespace(lr=0.1),
+        "config": cyclic,
+        "history": collections.defaultdict(list, loss=collections.deque([np.float64(0.5)])),
+        "class_counts": np.arange(3),
+        "best": torch.tensor(0.9),
+        "optimizer": {"state": {"conv.weight": {"exp_avg": torch.ones(2)}}},
+        "state_dict": STATE,
+    }
+    torch.save(checkpoint, tmp_path / "last.ckpt", **options)
+    assert_loads(tmp_path / "last.ckpt", STATE)
+    assert load_checkpoint(tmp_path / "last.ckpt").notes == ()
+
+
+@in_every_format
+def test_loading_never_executes_code(tmp_path, options):
+    marker = tmp_path / "marker"
+    torch.save({"state_dict": STATE, "callback": CreatesFile(marker)}, tmp_path / "w.pth", **options)
+    assert_loads(tmp_path / "w.pth", STATE)
+    torch.save(CreatesFile(marker), tmp_path / "only.pth", **options)
+    (tmp_path / "plain.pth").write_bytes(pickle.dumps(CreatesFile(marker)))
+    for name in ("only.pth", "plain.pth"):
+        with pytest.raises(ArtifactError):
+            load_checkpoint(tmp_path / name)
+    assert not marker.exists()
+
+    pickle.loads((tmp_path / "plain.pth").read_bytes())  # the control
+    assert marker.exists()
+
+
+@in_every_format
+def test_a_module_that_was_pickled_whole_gives_its_state_dict(tmp_path, options):
+    network = nn.Sequential(collections.OrderedDict(model=nn.Conv2d(1, 2, 3, bias=False), norm=nn.BatchNorm2d(2)))
+    network.register_buffer("cache", torch.ones(2), persistent=False)
+    torch.save({"model": network}, tmp_path / "w.pt", **options)
+    assert_loads(tmp_path / "w.pt", network.state_dict())
+
+
+def test_the_ema_weights_are_mentioned_and_can_be_selected(tmp_path):
+    ema = {name: tensor + 1 for name, tensor in STATE.items()}
+    file = tmp_path / "run#1.pth"
+    torch.save({"state_dict_ema": ema, "state_dict": STATE}, file)
+    assert_loads(file, STATE)
+    assert f"{file}#state_dict_ema" in load_checkpoint(file).notes[0]
+    assert_loads(f"{file}#state_dict_ema", ema)
+    with pytest.raises(ArtifactError, match="state_dict_ema, state_dict"):
+        load_checkpoint(f"{file}#ema")
+
+
+@pytest.mark.parametrize(("stem", "suffix"), [("model", "safetensors"), ("pytorch_model", "bin"), ("other", "bin")])
+def test_folders_and_shards(tmp_path, stem, suffix):
+    save = save_file if suffix == "safetensors" else torch.save
+    torch.save(argparse.Namespace(), tmp_path / "training_args.bin")
+    save(STATE, tmp_path / f"{stem}.{suffix}")
+    assert_loads(tmp_path, STATE)
+
+    (tmp_path / f"{stem}.{suffix}").unlink()
+    shards = {name: f"{stem}-0000{number}-of-00002.{suffix}" for number, name in enumerate(STATE, 1)}
+    for name, shard in shards.items():
+        save({name: STATE[name]}, tmp_path / shard)
+    with pytest.raises(ArtifactError, match="no shard index"):
+        load_checkpoint(tmp_path)
+    index = tmp_path / f"{stem}.{suffix}.index.json"
+    index.write_text(json.dumps({"weight_map": shards}))
+    assert_loads(tmp_path, STATE)
+    assert_loads(index, STATE)
+
+    (tmp_path / shards["conv.bias"]).unlink()
+    with pytest.raises(ArtifactError, match=f"missing: {shards['conv.bias']}"):
+        load_checkpoint(tmp_path)
+
+
+def test_the_content_decides_the_format(tmp_path):
+    save_file(STATE, tmp_path / "w.pth")
+    torch.save(STATE, tmp_path / "w.safetensors")
+    assert_loads(tmp_path / "w.pth", STATE)
+    assert_loads(tmp_path / "w.safetensors", STATE)
+
+
+@in_every_format
+def test_a_truncated_file_is_refused_with_its_path(tmp_path, options):
+    file = tmp_path / "w.pth"
+    torch.save(STATE, file, **options)
+    content = file.read_bytes()
+    for length in [*range(0, len(content), 37), len(content) - 1]:
+        file.write_bytes(content[:length])
+        with pytest.raises(ArtifactError) as error:
+            load_checkpoint(file)
+        assert str(file) in error.value.message
+
+
+@pytest.mark.parametrize("tensor", [torch.ones(2).to_sparse(), torch.ones(2, device="meta")], ids=["sparse", "meta"])
+def test_a_tensor_that_cannot_be_read_is_not_silently_dropped(tmp_path, tensor):
+    torch.save(STATE | {"odd.weight": tensor}, tmp_path / "w.pth")
+    with pytest.raises(ArtifactError, match=r"odd\.weight"):
+        load_checkpoint(tmp_path / "w.pth")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "remedy"),
+    [
+        ("model.safetensors", "version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("adapter_config.json", "{}", "merge_and_unload"),
+        ("model.safetensors.index.json", "{}", "index of a sharded checkpoint"),
+        ("model.safetensors.index.json", '{"weight_map": {"a": "../a.bin"}}', "index of a sharded checkpoint"),
+    ],
+)
+def test_folders_without_usable_weights_say_what_to_do(tmp_path, name, content, remedy):
+    (tmp_path / name).write_text(content)
+    with pytest.raises(ArtifactError) as error:
+        load_checkpoint(tmp_path)
+    assert remedy in error.value.remedy
