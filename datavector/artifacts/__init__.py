@@ -1,5 +1,5 @@
-"""Files that are stored and sent: base models, data vectors, and the site's reference images.
+"""File formats: base models, data vectors, the aggregator's reference set, and third-party checkpoints.
 
-`networks` turns base models into torch networks. Only `networks` and `dinov2` need torch. Merging belongs to
-`datavector.merge`, and published models to `datavector.release`.
+Reading and writing them needs no torch. `datavector.backbones` turns a base model into a torch network,
+`datavector.merge` merges vectors, and `datavector.release` publishes merged models.
 """

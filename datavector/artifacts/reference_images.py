@@ -1,7 +1,7 @@
-"""The aggregation site's labelled images: `reference.npz` beside the base model, which is never sent.
+"""The reference set: the aggregator's labelled images, stored in `reference.npz` and never sent to hospitals.
 
-Most of these images taught the base model, and each merged model's first head is solved from them. The others are
-held out: they measure a merged model before any hospital has seen it.
+Its training split warm-starts the base model, and the first head of each merged model is fitted on it. Its held-out
+split evaluates a merged model before any hospital receives that model.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from datavector.errors import BaseModelError
 from datavector.labels import known_labels
 from datavector.utils.fs import atomic_write
 
-FEWEST_IMAGES = 20  # with fewer, no base model is taught
-MOST_KEPT = 1024  # no more are kept: they are enough for a head, and each merge runs the network on all
-MOST_OF_CASES = 4096  # the same where labels are of cases, which have many images each
-RARE = 10  # images of each class that are kept before any others, both of those that teach and of those held out
+FEWEST_IMAGES = 20  # needed to warm-start a base model
+MOST_KEPT = 1024  # enough to fit a head; every merge runs inference on all of them
+MAX_CASE_IMAGES = 4096  # in total, if samples are cases with many images each
+MIN_SAMPLES_PER_STRATUM = 10  # subsampling first keeps this many samples of each class in each split
 
 
 @dataclass(frozen=True, eq=False)
 class Reference:
-    """Decoded images.
+    """The decoded images of a reference set. A sample is an image or, with case-level labels, a case.
+
+    The field names are the keys of `reference.npz`. Do not rename them.
 
     Attributes:
-        images: uint8, shape (images, size, size, 3), RGB.
-        labels: as `datavector.labels.Labels`.
-        held_out: bool, shape (images,): True for images by which nothing was taught or chosen.
-        sizes: int64, the number of images of each case; then `labels` and `held_out` have a row for each case. Empty if
-            each image has its own label.
+        images: uint8 RGB, shape (images, size, size, 3). The images of a case are consecutive.
+        labels: class indices, shape (samples,); for multi-label data one column per finding.
+        held_out: shape (samples,); True for samples that were used neither for training nor for model selection.
+        sizes: number of images in each case, shape (samples,); empty if each image has its own label.
     """
 
     images: NDArray[np.uint8]
@@ -41,33 +42,41 @@ class Reference:
     held_out: NDArray[np.bool_]
     sizes: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, dtype=np.int64))
 
-    def choose(self, chosen: NDArray[np.int64]) -> Reference:
-        """Some of the images, or cases, by their numbers, which rise."""
+    def subset(self, indices: NDArray[np.int64]) -> Reference:
+        """Return the samples with these indices, which must be in ascending order."""
         if not len(self.sizes):
-            return Reference(self.images[chosen], self.labels[chosen], self.held_out[chosen])
-        images = self.images[np.isin(np.repeat(np.arange(len(self.sizes)), self.sizes), chosen)]
-        return Reference(images, self.labels[chosen], self.held_out[chosen], self.sizes[chosen])
+            return Reference(self.images[indices], self.labels[indices], self.held_out[indices])
+        case_of_image = np.repeat(np.arange(len(self.sizes)), self.sizes)
+        images = self.images[np.isin(case_of_image, indices)]
+        return Reference(images, self.labels[indices], self.held_out[indices], self.sizes[indices])
 
 
 def save_reference(path: Path, reference: Reference) -> None:
-    """Writes the images beside the base model in the folder `path`. If there are too many, some are drawn."""
-    drawn = np.random.default_rng(0).permutation(len(reference.labels))
-    images, labels = known_labels(reference.labels[drawn])
-    kinds = 2 * labels + reference.held_out[drawn][images]
-    place = np.full(len(drawn), len(drawn))  # the first one among the images of its kinds
-    for kind in np.unique(kinds):
-        own = images[kinds == kind]
-        place[own] = np.minimum(place[own], np.arange(len(own)))
-    ordered = drawn[np.argsort(np.minimum(place, RARE), kind="stable")]
-    if len(reference.sizes):
-        ordered = ordered[reference.sizes[ordered].cumsum() <= MOST_OF_CASES]
-    kept = reference.choose(np.sort(ordered[:MOST_KEPT]))
+    """Write the reference set into the base model's folder `path`, subsampled if it is too large."""
+    subsample = reference.subset(_subsample_indices(reference))
+    arrays = {name: values for name, values in vars(subsample).items() if name != "sizes" or len(values)}
     with atomic_write(path / REFERENCE, mode=0o600) as file:
-        np.savez(file, **{name: values for name, values in vars(kept).items() if name != "sizes" or len(values)})
+        np.savez(file, **arrays)
+
+
+def _subsample_indices(reference: Reference) -> NDArray[np.int64]:
+    """Draw the samples to keep, so that rare classes survive. A stratum is one class in one of the two splits."""
+    shuffled = np.random.default_rng(0).permutation(len(reference.labels))
+    positions, labels = known_labels(reference.labels[shuffled])
+    strata = 2 * labels + reference.held_out[shuffled][positions].astype(np.int64)
+    # Each sample's rank within its stratum. A multi-label sample is in several strata, and gets its lowest rank.
+    ranks = np.full(len(shuffled), len(shuffled))
+    for stratum in np.unique(strata):
+        members = positions[strata == stratum]
+        ranks[members] = np.minimum(ranks[members], np.arange(len(members)))
+    by_priority = shuffled[np.argsort(np.minimum(ranks, MIN_SAMPLES_PER_STRATUM), kind="stable")]
+    if len(reference.sizes):
+        by_priority = by_priority[reference.sizes[by_priority].cumsum() <= MAX_CASE_IMAGES]
+    return np.sort(by_priority[:MOST_KEPT])
 
 
 def load_reference(base: BaseModel) -> Reference | None:
-    """The images beside a base model; None if no images taught it."""
+    """Read a base model's reference set; return None if it was created without one."""
     if not base.taught:
         return None
     try:

@@ -1,4 +1,4 @@
-"""Reads and writes safetensors files of float32 tensors whose layout is known.
+"""Read and write safetensors files of float32 tensors whose layout is known in advance.
 
 The base model determines the layout of its data vectors and of merged weights. A layout determines a file's header byte
 for byte, so headers are compared, not parsed. The format is described at
@@ -36,16 +36,17 @@ class TensorSpec:
 
     @property
     def elements(self) -> int:
+        """Number of elements."""
         return math.prod(self.shape)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The tensors of a file and their places.
+    """The names, shapes and byte offsets of the tensors in a file.
 
     Attributes:
         tensors: sorted by name, as in the file.
-        metadata: names and values in the header's `__metadata__`.
+        metadata: the key-value pairs of the header's `__metadata__`.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -63,28 +64,29 @@ class Layout:
     def header(self) -> bytes:
         """The first bytes of the file: the header's length, then JSON, padded with spaces to a multiple of 8 bytes."""
         content: dict[str, object] = {"__metadata__": dict(self.metadata)} if self.metadata else {}
-        for tensor, (begin, end) in zip(self.tensors, pairwise(self._ends(0)), strict=True):
-            content[tensor.name] = {"dtype": "F32", "shape": list(tensor.shape), "data_offsets": [begin, end]}
+        for tensor, (start, end) in zip(self.tensors, pairwise(self._boundaries(0)), strict=True):
+            content[tensor.name] = {"dtype": "F32", "shape": list(tensor.shape), "data_offsets": [start, end]}
         text = json.dumps(content, separators=(",", ":")).encode()
         text += b" " * (-len(text) % 8)
         return len(text).to_bytes(8, "little") + text
 
     @cached_property
     def offsets(self) -> Mapping[str, int]:
-        """The place at which each tensor begins, in bytes from the start of the file."""
-        return dict(zip(self.by_name, self._ends(len(self.header)), strict=False))
+        """The offset of each tensor, in bytes from the start of the file."""
+        return dict(zip(self.by_name, self._boundaries(len(self.header)), strict=False))
 
-    def _ends(self, begin: int) -> Iterator[int]:
-        """The begin of the first tensor, in bytes, then the end of each."""
-        return accumulate((tensor.elements * FLOAT.itemsize for tensor in self.tensors), initial=begin)
+    def _boundaries(self, start: int) -> Iterator[int]:
+        """Yield `start`, the byte offset of the first tensor, and then the end offset of each tensor."""
+        return accumulate((tensor.elements * FLOAT.itemsize for tensor in self.tensors), initial=start)
 
     @cached_property
     def elements(self) -> int:
+        """Number of elements in all tensors."""
         return sum(tensor.elements for tensor in self.tensors)
 
     @property
     def size(self) -> int:
-        """Length of the whole file in bytes."""
+        """Size of the file, in bytes."""
         return len(self.header) + self.elements * FLOAT.itemsize
 
     @cached_property
@@ -93,12 +95,13 @@ class Layout:
 
 
 class TensorFile:
-    """A file opened for reading, one tensor or part of it at a time.
-
-    Raises WrongLayout if the file's length or header does not fit the layout.
+    """An open safetensors file, read one tensor or slice at a time.
 
     Args:
-        overrides: tensors that are read in place of the file's, by name.
+        overrides: tensors to return instead of the stored ones, by name.
+
+    Raises:
+        WrongLayout: the file's size or header does not match the layout.
     """
 
     def __init__(self, path: Path, layout: Layout, *, overrides: Mapping[str, FloatArray] | None = None) -> None:
@@ -107,39 +110,39 @@ class TensorFile:
         self._overrides = overrides or {}
         self._descriptor = os.open(path, os.O_RDONLY)
         try:
-            self._check()
+            self._check_layout()
         except BaseException:
             self.close()
             raise
 
-    def _check(self) -> None:
+    def _check_layout(self) -> None:
         size = os.fstat(self._descriptor).st_size
         if size != self.layout.size:
             raise WrongLayout(
-                f"{self.path} has {size} bytes, its model demands {self.layout.size}",
-                remedy="it was made for another model, or cut short: make it again",
+                f"{self.path} has {size} bytes, but its base model requires {self.layout.size}",
+                remedy="it is truncated, or belongs to another base model: create it again",
             )
         header = self.layout.header
         if os.pread(self._descriptor, len(header), 0) != header:
             raise WrongLayout(
-                f"{self.path} does not begin with the header that its model demands",
-                remedy="it was made for another model or another version of it: make it again",
+                f"{self.path} does not begin with the header that its base model requires",
+                remedy="it belongs to another base model, or to another version of it: create it again",
             )
 
     def read(self, name: str) -> FloatArray:
-        """A copy of a tensor."""
+        """Return a copy of a tensor."""
         values: FloatArray = np.empty(self.layout.by_name[name].shape, dtype=FLOAT)
         self.read_slice(values, name, 0)
         return values
 
     def read_slice(self, values: FloatArray, tensor: str, start: int) -> None:
-        """Fills a contiguous array with the elements of a tensor from `start` on."""
+        """Fill the contiguous array `values` with the flattened tensor's elements from index `start` on."""
         if tensor in self._overrides:
             values.reshape(-1)[:] = self._overrides[tensor].reshape(-1)[start : start + values.size]
             return
         offset = self.layout.offsets[tensor] + start * FLOAT.itemsize
         if not read_at(self._descriptor, values.reshape(-1).data.cast("B"), offset):
-            raise WrongLayout(f"{self.path} ends too early", remedy="it changed while it was read: make it again")
+            raise WrongLayout(f"{self.path} is truncated", remedy="it changed while it was being read: create it again")
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -152,17 +155,17 @@ class TensorFile:
 
 
 def write_tensors(path: Path, layout: Layout, tensors: Iterable[FloatArray], *, mode: int = 0o644) -> None:
-    """Writes a file atomically.
+    """Write a safetensors file atomically.
 
     Args:
-        tensors: in the layout's order. A generator needs memory for only one of them.
+        tensors: in the layout's order. With a generator, only one of them is in memory at a time.
     """
     with atomic_write(path, mode=mode) as file:
         file.write(layout.header)
         for spec, tensor in zip(layout.tensors, tensors, strict=True):
             if tensor.shape != spec.shape:
                 raise WrongLayout(
-                    f"{spec.name} has shape {tensor.shape}, its model demands {spec.shape}",
+                    f"{spec.name} has shape {tensor.shape}, but its base model requires {spec.shape}",
                     remedy="use weights of this model's architecture and classes",
                 )
             file.write(np.ascontiguousarray(tensor, dtype=FLOAT).data)

@@ -1,7 +1,8 @@
 """The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
 
-The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals train alike. Formats up to
-datavector-base/6 store only BASIC_FIELDS; the defaults of all other fields are how those base models are trained.
+The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals use the same one. Formats
+up to datavector-base/6 store only BASIC_FIELDS, and their base models train with the defaults of the other fields.
+All field names are keys of `base.json`. Do not rename them.
 """
 
 from __future__ import annotations
@@ -12,22 +13,22 @@ from typing import Any
 
 from datavector.errors import UsageError
 
-MAX_LEARNING_RATE = 1e-3  # with a higher one, vectors no longer add up
-MAX_MIN_STEPS = 100_000  # the aggregator writes the recipe, and must not be able to occupy a hospital's GPU for good
+MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their vectors to be merged
+MIN_STEPS_LIMIT = 100_000  # the aggregator writes the recipe, and must not be able to occupy a GPU indefinitely
 DEFAULT_BATCH_SIZE = 16
 BASIC_FIELDS = ("epochs", "learning_rate", "method")
 
 
 @dataclass(frozen=True)
 class Augmentation:
-    """The ranges of the random changes to training images. Mirroring follows the base model's `Input.mirror`.
+    """The ranges of random training augmentation. Flips are set by the base model's `Input.mirror`.
 
     Attributes:
-        degrees: largest rotation, in either direction.
-        shift: largest translation, as a share of the image's side.
+        degrees: maximum rotation, in either direction.
+        shift: maximum translation, as a fraction of the image's side.
         zoom, zoom_spread: the magnification is drawn from `zoom` ± `zoom_spread`.
-        light: largest relative change of brightness, and of contrast.
-        smooth: interpolate bilinearly and fill the borders by reflection; else take the nearest pixel, and black.
+        light: maximum relative change of brightness and of contrast.
+        smooth: use bilinear interpolation and reflection padding, instead of nearest neighbour and black padding.
     """
 
     degrees: float = 10
@@ -38,8 +39,10 @@ class Augmentation:
     smooth: bool = False
 
     def __post_init__(self) -> None:
-        geometry_ok = 0 <= self.degrees <= 180 and 0 <= self.shift <= 0.5 and 0 <= self.zoom_spread < self.zoom <= 4
-        if not (geometry_ok and 0 <= self.light < 1):
+        is_geometry_valid = (
+            0 <= self.degrees <= 180 and 0 <= self.shift <= 0.5 and 0 <= self.zoom_spread < self.zoom <= 4
+        )
+        if not (is_geometry_valid and 0 <= self.light < 1):
             raise UsageError(f"{self} is out of range", remedy="give a milder augmentation")
 
 
@@ -51,16 +54,16 @@ class Recipe:
         epochs: passes over a hospital's training images.
         learning_rate: peak learning rate of the last block.
         method: name of the merge method.
-        min_steps: optimiser steps of a training at least: at a small hospital an epoch has several passes.
-        max_learning_rate: a higher rate in a hospital's settings is lowered to this one.
-        layer_decay: each block's learning rate is that of the block above it times this.
+        min_steps: minimum number of optimiser steps. At a small hospital, an epoch repeats the data to reach it.
+        max_learning_rate: upper bound to which a hospital's own learning rate is clamped.
+        layer_decay: layer-wise learning rate decay: the ratio of a block's rate to that of the next block.
         head_rate_factor: the head's learning rate, as a multiple of the last block's.
-        max_gradient_norm: gradients are clipped to this norm; 0 does not clip.
-        patch_dropout: share of each image's patches that a training step leaves out (arXiv 2208.07220).
-        head_scale: if not 0, training starts with the hospital's own ridge head times this. A head at full scale is
-            overconfident, and collapses the features.
+        max_gradient_norm: gradients are clipped to this norm; 0 disables clipping.
+        patch_dropout: fraction of each image's patches dropped in a training step (arXiv 2208.07220).
+        head_scale: if not 0, training starts from a ridge head fitted on the hospital's data and multiplied by this.
+            An unscaled head is overconfident, and collapses the features.
         head_ridge: ridge strength of the released head, in units of the mean feature variance.
-        augmentation: of training images. Training on cached tokens has none.
+        augmentation: applied to training images, except when training on cached activations.
     """
 
     epochs: int = 8
@@ -77,11 +80,11 @@ class Recipe:
     augmentation: Augmentation = Augmentation()
 
     def __post_init__(self) -> None:
-        in_range = {
+        is_valid_by_field = {
             "epochs": self.epochs >= 1,
             "learning_rate": 0 < self.learning_rate <= self.max_learning_rate,
             "method": isinstance(self.method, str),
-            "min_steps": isinstance(self.min_steps, int) and 0 <= self.min_steps <= MAX_MIN_STEPS,
+            "min_steps": isinstance(self.min_steps, int) and 0 <= self.min_steps <= MIN_STEPS_LIMIT,
             "max_learning_rate": self.max_learning_rate <= MAX_LEARNING_RATE,
             "layer_decay": 0 < self.layer_decay <= 1,
             "head_rate_factor": 0 < self.head_rate_factor <= 100,
@@ -90,13 +93,13 @@ class Recipe:
             "head_scale": 0 <= self.head_scale <= 1,
             "head_ridge": 0 < self.head_ridge <= 1000,
         }
-        for name, valid in in_range.items():
-            if not valid:
+        for name, is_valid in is_valid_by_field.items():
+            if not is_valid:
                 raise UsageError(f"the recipe's {name} is {getattr(self, name)!r}", remedy="give a value in its range")
 
     @classmethod
     def parse(cls, content: Mapping[str, Any]) -> Recipe:
-        """Read what `dump` wrote.
+        """Create a recipe from the `recipe` of `base.json`.
 
         Raises:
             TypeError, UsageError: a field is unknown or out of range.
@@ -105,12 +108,12 @@ class Recipe:
         return cls(**{**content, "augmentation": augmentation})
 
     def dump(self) -> dict[str, Any]:
-        """The fields for `base.json`. A basic recipe has only BASIC_FIELDS, which older software reads."""
+        """Return the fields for `base.json`: for a basic recipe only BASIC_FIELDS, which older versions read."""
         fields = asdict(self)
         return {name: fields[name] for name in BASIC_FIELDS} if self.is_basic else fields
 
     def expected_steps(self, images: int) -> float:
-        """About the optimiser steps of a hospital with so many training images and default settings."""
+        """Estimate the optimiser steps of a hospital with this many training images and default settings."""
         return max(self.min_steps, self.epochs * images / DEFAULT_BATCH_SIZE)
 
     @property
@@ -120,19 +123,21 @@ class Recipe:
 
     @property
     def refits_head(self) -> bool:
-        """True if each hospital trains a head of its own, rather than a small change of the shared one."""
+        """True if each hospital fits its own head from scratch, rather than fine-tuning the shared one."""
         return self.head_scale > 0
 
 
-LAST_BLOCKS = Recipe(learning_rate=2e-4, method="mean")
-LAST_BLOCKS_MULTI_IMAGE = replace(LAST_BLOCKS, learning_rate=5e-5)  # a case rests on few images: larger steps upset it
+# Recipes for training only the last blocks of a vision transformer.
+LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean")
+# A few images determine a case's logits, which makes training unstable at the higher learning rate.
+LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
 
 
 def full_fine_tuning(*, any_orientation: bool) -> Recipe:
-    """The recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence for it.
+    """Return the recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence.
 
     Args:
-        any_orientation: the images have no up and down, as in dermoscopy, so they may be rotated by any angle.
+        any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.
     """
     return Recipe(
         epochs=5,

@@ -1,7 +1,7 @@
-"""DINOv2 (arXiv 2304.07193): vision transformers that learnt from 142 million images without labels.
+"""DINOv2 (arXiv 2304.07193): vision transformers pretrained by self-supervision on 142 million images.
 
-The network is torchvision's VisionTransformer, with LayerScale either kept in `ScaledBlock`s or folded into the layers
-before it. The head takes the class token and the mean of the patch tokens, side by side.
+The network is torchvision's VisionTransformer, with LayerScale either kept in `ScaledBlock`s or folded into the
+preceding layers. The head takes the concatenation of the class token and the mean of the patch tokens.
 """
 
 from __future__ import annotations
@@ -19,22 +19,24 @@ from torchvision.models.vision_transformer import EncoderBlock
 
 from datavector.artifacts.layer_scale import scaled_layers
 
-PATCH = 14  # pixels
-SIZE = 126  # of the input, by default; the published weights were trained with 518
+PATCH_PIXELS = 14
+SIZE = 126  # the published weights were trained at 518
 BLOCK_NAME = "encoder.layers.encoder_layer_{}"
 BLOCK_INDEX = re.compile(re.escape(BLOCK_NAME.format("")) + r"(\d+)\.")
-BLOCK_LAYERS = ("ln_1", "self_attention", "ln_2", "mlp")  # all of a block but its LayerScale
-NORM, HEAD = "encoder.ln", "heads.head"
+BLOCK_LAYERS = ("ln_1", "self_attention", "ln_2", "mlp")  # a block's layers, without LayerScale
+FINAL_NORM = "encoder.ln"
+HEAD = "heads.head"
 
-# From names in published weights to torchvision's. There are two kinds: transformers' Dinov2Model has
-# "encoder.layer.0.norm1.weight", and what the authors published has "blocks.0.norm1.weight".
-RENAMED = (
-    (r"^dinov2\.", ""),
+# Substitutions that turn published tensor names into torchvision's. The same tensor is "encoder.layer.0.norm1.weight"
+# in transformers, "blocks.0.norm1.weight" in timm and the authors' releases, and "blocks.0.0.norm1.weight" in the
+# authors' training checkpoints, which group the blocks into chunks.
+PUBLISHED_RENAMES = (
+    (r"^blocks\.\d+\.(\d+)\.", r"blocks.\1."),
     (r"^(embeddings\.)?cls_token$", "class_token"),
     (r"^(embeddings\.position_embeddings|pos_embed)$", "encoder.pos_embedding"),
     (r"^(embeddings\.patch_embeddings\.projection|patch_embed\.proj)\.", "conv_proj."),
-    (r"^(layer)?norm\.", f"{NORM}."),
-    (r"^(?:encoder\.layer|blocks)\.(\d+)\.", lambda found: f"{BLOCK_NAME.format(found[1])}."),
+    (r"^(layer)?norm\.", f"{FINAL_NORM}."),
+    (r"^(?:encoder\.layer|blocks)\.(\d+)\.", lambda match: f"{BLOCK_NAME.format(match[1])}."),
     (r"\.norm([12])\.", r".ln_\1."),
     (r"\.(?:attention\.attention|attn)\.(query|key|value|qkv)\.", r".\1."),
     (r"\.(attention\.output\.dense|attn\.proj)\.", ".self_attention.out_proj."),
@@ -42,12 +44,12 @@ RENAMED = (
     (r"\.mlp\.fc2\.", ".mlp.3."),
     (r"\.(?:layer_scale|ls)([12])\.(?:lambda1|gamma)$", r".scale_\1"),
 )
-UNUSED = re.compile(r"(^|\.)mask_token$|^classifier\.")
+UNUSED_TENSORS = re.compile(r"(^|\.)mask_token$|^(classifier|head)\.")
 
 
 @dataclass(frozen=True)
 class Shape:
-    """The size of a network of this kind."""
+    """The dimensions of a DINOv2 variant: embedding width, number of blocks, and number of attention heads."""
 
     width: int
     blocks: int
@@ -62,7 +64,7 @@ SHAPES = {
 
 
 class ScaledBlock(nn.Module):
-    """A transformer block with LayerScale. It takes over the layers of one of torchvision's, and their names."""
+    """A transformer block with LayerScale. It reuses the layers, and their names, of a torchvision block."""
 
     def __init__(self, block: EncoderBlock, width: int) -> None:
         super().__init__()
@@ -90,77 +92,98 @@ class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no typ
     """A classifier that maps normalised images to logits.
 
     Args:
-        layer_scale: keep LayerScale as tensors of its own; else it is folded into the weights.
+        layer_scale: keep LayerScale as separate parameters, instead of expecting it folded into the weights.
 
     Attributes:
-        frozen: number of blocks, from the first on, that are never trained.
-        patch_dropout: share of the patches that are left out in training mode.
+        frozen_blocks: number of leading blocks that `embed` runs, so that their output can be cached.
+        patch_dropout: fraction of the patches that are dropped in training mode.
     """
 
-    def __init__(self, shape: Shape, classes: int, size: int, *, layer_scale: bool = False) -> None:
-        super().__init__(size, PATCH, shape.blocks, shape.heads, shape.width, 4 * shape.width, num_classes=classes)
-        self.heads.head = nn.Linear(2 * shape.width, classes)
-        self.frozen = 0
+    def __init__(self, config: Shape, num_classes: int, size: int, *, layer_scale: bool = False) -> None:
+        super().__init__(
+            size, PATCH_PIXELS, config.blocks, config.heads, config.width, 4 * config.width, num_classes=num_classes
+        )
+        self.heads.head = nn.Linear(2 * config.width, num_classes)
+        self.frozen_blocks = 0
         self.patch_dropout = 0.0
         if layer_scale:
             for index, block in enumerate(self.encoder.layers):
-                self.encoder.layers[index] = ScaledBlock(block, shape.width)
+                self.encoder.layers[index] = ScaledBlock(block, config.width)
 
     def embed(self, images: torch.Tensor) -> torch.Tensor:
-        """The frozen blocks' output for images: shape (images, tokens, width)."""
+        """Return the frozen blocks' output for normalised images, shape (images, tokens, width)."""
         patches = self._process_input(images)
-        number = patches.shape[0]  # `len` would fix the number for torch's exporter, which then has to begin again
-        tokens: torch.Tensor = torch.cat([self.class_token.expand(number, -1, -1), patches], dim=1)
+        batch_size = patches.shape[0]  # `len` would make it static, and force the ONNX exporter to trace again
+        tokens: torch.Tensor = torch.cat([self.class_token.expand(batch_size, -1, -1), patches], dim=1)
         tokens = tokens + self.encoder.pos_embedding
         if self.training and self.patch_dropout:
             tokens = drop_patches(tokens, self.patch_dropout)
-        for block in self.encoder.layers[: self.frozen]:
+        for block in self.encoder.layers[: self.frozen_blocks]:
             tokens = block(tokens)
         return tokens
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """The logits of images, or of the output of `embed`."""
+        """Return the logits for normalised images, or for the cached output of `embed`."""
         tokens = self.embed(inputs) if inputs.dim() == 4 else inputs
-        for block in self.encoder.layers[self.frozen :]:
+        for block in self.encoder.layers[self.frozen_blocks :]:
             tokens = block(tokens)
         tokens = self.encoder.ln(tokens)
         logits: torch.Tensor = self.heads(torch.cat([tokens[:, 0], tokens[:, 1:].mean(dim=1)], dim=1))
         return logits
 
 
-def drop_patches(tokens: torch.Tensor, share: float) -> torch.Tensor:
-    """Keep the class token, and a random choice of each image's patch tokens. Shape: (images, tokens, width)."""
-    images, patches, width = tokens.shape[0], tokens.shape[1] - 1, tokens.shape[2]
-    count = max(1, round((1 - share) * patches))
-    kept = 1 + torch.rand(images, patches, device=tokens.device).argsort(dim=1)[:, :count, None]
-    return torch.cat([tokens[:, :1], tokens.gather(1, kept.expand(-1, -1, width))], dim=1)
+def drop_patches(tokens: torch.Tensor, drop_fraction: float) -> torch.Tensor:
+    """Keep the class token, and a random subset of each image's patch tokens. Shape: (images, tokens, width)."""
+    batch_size, num_tokens, width = tokens.shape
+    num_patches = num_tokens - 1
+    num_kept = max(1, round((1 - drop_fraction) * num_patches))
+    shuffled = torch.rand(batch_size, num_patches, device=tokens.device).argsort(dim=1)
+    token_indices = 1 + shuffled[:, :num_kept, None]
+    return torch.cat([tokens[:, :1], tokens.gather(1, token_indices.expand(-1, -1, width))], dim=1)
 
 
-def all_blocks(shape: Shape) -> tuple[str, ...]:
-    """The parts of the network that full fine-tuning trains: all but the embedding and LayerScale."""
-    layers = (f"{BLOCK_NAME.format(index)}.{layer}" for index in range(shape.blocks) for layer in BLOCK_LAYERS)
-    return (*layers, NORM, HEAD)
+def full_fine_tuning_modules(config: Shape) -> tuple[str, ...]:
+    """Return the modules that full fine-tuning trains: all except the embeddings and LayerScale."""
+    layers = (f"{BLOCK_NAME.format(index)}.{layer}" for index in range(config.blocks) for layer in BLOCK_LAYERS)
+    return (*layers, FINAL_NORM, HEAD)
 
 
-def blocks_above(shape: Shape, tensor: str) -> int:
-    """The number of blocks between a trained tensor and the head."""
+def count_blocks_above(config: Shape, tensor: str) -> int:
+    """Count the blocks between a tensor and the head; 0 for a tensor outside the blocks."""
     match = BLOCK_INDEX.match(tensor)
-    return shape.blocks - 1 - int(match[1]) if match else 0
+    return config.blocks - 1 - int(match[1]) if match else 0
 
 
-def last_blocks(shape: Shape, count: int) -> tuple[str, ...]:
-    """The parts of the network that are trained: the last `count` blocks and the layers after them."""
-    return (*(BLOCK_NAME.format(index) for index in range(shape.blocks - count, shape.blocks)), NORM, HEAD)
+def last_block_modules(config: Shape, count: int) -> tuple[str, ...]:
+    """Return the names of the last `count` blocks and of the layers after them."""
+    return (*(BLOCK_NAME.format(index) for index in range(config.blocks - count, config.blocks)), FINAL_NORM, HEAD)
 
 
-def count_frozen(shape: Shape, trained: Sequence[str]) -> int:
-    """The number of blocks before the first trained one, given the parts that `last_blocks` names."""
-    return next((index for index in range(shape.blocks) if BLOCK_NAME.format(index) in trained), shape.blocks)
+def count_frozen_blocks(config: Shape, trainable_modules: Sequence[str]) -> int:
+    """Count the blocks before the first one that is in `trainable_modules`."""
+    return next(
+        (index for index in range(config.blocks) if BLOCK_NAME.format(index) in trainable_modules), config.blocks
+    )
 
 
-def convert(state: Mapping[str, torch.Tensor], size: int, *, layer_scale: bool = False) -> dict[str, torch.Tensor]:
-    """Convert published weights for a `Dinov2` with these arguments. Tensors of other networks keep their names."""
-    tensors = {_rename(name): tensor for name, tensor in state.items() if not UNUSED.search(name)}
+def rename_published(name: str) -> str:
+    """Translate a published tensor name to torchvision's. Unknown names stay unchanged."""
+    for pattern, replacement in PUBLISHED_RENAMES:
+        name = re.sub(pattern, replacement, name)
+    return name
+
+
+def convert_published(
+    state: Mapping[str, torch.Tensor], size: int, *, layer_scale: bool = False
+) -> dict[str, torch.Tensor]:
+    """Fuse query, key and value, optionally fold LayerScale, and interpolate the position embeddings.
+
+    Args:
+        state: published weights, with names translated by `rename_published`.
+        size: side of the network's input, in pixels.
+        layer_scale: keep LayerScale as separate tensors, instead of folding it into the preceding layers.
+    """
+    tensors = {name: tensor for name, tensor in state.items() if not UNUSED_TENSORS.search(name)}
     for block in [name.removesuffix(".scale_1") for name in tensors if name.endswith(".scale_1")]:
         for kind in ("weight", "bias"):
             parts = [tensors.pop(f"{block}.{part}.{kind}", None) for part in ("qkv", "query", "key", "value")]
@@ -171,21 +194,17 @@ def convert(state: Mapping[str, torch.Tensor], size: int, *, layer_scale: bool =
             tensors[f"{layer}.weight"] = tensors[f"{layer}.weight"] * factors[:, None]
             tensors[f"{layer}.bias"] = tensors[f"{layer}.bias"] * factors
     if "encoder.pos_embedding" in tensors:
-        tensors["encoder.pos_embedding"] = _resize(tensors["encoder.pos_embedding"], size // PATCH)
+        tensors["encoder.pos_embedding"] = _interpolate_positions(
+            tensors["encoder.pos_embedding"], size // PATCH_PIXELS
+        )
     return tensors
 
 
-def _rename(name: str) -> str:
-    for pattern, replacement in RENAMED:
-        name = re.sub(pattern, replacement, name)
-    return name
-
-
-def _resize(places: torch.Tensor, side: int) -> torch.Tensor:
-    """Interpolates position embeddings to `side` x `side` patches, as the package transformers does."""
-    before = math.isqrt(places.shape[1] - 1)
-    if before == side:
-        return places
-    grid = places[:, 1:].reshape(1, before, before, -1).permute(0, 3, 1, 2)
+def _interpolate_positions(embeddings: torch.Tensor, side: int) -> torch.Tensor:
+    """Interpolate position embeddings to `side` x `side` patches, exactly as the transformers library does."""
+    stored_side = math.isqrt(embeddings.shape[1] - 1)
+    if stored_side == side:
+        return embeddings
+    grid = embeddings[:, 1:].reshape(1, stored_side, stored_side, -1).permute(0, 3, 1, 2)
     grid = functional.interpolate(grid, (side, side), mode="bicubic", align_corners=False)
-    return torch.cat([places[:, :1], grid.permute(0, 2, 3, 1).flatten(1, 2)], dim=1)
+    return torch.cat([embeddings[:, :1], grid.permute(0, 2, 3, 1).flatten(1, 2)], dim=1)

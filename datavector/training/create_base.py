@@ -1,4 +1,4 @@
-"""`datavector base create`: makes a base model of a pretrained network, and teaches it with labelled images."""
+"""`datavector base create`: create a base model from a pretrained network, and warm-start it on the reference set."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
-from datavector.artifacts.base_model import BASE_3, BASE_4, BASE_5, BASE_6, BASE_7, DESCRIPTION, BaseModel
-from datavector.backbones.factory import Network, build, create_base
+from datavector.artifacts.base_model import DESCRIPTION, WRITTEN_FORMATS, BaseModel
+from datavector.backbones.factory import NetworkOptions, build, create_base
 from datavector.data import Table, means_nothing
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
@@ -24,83 +24,94 @@ def create(
     *,
     classes: Path | None = None,
     images: Path | None = None,
-    table: Table = Table(),  # noqa: B008  it never changes
+    table: Table = Table(),  # noqa: B008  it is immutable
     seed: int = 0,
     epochs: int | None = None,
     opset: int = OPSET,
-    **network: Unpack[Network],
+    **network_options: Unpack[NetworkOptions],
 ) -> BaseModel:
-    """Makes a base model in the folder `output`. If it is interrupted, the same call resumes from the last epoch.
+    """Create a base model and its ONNX graph in the folder `output`. Repeating an interrupted call resumes it.
 
     Args:
-        classes: text file with one class a line; by default the labels of the images, sorted.
-        images: folder or table of labelled images. A copy stays at the site, beside the base model.
-        table: the meaning of the images' labels, and whether each image has several. Then the classes are findings.
-        epochs: of training on the images; by default as `teaching_settings` says.
-        seed, network: as for `create_base`.
+        classes: text file with one class per line. Default: the sorted labels of the images.
+        images: folder or manifest of labelled images. They become the reference set, which stays at the aggregator.
+        table: how to interpret the images' labels, including whether they are multi-label or case-level.
+        seed: seed of the new head and of training.
+        epochs: epochs of training on the images. Default: 16, but a fully fine-tuned DINOv2 only gets its head fitted.
+        opset: ONNX operator set of the graph.
+        network_options: architecture, pretrained weights and preprocessing; see `create_base`.
     """
     output = output.resolve()
-    there = output / DESCRIPTION
-    text = there.read_text(encoding="utf-8", errors="replace") if there.is_file() else BASE_6
-    if not any(known in text for known in (BASE_7, BASE_6, BASE_5, BASE_4, BASE_3)):
-        raise UsageError(f"{output} holds an older base model, or a damaged one", remedy="give another folder")
-    folder = output.with_name(f".{output.name}.teaching")
-    table = replace(table, classes=_classes(classes, images, table))
-    base = create_base(output if images is None else folder / "untaught", classes=table.classes, seed=seed, **network)
-    if images is not None:
-        base = _taught(base, images, table, output, folder, teaching_settings(base, epochs, seed))
+    _require_overwritable(output)
+    work_folder = output.with_name(f".{output.name}.teaching")  # older versions' runs resume from this name, too
+    table = replace(table, classes=_resolve_classes(classes, images, table))
+    if images is None:
+        base = create_base(output, classes=table.classes, seed=seed, **network_options)
+    else:
+        initial = create_base(work_folder / "untaught", classes=table.classes, seed=seed, **network_options)
+        base = _train_on_reference_set(
+            initial, images, table, output, work_folder, teaching_settings(initial, epochs, seed)
+        )
     write_graph(base, build(base), opset=opset)
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(work_folder, ignore_errors=True)
     return base
 
 
-def _taught(
-    untaught: BaseModel, images: Path, table: Table, output: Path, folder: Path, settings: TrainSettings | None
+def _require_overwritable(output: Path) -> None:
+    """Refuse a folder with a `base.json` that an interrupted run of this command cannot have written."""
+    description = output / DESCRIPTION
+    if not description.is_file():
+        return
+    text = description.read_text(encoding="utf-8", errors="replace")
+    if not any(file_format in text for file_format in WRITTEN_FORMATS):
+        raise UsageError(f"{output} holds an older base model, or a damaged one", remedy="give another folder")
+
+
+def _train_on_reference_set(
+    initial: BaseModel, images: Path, options: Table, output: Path, work_folder: Path, settings: TrainSettings | None
 ) -> BaseModel:
-    with progress("decoding images") as show:
-        lesson = read_lesson(images, table, untaught.input, progress=show)
-    taught = format_count(len(lesson.teaching), untaught.classes.unit)
-    print_line(f"teaching the base model with {taught}; {len(lesson.held_out)} are held out")
+    with progress("decoding images") as on_progress:
+        split = read_lesson(images, options, initial.input, progress=on_progress)
+    training_samples = format_count(len(split.teaching), initial.classes.unit)
+    print_line(f"training the base model on {training_samples}; {len(split.held_out)} are held out")
 
-    with progress("teaching") as show:
-        base = teach(untaught, lesson, output, settings=settings, folder=folder / "training", on_step=show)
-    found = base.taught["held_out"]
-    print_line(
-        f"it recognises {found['accuracy']:.1%} of those held out (balanced accuracy {found['balanced_accuracy']:.1%})"
-    )
+    with progress("training") as on_progress:
+        base = teach(initial, split, output, settings=settings, folder=work_folder / "training", on_step=on_progress)
+    metrics = base.taught["held_out"]
+    print_line(f"held-out accuracy {metrics['accuracy']:.1%} (balanced accuracy {metrics['balanced_accuracy']:.1%})")
     return base
 
 
-def _classes(file: Path | None, images: Path | None, table: Table) -> Classes:
-    """The classes of the file, or else the labels of the images. Checks both before anything is written."""
+def _resolve_classes(file: Path | None, images: Path | None, options: Table) -> Classes:
+    """Return the classes in `file`, or else the labels of the images. Both are validated before anything is written."""
     classes = Classes(
         read_classes(file) if file is not None else (),
-        is_multilabel=table.classes.is_multilabel,
-        pictures=table.classes.pictures,
+        is_multilabel=options.classes.is_multilabel,
+        pictures=options.classes.pictures,
     )
     if classes and classes.is_multilabel:
-        if wrong := [each for each in classes if means_nothing(each) or LABEL_SEPARATOR in each]:
+        invalid = [name for name in classes if means_nothing(name) or LABEL_SEPARATOR in name]
+        if invalid:
             raise UsageError(
-                f"{file} names {wrong[0]!r}, which is no finding of its own",
-                remedy="give one finding a line; an image without any needs none",
+                f"{file} names {invalid[0]!r}, which is not a single finding",
+                remedy="give one finding per line; images without findings need no class",
             )
         classes = multilabel_classes(classes, pictures=classes.pictures)
     if images is not None:
-        labelled = read_labelled(images, replace(table, classes=classes))
-        return classes or labelled.present
+        dataset = read_labelled(images, replace(options, classes=classes))
+        return classes or dataset.present
     if not classes:
-        raise UsageError(
-            "there is nothing to tell apart", remedy="give --images with labelled images, or --classes with a file"
-        )
+        raise UsageError("no classes are given", remedy="give --images with labelled images, or --classes with a file")
     return classes
 
 
 def read_classes(file: Path) -> tuple[str, ...]:
-    """The classes in a text file with one a line."""
+    """Read a text file with one class name per line."""
+    remedy = "give a text file with one class per line"
     try:
         classes = tuple(line.strip() for line in read_text(file).splitlines() if line.strip())
     except (OSError, ValueError) as error:
-        raise UsageError(f"{file} cannot be read ({error})", remedy="give a text file with one class a line") from error
+        raise UsageError(f"{file} cannot be read ({error})", remedy=remedy) from error
     if not classes:
-        raise UsageError(f"{file} names no class", remedy="give a text file with one class a line")
+        raise UsageError(f"{file} names no class", remedy=remedy)
     return classes

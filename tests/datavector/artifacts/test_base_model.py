@@ -33,11 +33,11 @@ def save(path: Path, **changes: object) -> BaseModel:
         "bn.weight": np.ones(3, np.float32),
         "head.weight": np.arange(6, dtype=np.float32).reshape(2, 3),
     }
-    given = {
+    arguments = {
         "name": "tiny", "architecture": "handmade", "classes": ("cat", "dog"), "input": INPUT, "head_seed": 7,
         "pretrained": "", "tensors": tensors,
     }  # fmt: skip
-    return save_base(path, **{**given, **changes})
+    return save_base(path, **{**arguments, **changes})
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ def base(tmp_path: Path) -> BaseModel:
     return save(tmp_path / "base")
 
 
-def describe_anew(path: Path, **changes: object) -> None:
-    """Changes a description and makes its own digest fit."""
+def rewrite_description(path: Path, **changes: object) -> None:
+    """Change keys of base.json (None removes one), and update its digest."""
     content = {**json.loads((path / DESCRIPTION).read_text()), **changes}
     content = {key: value for key, value in content.items() if key != "digest" and value is not None}
     (path / "canonical").write_bytes(canonical_json(content))
@@ -63,7 +63,7 @@ def test_an_artifact_comes_back_as_it_was_saved(base):
 
 
 def test_a_base_of_0d774f8_says_nothing_of_training_and_is_trained_as_before(base):
-    describe_anew(base.path, origin=None, trained=None, recipe=None)
+    rewrite_description(base.path, origin=None, trained=None, recipe=None)
     older = BaseModel.load(base.path)
     assert (older.origin, older.trained, older.recipe) == (Origin(), (), Recipe(8, 3e-4, "scaled-sum"))
     assert older.vector_layout.tensors == older.layout.tensors
@@ -79,7 +79,7 @@ def test_a_base_that_is_trained_in_part_has_a_format_that_older_software_refuses
 
 @pytest.mark.parametrize("recipe", [{"epochs": 0}, {"learning_rate": 0.1}, {"epochs": "many"}, {"method": 1}])
 def test_a_recipe_by_which_nobody_can_train_is_refused(base, recipe):
-    describe_anew(base.path, recipe=recipe)
+    rewrite_description(base.path, recipe=recipe)
     with pytest.raises(BaseModelError, match="does not describe"):
         BaseModel.load(base.path)
 
@@ -128,7 +128,7 @@ def test_an_altered_or_missing_file_is_refused(base, name):
 
 
 def test_another_artifact_than_the_one_asked_for_is_refused(base):
-    with pytest.raises(BaseModelError, match=f"is {base.digest}, but sha256:0 was asked for"):
+    with pytest.raises(BaseModelError, match=f"is {base.digest}, but sha256:0 was requested"):
         BaseModel.load(base.path, digest="sha256:0")
 
 
@@ -157,14 +157,14 @@ def test_a_description_that_is_none_is_refused(base, text):
     ids=str,
 )
 def test_a_description_with_a_fitting_digest_but_wrong_content_is_refused(base, change):
-    describe_anew(base.path, **change)
+    rewrite_description(base.path, **change)
     with pytest.raises(BaseModelError):
         BaseModel.load(base.path)
 
 
 def test_a_base_of_format_1_opens_under_its_digest_and_sees_images_as_it_did(base):
     seen = {"size": 32, "mean": [0.5, 0.4, 0.3], "std": [0.2] * 3}
-    describe_anew(base.path, format="datavector-base/1", input=seen, taught=None)
+    rewrite_description(base.path, format="datavector-base/1", input=seen, taught=None)
     digest = json.loads((base.path / DESCRIPTION).read_text())["digest"]
     loaded = BaseModel.load(base.path, digest=digest)
     assert loaded.input == replace(INPUT, values="colour", fit="stretch", mirror="both")
@@ -183,7 +183,7 @@ def test_a_base_of_format_1_opens_under_its_digest_and_sees_images_as_it_did(bas
     ],
 )
 def test_a_base_of_an_unknown_format_is_refused_with_what_to_do(base, changes, says):
-    describe_anew(base.path, **changes)
+    rewrite_description(base.path, **changes)
     with pytest.raises(BaseModelError, match=says):
         BaseModel.load(base.path)
 
@@ -209,7 +209,7 @@ def test_how_images_are_seen_survives_json_and_can_be_said(tmp_path):
     input = replace(INPUT, values="measured", window=(-160.0, 240.0), fit="crop", mirror="left-right")
     assert save(tmp_path, input=input).input == input
     assert str(input) == (
-        "measured values, of which -160 is black and 240 white, cut to their middle square, scaled to 32 x 32 pixels"
+        "measured values, of which -160 is black and 240 white, centre-cropped to a square, scaled to 32 x 32 pixels"
     )
 
 

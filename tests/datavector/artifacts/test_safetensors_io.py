@@ -90,7 +90,7 @@ def test_a_file_of_another_length_or_header_is_refused_and_closed(tmp_path, dama
     path.write_bytes(damage(path.read_bytes()))
     next_free = os.dup(0)
     os.close(next_free)
-    with pytest.raises(WrongLayout, match="make it again"):
+    with pytest.raises(WrongLayout, match="create it again"):
         TensorFile(path, SMALL)
     still_free = os.dup(0)
     os.close(still_free)
@@ -102,7 +102,7 @@ def test_a_file_that_shrinks_while_it_is_read_is_noticed(tmp_path):
     write(path, SMALL)
     with TensorFile(path, SMALL) as file:
         os.truncate(path, SMALL.size - 4)
-        with pytest.raises(WrongLayout, match="ends too early"):
+        with pytest.raises(WrongLayout, match="is truncated"):
             file.read("c.weight")
 
 

@@ -4,19 +4,19 @@ import json
 
 import pytest
 
-from datavector.artifacts.training_recipe import LAST_BLOCKS, Recipe, full_fine_tuning
+from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning
 from datavector.errors import UsageError
 
 FULL = full_fine_tuning(any_orientation=True)
 
 
-@pytest.mark.parametrize("recipe", [Recipe(), LAST_BLOCKS, FULL])
+@pytest.mark.parametrize("recipe", [Recipe(), LAST_BLOCKS_RECIPE, FULL])
 def test_a_recipe_is_read_as_it_was_written(recipe):
     assert Recipe.parse(json.loads(json.dumps(recipe.dump()))) == recipe
 
 
 def test_a_basic_recipe_is_written_as_released_versions_wrote_it():
-    assert LAST_BLOCKS.dump() == {"epochs": 8, "learning_rate": 2e-4, "method": "mean"}
+    assert LAST_BLOCKS_RECIPE.dump() == {"epochs": 8, "learning_rate": 2e-4, "method": "mean"}
 
 
 @pytest.mark.parametrize(

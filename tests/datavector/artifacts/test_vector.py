@@ -63,7 +63,7 @@ def test_a_value_that_is_not_finite_is_refused_wherever_it_is_and_however_it_is_
 def test_a_vector_that_ends_early_is_refused_whatever_was_announced(length, cuts):
     cut_short = WHOLE[:length]
     for announced in (WHOLE, cut_short):
-        with pytest.raises(ArtifactError, match="announced were"):
+        with pytest.raises(ArtifactError, match="the sender announced"):
             finish(scan(cut_short, [min(cut, length) for cut in cuts]), announced)
 
 
@@ -81,7 +81,7 @@ def test_an_altered_value_is_found_by_the_digest(position, bit):
         scanner = scan(bytes(altered), [])
     except ArtifactError:
         return
-    with pytest.raises(ArtifactError, match="announced were"):
+    with pytest.raises(ArtifactError, match="the sender announced"):
         finish(scanner)
 
 

@@ -36,17 +36,17 @@ def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tens
 
     name = "embeddings.patch_embeddings.projection"
     patches = functional.conv2d(images, state[f"{name}.weight"], state[f"{name}.bias"], stride=14)
-    places, side = state["embeddings.position_embeddings"], images.shape[-1] // 14
-    before = math.isqrt(places.shape[1] - 1)
-    grid = places[:, 1:].unflatten(1, (before, before)).permute(0, 3, 1, 2)
+    positions, side = state["embeddings.position_embeddings"], images.shape[-1] // 14
+    before = math.isqrt(positions.shape[1] - 1)
+    grid = positions[:, 1:].unflatten(1, (before, before)).permute(0, 3, 1, 2)
     grid = functional.interpolate(grid, (side, side), mode="bicubic", align_corners=False)
-    tokens = torch.cat([places[:, :1] + state["embeddings.cls_token"], torch.zeros(1, side**2, FORM.width)], dim=1)
+    tokens = torch.cat([positions[:, :1] + state["embeddings.cls_token"], torch.zeros(1, side**2, FORM.width)], dim=1)
     tokens = tokens.repeat(len(images), 1, 1)
     tokens[:, 1:] = (patches + grid).flatten(2).transpose(1, 2)
     for index in range(FORM.blocks):
         layer = f"encoder.layer.{index}"
         seen = norm(f"{layer}.norm1", tokens)
-        query, key, value = (heads(f"{layer}.attention.attention.{each}", seen) for each in ("query", "key", "value"))
+        query, key, value = (heads(f"{layer}.attention.attention.{part}", seen) for part in ("query", "key", "value"))
         weights = (query @ key.transpose(2, 3) / math.sqrt(query.shape[-1])).softmax(dim=-1)
         mixed = linear(f"{layer}.attention.output.dense", (weights @ value).transpose(1, 2).flatten(2))
         tokens = tokens + state[f"{layer}.layer_scale1.lambda1"] * mixed
@@ -56,9 +56,9 @@ def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tens
     return torch.cat([tokens[:, 0], tokens[:, 1:].mean(dim=1)], dim=1)
 
 
-def as_their_authors_have_it(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def with_authors_names(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """The same weights by the names of https://github.com/facebookresearch/dinov2."""
-    found = {}
+    renamed_state = {}
     for name, tensor in state.items():
         for theirs, ours in (
             ("embeddings.cls_token", "cls_token"), ("embeddings.mask_token", "mask_token"),
@@ -68,14 +68,15 @@ def as_their_authors_have_it(state: dict[str, torch.Tensor]) -> dict[str, torch.
             ("layer_scale1.lambda1", "ls1.gamma"), ("layer_scale2.lambda1", "ls2.gamma"),
         ):  # fmt: skip
             name = name.replace(theirs, ours)
-        found[name] = tensor
+        renamed_state[name] = tensor
     for index in range(FORM.blocks):
         for kind in ("weight", "bias"):
             parts = [
-                found.pop(f"blocks.{index}.attention.attention.{each}.{kind}") for each in ("query", "key", "value")
+                renamed_state.pop(f"blocks.{index}.attention.attention.{part}.{kind}")
+                for part in ("query", "key", "value")
             ]
-            found[f"blocks.{index}.attn.qkv.{kind}"] = torch.cat(parts)
-    return found
+            renamed_state[f"blocks.{index}.attn.qkv.{kind}"] = torch.cat(parts)
+    return renamed_state
 
 
 def make(path, **changes):
@@ -85,7 +86,7 @@ def make(path, **changes):
 
 
 @pytest.mark.parametrize("blocks", [2, None], ids=["folded LayerScale", "full fine-tuning"])
-@pytest.mark.parametrize("renamed", [dict, as_their_authors_have_it], ids=["transformers", "authors"])
+@pytest.mark.parametrize("renamed", [dict, with_authors_names], ids=["transformers", "authors"])
 def test_features_are_those_of_the_original(tmp_path, renamed, blocks):
     state = published()
     save_file(renamed(state), tmp_path / "w.safetensors")
@@ -168,7 +169,7 @@ def test_patches_are_dropped_in_training_only_and_the_class_token_never(tmp_path
     ("changes", "says"),
     [
         ({"size": 40}, "an input of 40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 126"),
-        ({"blocks": 9}, "9 blocks; dinov2_tiny has 3: train 1 or more of them"),
+        ({"blocks": 9}, "9 blocks of dinov2_tiny; give a number from 1 to 3"),
     ],
     ids=["size", "blocks"],
 )
@@ -177,11 +178,34 @@ def test_what_the_network_cannot_do_is_told(tmp_path, changes, says):
         make(tmp_path, weights="random", **changes)
 
 
+def test_register_tokens_alone_are_refused(tmp_path):
+    save_file(with_authors_names(published()) | {"reg_token": torch.zeros(1, 4, 24)}, tmp_path / "w.safetensors")
+    with pytest.raises(BaseModelError, match=r"unexpected: 1 tensor \(reg_token\)"):
+        make(tmp_path / "base", weights=tmp_path / "w.safetensors")
+
+
+@pytest.mark.parametrize("library", ["transformers", "timm", "authors"])
+def test_fine_tuned_and_training_checkpoints_give_the_published_backbone(tmp_path, library):
+    state = published()
+    head = torch.ones(5, 24)
+    if library == "transformers":
+        saved = {f"dinov2.{name}": tensor for name, tensor in state.items()} | {"classifier.weight": head}
+    elif library == "timm":
+        saved = with_authors_names(state) | {"head.weight": head}
+    else:
+        chunked = {name.replace("blocks.", "blocks.0."): tensor for name, tensor in with_authors_names(state).items()}
+        saved = {"teacher": {f"backbone.{name}": tensor for name, tensor in chunked.items()} | {"dino_head.w": head}}
+    torch.save(saved, tmp_path / "w.pth")
+    save_file(state, tmp_path / "w.safetensors")
+    loaded, expected = (make(tmp_path / kind, weights=tmp_path / f"w.{kind}") for kind in ("pth", "safetensors"))
+    assert (loaded.path / "base.safetensors").read_bytes() == (expected.path / "base.safetensors").read_bytes()
+
+
 def test_weights_of_another_form_are_refused_and_leave_nothing(tmp_path):
     state = published()
     del state["encoder.layer.2.norm1.weight"]
     state["embeddings.register_tokens"] = torch.zeros(1, 4, FORM.width)
     save_file(state, tmp_path / "w.safetensors")
-    with pytest.raises(BaseModelError, match=r"lacks 1 tensors \(.*ln_1.weight\) and has 1 .*register_tokens"):
+    with pytest.raises(BaseModelError, match=r"missing: 1 tensor \(.*ln_1.weight\); unexpected: 1 .*register_tokens"):
         make(tmp_path / "base", weights=tmp_path / "w.safetensors")
     assert [path.name for path in tmp_path.iterdir()] == ["w.safetensors"]

@@ -1,3 +1,5 @@
+import argparse
+
 import numpy as np
 import pytest
 import torch
@@ -6,11 +8,11 @@ from torch import nn
 from torchvision import models
 
 from datavector.backbones.factory import (
-    architectures,
     batchnorm_modules,
     build,
     create_base,
     export_tensors,
+    list_architectures,
     load_file,
     preprocess,
 )
@@ -97,6 +99,71 @@ def test_the_weights_are_found_in_a_trainings_checkpoint(tmp_path, state, key, p
     torch.save({key: wrapped, "epoch": 3} if key else wrapped, tmp_path / "last.ckpt")
     with make(tmp_path / "base", weights=tmp_path / "last.ckpt").open() as file:
         assert np.array_equal(file.read("conv1.0.weight"), state["conv1.0.weight"].numpy())
+
+
+def prefixed(prefix, state):
+    return {prefix + name: tensor for name, tensor in state.items()}
+
+
+def shifted(state):
+    return {name: tensor + 1 for name, tensor in state.items()}
+
+
+def headless(state):
+    return {name: tensor for name, tensor in state.items() if not name.startswith("fc.")}
+
+
+def without_last_child(state):
+    network = models.get_model(SMALL, weights=None)
+    network.load_state_dict(state)
+    return nn.Sequential(*list(network.children())[:-1])
+
+
+LOSS = {"criterion.weight": torch.ones(4)}
+CHECKPOINTS = {
+    "lightning with loss weights": lambda state: {"state_dict": prefixed("model.", state) | LOSS},
+    "loss weights without a prefix": lambda state: state | LOSS,
+    "backbone and head": lambda state: prefixed("backbone.", headless(state)) | {"head.weight": torch.ones(2, 1024)},
+    "sequential head": lambda state: headless(state) | {"fc.1.weight": torch.ones(2, 1024)},
+    "timm": lambda state: {"args": argparse.Namespace(lr=1), "state_dict": state, "state_dict_ema": shifted(state)},
+    "ema in the state dict": lambda state: prefixed("ema.module.", shifted(state)) | prefixed("net._orig_mod.", state),
+    "unusual key": lambda state: {"my_weights": state, "epoch": 3},
+    "whole sequential module": without_last_child,
+}
+
+
+@pytest.mark.parametrize("kind", CHECKPOINTS)
+def test_the_backbone_is_found_in_checkpoints_as_people_save_them(tmp_path, state, kind):
+    torch.save(CHECKPOINTS[kind](state), tmp_path / "model_best.pth.tar")
+    with make(tmp_path / "base", weights=tmp_path / "model_best.pth.tar").open() as file:
+        backbone = [name for name in headless(state) if state[name].is_floating_point()]
+        assert all(np.array_equal(file.read(name), state[name].numpy()) for name in backbone)
+
+
+def test_one_of_two_networks_must_be_chosen_and_the_choice_is_recorded(tmp_path, state):
+    moco = prefixed("encoder_q.", shifted(state)) | prefixed("encoder_k.", state)
+    torch.save({"state_dict": moco}, tmp_path / "w.pth")
+    with pytest.raises(BaseModelError, match=r"w\.pth#state_dict\.encoder_k"):
+        make(tmp_path / "base", weights=tmp_path / "w.pth")
+    base = make(tmp_path / "base", weights=f"{tmp_path}/w.pth#state_dict.encoder_q")
+    assert base.origin.source == "w.pth#state_dict.encoder_q"
+    with base.open() as file:
+        assert np.array_equal(file.read("conv1.0.weight"), state["conv1.0.weight"].numpy() + 1)
+
+
+def test_a_deeper_network_of_the_same_family_is_refused(tmp_path, state):
+    torch.save(state | {"stage2.9.branch2.0.weight": torch.ones(2)}, tmp_path / "w.pth")
+    with pytest.raises(BaseModelError, match=r"unexpected: 1 tensor \(stage2\.9"):
+        make(tmp_path / "base", weights=tmp_path / "w.pth")
+
+
+def test_a_classifier_of_several_layers_may_be_replaced_as_a_whole(tmp_path, capsys):
+    network = models.get_model("mobilenet_v3_small", weights=None)
+    network.classifier = nn.Linear(576, 2)
+    torch.save(network.state_dict(), tmp_path / "w.pth")
+    with make(tmp_path / "base", architecture="mobilenet_v3_small", weights=tmp_path / "w.pth").open() as file:
+        assert np.array_equal(file.read("features.0.0.weight"), network.features[0][0].weight.detach().numpy())
+    assert "classifier.0.weight" in capsys.readouterr().out
 
 
 def test_the_seed_alone_decides_the_head(tmp_path, state):
@@ -186,7 +253,7 @@ def test_a_list_of_tensors_is_no_state_dict(tmp_path):
 def test_an_unknown_architecture_is_answered_with_the_nearest(tmp_path):
     with pytest.raises(UsageError, match="did you mean 'resnet50'"):
         make(tmp_path, architecture="resnet5O")
-    assert {"efficientnet_lite0", "vit_b_16"} <= set(architectures())
+    assert {"efficientnet_lite0", "vit_b_16"} <= set(list_architectures())
 
 
 def test_a_size_that_an_architecture_cannot_take_is_refused(tmp_path):
@@ -210,5 +277,5 @@ def test_other_weights_can_be_loaded_from_a_file(tmp_path):
     load_file(network, two, two.path / "base.safetensors")
     assert all(np.array_equal(expected[name], tensor) for name, tensor in export_tensors(network).items())
     other = make(tmp_path / "3", classes=("a", "b", "c", "d"))
-    with pytest.raises(WrongLayout, match=r"2 tensors are not the network's, first fc\.bias"):
+    with pytest.raises(WrongLayout, match=r"2 tensors do not match the network, first fc\.bias"):
         load_file(network, other, other.path / "base.safetensors")

@@ -23,9 +23,9 @@ def folder(tmp_path):
 
 
 def test_a_folder_says_whose_weights_it_has_and_how_they_see_images(folder):
-    found = find_weights("dinov2_base", folder)
-    assert (found.file, found.origin) == (folder / "model.safetensors", Origin("model", "made-up"))
-    assert (found.mean, found.std) == ((0.5, 0.5, 0.5), (0.25, 0.25, 0.25))
+    weights = find_weights("dinov2_base", folder)
+    assert (weights.file, weights.origin) == (folder / "model.safetensors", Origin("model", "made-up"))
+    assert (weights.mean, weights.std) == ((0.5, 0.5, 0.5), (0.25, 0.25, 0.25))
     assert find_weights("dinov2_base", folder, "mit").origin.licence == "mit"
     assert find_weights("dinov2_base", folder / "model.safetensors").origin == Origin("model.safetensors", "")
 
@@ -58,11 +58,11 @@ def test_random_weights_and_those_of_older_base_models_need_no_warning():
     [
         (
             "weights.safetensors",
-            "weights.safetensors does not exist; give a file or folder, or a page on huggingface.co",
+            "weights.safetensors does not exist; give a file or folder, or a repository on huggingface.co",
         ),
         (
             "nobody/nothing@main",
-            "nobody/nothing@main cannot be had from huggingface.co .*give their folder with --weights",
+            "nobody/nothing@main cannot be downloaded from huggingface.co .*give their folder with --weights",
         ),
     ],
 )
@@ -80,7 +80,7 @@ def test_a_proxy_that_refuses_the_download_is_told_with_the_way_around_it(monkey
         monkeypatch.setenv(name, "" if name == "no_proxy" else proxy.url)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     close_session()  # its next one reads the environment
-    with pytest.raises(BaseModelError, match=r"cannot be had from .*407.* give their folder with --weights"):
+    with pytest.raises(BaseModelError, match=r"cannot be downloaded from .*407.* give their folder with --weights"):
         find_weights("dinov2_small", None)
     close_session()
     proxy.close()
@@ -97,10 +97,19 @@ def test_a_page_that_does_not_say_how_images_are_normalised_is_refused(folder, c
 def test_a_network_of_grey_images_has_one_mean_for_all_channels(folder):
     (folder / "preprocessor_config.json").write_text('{"image_mean": [0.5], "image_std": [0.2]}')
     (folder / "README.md").write_text('---\nlicense: "mit"\n---\n')
-    found = find_weights("dinov2_base", folder)
-    assert (found.mean, found.std, found.origin.licence) == ((0.5, 0.5, 0.5), (0.2, 0.2, 0.2), "mit")
+    weights = find_weights("dinov2_base", folder)
+    assert (weights.mean, weights.std, weights.origin.licence) == ((0.5, 0.5, 0.5), (0.2, 0.2, 0.2), "mit")
+
+
+def test_the_normalisation_that_timm_saved_is_used(folder):
+    (folder / "preprocessor_config.json").unlink()
+    (folder / "config.json").write_text('{"model_type": "dinov2"}')
+    assert find_weights("resnet18", folder).mean is None
+    (folder / "config.json").write_text('{"pretrained_cfg": {"mean": [0.7, 0.5, 0.6], "std": [0.2, 0.3, 0.1]}}')
+    weights = find_weights("resnet18", folder)
+    assert (weights.mean, weights.std) == ((0.7, 0.5, 0.6), (0.2, 0.3, 0.1))
 
 
 def test_a_folder_without_weights_is_told(tmp_path):
-    with pytest.raises(BaseModelError, match=r"has no model\.safetensors; give the file with the weights itself"):
+    with pytest.raises(BaseModelError, match=r"has no model\.safetensors .*; give the weights file itself"):
         find_weights("dinov2_small", tmp_path)

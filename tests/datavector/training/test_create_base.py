@@ -1,0 +1,26 @@
+"""The option `--labels` of `datavector base create` and `datavector check`."""
+
+import pytest
+from typer.testing import CliRunner
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.commands.main import command_line
+
+MULTILABEL_SPELLINGS = ["several"]
+
+
+@pytest.mark.parametrize("spelling", ["one", *MULTILABEL_SPELLINGS])
+def test_labels_selects_the_kind_of_classes(tmp_path, monkeypatch, spelling):
+    monkeypatch.setattr("datavector.training.create_base.write_graph", lambda *_, **__: None)  # the export is slow
+    (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
+    network = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
+    arguments = ["base", "create", *network, "--labels", spelling, "--output", str(tmp_path / "base")]
+    assert CliRunner().invoke(command_line(), arguments).exit_code == 0
+    assert BaseModel.load(tmp_path / "base").classes.is_multilabel == (spelling != "one")
+
+
+@pytest.mark.parametrize("spelling", MULTILABEL_SPELLINGS)
+def test_check_understands_the_same_spellings(tmp_path, spelling):
+    result = CliRunner().invoke(command_line(), ["check", "--base", str(tmp_path), "--labels", spelling])
+    assert result.exception.exit_code == 2
+    assert "--labels" in result.exception.message  # a base model already determines the kind of labels
