@@ -1,4 +1,4 @@
-"""`datavector merge`: merges models, lists the methods, and shows how similar vectors are."""
+"""Output of `datavector merge`: the merge itself, the list of methods, and the cosine similarities of vectors."""
 
 from __future__ import annotations
 
@@ -6,88 +6,93 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
+from rich.markup import escape
 from rich.table import Table
 
-from datavector.artifacts.base_model import DESCRIPTION, BaseModel, Recipe
 from datavector.errors import ConfigError, needs_extra
 from datavector.merge import find, method_names
-from datavector.merge.checkpoints import merge_files
+from datavector.merge.checkpoints import checkpoint_gram_matrix, merge_checkpoints
 from datavector.merge.vector_set import DoubleArray, cosines
 from datavector.utils.console import print_line, progress, wide_console
 
+MAX_ANNOTATED_VECTORS = 20  # a larger heatmap has no room for numbers
 
-def merge_command(
-    base: Path, models: Sequence[Path], method: str, parameters: Sequence[str], output: Path, samples: Sequence[int]
+
+def run_merge(
+    base: Path, models: Sequence[Path], method: str, assignments: Sequence[str], output: Path, samples: Sequence[int]
 ) -> None:
-    """Merges with a progress bar, then says what was written."""
-    with progress(f"merging {len(models)} models") as show:
-        statistics = merge_files(
-            base, models, method, parse_parameters(parameters), output, samples=samples, progress=show
+    """Merge with a progress bar, and print the result. `assignments` are the values of `--param`."""
+    parameters = parse_parameters(assignments)
+    with progress(f"merging {len(models)} models") as on_progress:
+        result = merge_checkpoints(
+            base, models, output, method=method, parameters=parameters, samples=samples, progress=on_progress
         )
-    print_line(f"{output}: {method} of {len(models)} models, {output.stat().st_size:,} bytes")
-    if statistics:
-        print_line("its BatchNorm statistics are the base's: measure them again on your data before use")
+    print_line(f"{output}: {result.method} of {len(models)} models, {output.stat().st_size:,} bytes")
+    for note in result.notes:
+        print_line(note)
 
 
-def usual_method(base: Path) -> str:
-    """The merge method that a base model names. Checkpoints name none, and get the default of base models."""
-    return (BaseModel.describe(base).recipe if (base / DESCRIPTION).is_file() else Recipe()).method
-
-
-def parse_parameters(texts: Sequence[str]) -> dict[str, float]:
-    """The numbers of texts such as `density=0.2`, by name."""
+def parse_parameters(assignments: Sequence[str]) -> dict[str, float]:
+    """Parse assignments such as `density=0.2`."""
     parameters = {}
-    for text in texts:
-        name, _, value = text.partition("=")
+    for assignment in assignments:
+        name, _, value = assignment.partition("=")
         try:
             parameters[name.strip()] = float(value)
         except ValueError:
-            raise ConfigError(f"--param {text} is not name=number", remedy="such as --param density=0.2") from None
+            raise ConfigError(
+                f"--param {assignment} is not name=number", remedy="for example: --param density=0.2"
+            ) from None
     return parameters
 
 
-def show_methods() -> None:
-    """Prints every method with its parameters' defaults and its paper."""
-    table = Table("method", "parameters", "what it does")
+def print_methods() -> None:
+    """Print every merge method with its default parameters and its summary."""
+    table = Table("method", "parameters", "description")
     for name in method_names():
-        found = find(name)
-        table.add_row(name, ", ".join(f"{key}={value:g}" for key, value in found.parameters.items()), found.summary)
+        method = find(name)
+        defaults = ", ".join(f"{parameter}={value:g}" for parameter, value in method.parameters.items())
+        table.add_row(name, defaults, method.summary)
     wide_console().print(table)
 
 
-def show_similarity(names: Sequence[str], gram: DoubleArray, picture: Path | None = None) -> None:
-    """Prints the table, and draws the picture to the file `picture`, if one is given.
-
-    Args:
-        gram: the inner products of the vectors, shape (vectors, vectors).
-    """
-    norms, shares = np.sqrt(np.diag(gram)), cosines(gram)
-    table = Table("vector", "norm", *(str(number + 1) for number in range(len(names))), title="Cosines of the vectors")
-    for number, name in enumerate(names):
-        row = [f"{cosine:.3f}" for cosine in shares[number]]
-        table.add_row(f"{number + 1} {name}", f"{norms[number]:.4g}", *row)
-    console = wide_console()
-    console.print(table)
-    if picture is not None:
-        _draw(names, norms, shares, picture)
-        console.print(f"picture: {picture}")
+def print_similarities(base: Path, models: Sequence[Path], heatmap: Path | None = None) -> None:
+    """Print the norms and cosine similarities of the models' vectors, and plot them to the file `heatmap` if given."""
+    gram = checkpoint_gram_matrix(base, models)
+    norms = np.sqrt(np.diag(gram))
+    similarities = cosines(gram)
+    names = _display_names(models)
+    numbers = [str(index + 1) for index in range(len(names))]
+    table = Table("vector", "norm", *numbers, title="Cosine similarity")
+    for number, name, norm, row in zip(numbers, names, norms, similarities, strict=True):
+        table.add_row(f"{number} {escape(name)}", f"{norm:.4g}", *(f"{cosine:.3f}" for cosine in row))
+    wide_console().print(table)
+    if heatmap is not None:
+        _plot_heatmap(names, norms, similarities, heatmap)
+        print_line(f"picture: {heatmap}")
 
 
-def _draw(names: Sequence[str], norms: DoubleArray, shares: DoubleArray, path: Path) -> None:
-    with needs_extra("demo", "the picture needs matplotlib"):
+def _display_names(paths: Sequence[Path]) -> list[str]:
+    """Return the file names if they are unique, and otherwise the paths."""
+    names = [path.name for path in paths]
+    return names if len(set(names)) == len(names) else [str(path) for path in paths]
+
+
+def _plot_heatmap(names: Sequence[str], norms: DoubleArray, similarities: DoubleArray, path: Path) -> None:
+    with needs_extra("demo", "--picture needs matplotlib"):
         import matplotlib as mpl
     mpl.use("agg")
     from matplotlib import pyplot as plt
 
-    side = 1.8 + 0.45 * len(names)
-    figure, axes = plt.subplots(figsize=(side + 1, side), layout="constrained")
-    image = axes.imshow(shares, vmin=-1, vmax=1, cmap="RdBu")
+    side_inches = 1.8 + 0.45 * len(names)
+    figure, axes = plt.subplots(figsize=(side_inches + 1, side_inches), layout="constrained")
+    image = axes.imshow(similarities, vmin=-1, vmax=1, cmap="RdBu")
     labels = [f"{name} ({norm:.3g})" for name, norm in zip(names, norms, strict=True)]
-    axes.set(title="Cosines (norms in brackets)")
+    axes.set(title="Cosine similarity (norms in brackets)")
     axes.set_yticks(range(len(names)), labels)
-    axes.set_xticks(range(len(names)), [str(number + 1) for number in range(len(names))])
-    if len(names) <= 20:
-        for (row, column), cosine in np.ndenumerate(shares):
+    axes.set_xticks(range(len(names)), [str(index + 1) for index in range(len(names))])
+    if len(names) <= MAX_ANNOTATED_VECTORS:
+        for (row, column), cosine in np.ndenumerate(similarities):
             colour = "white" if abs(cosine) > 0.6 else "black"
             axes.text(column, row, f"{cosine:.2f}", ha="center", va="center", fontsize=8, color=colour)
     figure.colorbar(image)

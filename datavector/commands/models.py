@@ -1,4 +1,4 @@
-"""Commands for models: base models, plain checkpoints, releases."""
+"""The commands `base create`, `base graph`, `merge`, `verify`, `predict` and `results`."""
 
 from __future__ import annotations
 
@@ -42,37 +42,39 @@ def base_create(
         ),
     ] = "dinov2_small",
     images: Annotated[
-        Path | None, typer.Option(help="Labelled images that teach the network: a folder or a table.")
+        Path | None,
+        typer.Option(help="Labelled images to warm-start the model (the reference set): a folder or a manifest."),
     ] = None,
     classes: Annotated[
-        Path | None, typer.Option(help="Text file with one class a line; by default the images' classes.")
+        Path | None, typer.Option(help="Text file with one class per line. Default: the classes of --images.")
     ] = None,
     weights: Annotated[
         str | None,
         typer.Option(
-            help="Pretrained weights: a file (.safetensors, .pth, .pt), a folder, or a page on huggingface.co as "
-            "owner/name@revision. Default: the architecture's own; for torchvision's, random ones."
+            help="Pretrained weights: a safetensors or PyTorch checkpoint (FILE#KEY selects a state dict in it), a "
+            "save_pretrained folder, or a repository on huggingface.co as owner/name@revision. Default: the "
+            "architecture's published weights; random weights for torchvision's."
         ),
     ] = None,
-    licence: Annotated[str, typer.Option(help="Licence of the weights; by default what their page says.")] = "",
-    name: Annotated[str | None, typer.Option(help="Name for policies; by default the architecture's.")] = None,
+    licence: Annotated[str, typer.Option(help="Licence of the weights. Default: from their model card.")] = "",
+    name: Annotated[str | None, typer.Option(help="Name that policies refer to. Default: the architecture.")] = None,
     size: Annotated[int | None, typer.Option(help="Side of the network's square input, in pixels.")] = None,
     values: Annotated[
         Values,
         typer.Option(
-            help="What a pixel is: 8 bits a colour, 8 bits of grey, or a measured value such as Hounsfield units."
+            help="Pixel type: 8-bit colour, 8-bit grey, or measured (raw intensities, such as Hounsfield units)."
         ),
     ] = "colour",
     window: Window = None,
     percentiles: Percentiles = None,
     fit: Annotated[
         Literal["pad", "crop", "stretch"],
-        typer.Option(help="How an image becomes a square: black margins, its middle, or squashed."),
+        typer.Option(help="How to make images square: pad with black, crop the centre, or stretch."),
     ] = "pad",
     mirror: Annotated[
         Literal["none", "left-right", "both"],
         typer.Option(
-            help="How augmentation may mirror images without changing their labels; with both, DINOv2 is also "
+            help="Flips that preserve the labels, for augmentation. With both, DINOv2 is also "
             "trained on images rotated by any angle."
         ),
     ] = "none",
@@ -81,7 +83,7 @@ def base_create(
         typer.Option(
             min=1,
             help="Train only this many of DINOv2's last blocks, without augmentation: faster, less accurate, and "
-            "readable by agents before 0.14.0. Default: full fine-tuning; 2 with --labels several or --pictures.",
+            "readable by agents before 0.14.0. Default: full fine-tuning; 2 with --labels multilabel or --pictures.",
         ),
     ] = None,
     labels: LabelsOption = "one",
@@ -90,19 +92,19 @@ def base_create(
     blank: Blank = "",
     column: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=YOURS", help="Your name for a column of the table, such as label=diagnosis."),
+        typer.Option(metavar="NAME=YOURS", help="Your name for a manifest column, such as label=diagnosis."),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Seed of the new last layer and of training.")] = 0,
+    seed: Annotated[int, typer.Option(help="Seed of the new head and of training.")] = 0,
     epochs: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="Passes over --images. Default: 16; for a fully fine-tuned DINOv2 none, and only its head is fitted.",
+            help="Epochs on --images. Default: 16; for a fully fine-tuned DINOv2, only the head is fitted.",
         ),
     ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
 ) -> None:
-    """Make the base model that an aggregator hands to every hospital."""
+    """Create the base model that the aggregator distributes to every hospital."""
     from datavector.artifacts.base_model import GRAPH
     from datavector.data import Table
     from datavector.labels import Classes
@@ -121,7 +123,7 @@ def base_create(
         size=size,
         blocks=blocks,
         table=Table(
-            classes=Classes(is_multilabel=labels == "several", pictures=pictures),
+            classes=Classes(is_multilabel=labels != "one", pictures=pictures),
             uncertain=uncertain,
             blank=blank,
             columns=assigned(column, "--column"),
@@ -135,13 +137,15 @@ def base_create(
         fit=fit,
         mirror=mirror,
     )
-    mebibytes, vector = base.layout.size / 2**20, base.vector_layout.size / 2**20
-    kind = f"{len(base.classes.output_names)} {'findings' if base.classes.is_multilabel else 'classes'}"
+    model_mib = base.layout.size / 2**20
+    vector_mib = base.vector_layout.size / 2**20
+    outputs = f"{len(base.classes.output_names)} {'findings' if base.classes.is_multilabel else 'classes'}"
     typer.echo(
-        f"{output}: {base.name}, {kind}, {base.layout.elements:,} values, {mebibytes:.1f} MiB; "
-        f"a hospital's vector has {vector:.1f} MiB"
+        f"{output}: {base.name}, {outputs}, {base.layout.elements:,} parameters, {model_mib:.1f} MiB; "
+        f"a hospital's vector has {vector_mib:.1f} MiB"
     )
-    typer.echo(f"it sees {base.input}")
+    typer.echo(f"input: {base.input}")
+    typer.echo(f"normalisation: mean {list(base.input.mean)}, std {list(base.input.std)}")
     if base.origin.source:
         typer.echo(f"pretrained weights: {base.origin}")
     if base.origin.caution:
@@ -151,7 +155,7 @@ def base_create(
 
 @base_app.command("graph")
 def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base model.")]) -> None:
-    """Write the graph.onnx that merges need into the folder of an older base model."""
+    """Add graph.onnx, which merging requires, to a base model from an older version."""
     from datavector.artifacts.base_model import BaseModel
     from datavector.backbones.factory import build
     from datavector.release.export import write_graph
@@ -162,113 +166,123 @@ def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base mod
 
 @app.command("merge", rich_help_panel=ANYWHERE)
 def merge_models(
-    models: Annotated[list[Path] | None, typer.Argument(help="Fine-tuned checkpoints, or data vectors.")] = None,
+    models: Annotated[
+        list[Path] | None,
+        typer.Argument(help="Fine-tuned checkpoints (files or save_pretrained folders), or data vectors."),
+    ] = None,
     base: Annotated[
-        Path | None, typer.Option(help="What the models were fine-tuned from: a checkpoint or a base model.")
+        Path | None, typer.Option(help="The checkpoint or base model that the models were fine-tuned from.")
     ] = None,
     method: Annotated[
-        str, typer.Option(help="How to merge; --methods lists them. Default: a base model's own, or scaled-sum.")
+        str, typer.Option(help="Merge method; --methods lists them. Default: a base model's own, or scaled-sum.")
     ] = "",
     param: Annotated[
         list[str] | None, typer.Option(metavar="NAME=NUMBER", help="Parameter of the method; may be repeated.")
     ] = None,
-    samples: Annotated[list[int] | None, typer.Option(min=1, help="Training images of each model, in order.")] = None,
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="File to write.")] = None,
-    compare: Annotated[bool, typer.Option("--compare", help="Only show how similar the data vectors are.")] = False,
-    picture: Annotated[Path | None, typer.Option(help="With --compare: image file to draw.")] = None,
+    samples: Annotated[
+        list[int] | None, typer.Option(min=1, help="Number of training images of each model, in order.")
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", "-o", help="File to write: .safetensors, or .pth for a PyTorch state dict."),
+    ] = None,
+    compare: Annotated[bool, typer.Option("--compare", help="Only print the vectors' cosine similarities.")] = False,
+    picture: Annotated[Path | None, typer.Option(help="With --compare: image file for a heatmap.")] = None,
     list_methods: Annotated[bool, typer.Option("--methods", help="List the methods and their parameters.")] = False,
 ) -> None:
-    """Merge models that were fine-tuned from one base, without any hospital."""
-    from datavector.commands.merge import merge_command, show_methods, usual_method
+    """Merge checkpoints that were fine-tuned from one base. FILE#KEY selects a state dict in a checkpoint."""
+    from datavector.commands.merge import print_methods, print_similarities, run_merge
 
     if list_methods:
-        show_methods()
+        print_methods()
         return
     if base is None or not models:
         raise UsageError("--base and at least one model are needed", remedy="see: datavector merge --help")
     if compare:
-        from datavector.commands.merge import show_similarity
-        from datavector.merge.checkpoints import compare_files
-
-        show_similarity([path.name for path in models], compare_files(base, models), picture)
+        print_similarities(base, models, picture)
         return
     if output is None:
-        raise UsageError("there is no file to write", remedy="give -o FILE, or --compare")
-    merge_command(base, models, method or usual_method(base), param or [], output, samples or [])
+        raise UsageError("no output file is given", remedy="give -o FILE, or --compare")
+    run_merge(base, models, method, param or [], output, samples or [])
 
 
 @app.command(rich_help_panel=ANYWHERE)
 def verify(release: ReleaseArgument, ca: AuthorityOption = None, unsigned: Unsigned = False) -> None:
-    """Check a release: signature, checksums, metadata, and ONNX Runtime's answers against those stored."""
+    """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
     from datavector.release.verify import verify_release
 
     report = verify_release(release, authority(ca, unsigned))
     for check in report.checks:
         typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
     if not report.ok:
-        raise ReleaseError(f"{release} does not verify", remedy="fetch or make the release again")
+        raise ReleaseError(f"{release} does not verify", remedy="fetch or create the release again")
 
 
 @app.command(rich_help_panel=ANYWHERE)
 def predict(
     release: ReleaseArgument,
-    images: Annotated[list[Path], typer.Argument(help="Image files; of a model of cases also folders of studies.")],
+    images: Annotated[list[Path], typer.Argument(help="Image files; for a case-level model also study folders.")],
     ca: AuthorityOption = None,
     unsigned: Unsigned = False,
     series: Annotated[
-        str, typer.Option(help="SeriesDescription to take of each study; by default the series with most pictures.")
+        str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
     ] = "",
     frequencies: FrequenciesOption = None,
     dicom: Annotated[
-        Path | None, typer.Option(help="Folder to write each answer to as DICOM, too: a report and a page.")
+        Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
     ] = None,
 ) -> None:
-    """Classify images, or studies, with a release: one JSON object a line."""
+    """Classify images or studies with a release. Prints one JSON object per line."""
     from datavector.release.predict import predict as classify
     from datavector.utils.names import tell_names
 
     if dicom:
-        from datavector.pacs.file_export import write_files  # first, as it may not be installed
-    tell_names()  # the output names each file anyway
-    failed, answers = 0, []
-    trusted, log = authority(ca, unsigned), partial(typer.echo, err=True)
-    for result in classify(release, images, trusted, series=series, frequencies=frequencies, on_provider=log):
-        failed += "error" in result
+        from datavector.pacs.file_export import write_files  # fail before inference if the extra is missing
+    tell_names()  # errors may name files, since the output does too
+    failures = 0
+    predictions = []
+    trusted_ca = authority(ca, unsigned)
+    log = partial(typer.echo, err=True)
+    for result in classify(release, images, trusted_ca, series=series, frequencies=frequencies, on_provider=log):
+        if "error" in result:
+            failures += 1
         typer.echo(json.dumps(result, ensure_ascii=False))
         if dicom:
-            answers.append(result)
+            predictions.append(result)
     if dicom:
         from datavector.artifacts.base_model import Input
         from datavector.release.lineage import read_description
 
-        written = write_files(dicom, answers, Input.parse(read_description(release)["input"]))
+        written = write_files(dicom, predictions, Input.parse(read_description(release)["input"]))
         typer.echo(f"{dicom}: {len(written)} DICOM files", err=True)
-    if failed:
-        raise DataError(f"{failed} of {len(images)} images could not be read", remedy="see the lines above")
+    if failures:
+        raise DataError(f"{failures} of {len(images)} images could not be read", remedy="see the lines above")
 
 
 @app.command(rich_help_panel=ANYWHERE)
 def results(
-    place: Annotated[Path, typer.Argument(help="Settings of `serve --archive`, or the folder of `predict --dicom`.")],
-    version: Annotated[str, typer.Option(help="Only those of this version of a model.")] = "",
+    source: Annotated[
+        Path, typer.Argument(help="Settings file of the DICOM listener, or the output folder of `predict --dicom`.")
+    ],
+    version: Annotated[str, typer.Option(help="Only list results of this model version.")] = "",
     revoke: Annotated[
-        bool, typer.Option("--revoke", help="Mark them in the archive: their model no longer counts.")
+        bool, typer.Option("--revoke", help="Mark this version's results as revoked in the PACS.")
     ] = False,
 ) -> None:
-    """List the answers that were written into an archive: one JSON object a line."""
+    """List the predictions that were sent to a PACS. Prints one JSON object per line."""
     from datavector.config import load_settings
     from datavector.pacs.settings import PREFIX, ArchiveSettings
     from datavector.pacs.study_spool import Results
 
-    if revoke and (place.is_dir() or not version):
-        raise UsageError("--revoke needs the settings of `serve --archive`, and --version", remedy="name both")
-    settings = None if place.is_dir() else load_settings(ArchiveSettings, place, {}, prefix=PREFIX)
+    if revoke and (source.is_dir() or not version):
+        raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
+    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PREFIX)
     if revoke and settings:
-        from datavector.pacs.revoke import revoke as mark
+        from datavector.pacs.revoke import revoke as revoke_in_pacs
 
-        for said in mark(settings, version):
-            typer.echo(said)
+        for message in revoke_in_pacs(settings, version):
+            typer.echo(message)
         return
-    for line in Results(settings.folder if settings else place).answers():
-        if version in ("", line.version):
-            typer.echo(json.dumps(line._asdict()))
+    for record in Results(settings.folder if settings else source).answers():
+        if version in ("", record.version):
+            typer.echo(json.dumps(record._asdict()))

@@ -1,8 +1,11 @@
 """Merging plain checkpoints: the same as merging vectors, whatever the format and the type."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,7 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from datavector.errors import ArtifactError, UsageError, WrongLayout
 from datavector.merge import method_names
-from datavector.merge.checkpoints import compare_files, merge_files
+from datavector.merge.checkpoints import checkpoint_gram_matrix, merge_checkpoints
 
 
 def state(seed, dtype=torch.float32, shift=0.0):
@@ -40,28 +43,31 @@ def models(folder, suffix=".safetensors"):
 
 
 def test_the_sum_is_the_base_plus_all_differences_and_the_rest_is_the_bases(files):
-    assert merge_files(files / "base.safetensors", models(files), "sum", {}, files / "out.safetensors")
-    base, found = load_file(files / "base.safetensors"), load_file(files / "out.safetensors")
+    result = merge_checkpoints(files / "base.safetensors", models(files), files / "out.safetensors", method="sum")
+    assert result.has_batchnorm
+    base, merged = load_file(files / "base.safetensors"), load_file(files / "out.safetensors")
     tuned = [load_file(path) for path in models(files)]
     for name in ("conv.weight", "fc.weight", "fc.bias"):
-        expected = base[name].double() + sum(each[name].double() - base[name].double() for each in tuned)
-        torch.testing.assert_close(found[name], expected.float(), rtol=0, atol=1e-6)
-    torch.testing.assert_close(found["bn.running_mean"], base["bn.running_mean"])
-    assert found["bn.num_batches_tracked"] == 0
+        expected = base[name].double() + sum(model[name].double() - base[name].double() for model in tuned)
+        torch.testing.assert_close(merged[name], expected.float(), rtol=0, atol=1e-6)
+    torch.testing.assert_close(merged["bn.running_mean"], base["bn.running_mean"])
+    assert merged["bn.num_batches_tracked"] == 0
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_the_output_has_the_bases_types(tmp_path, dtype):
     for name, tensors in {"base": state(0, dtype), "m1": state(1, dtype, 0.05), "m2": state(2, dtype, 0.05)}.items():
         save_file(tensors, tmp_path / f"{name}.safetensors")
-    merge_files(
-        tmp_path / "base.safetensors", [tmp_path / "m1.safetensors", tmp_path / "m2.safetensors"], "mean", {},
+    merge_checkpoints(
+        tmp_path / "base.safetensors",
+        [tmp_path / "m1.safetensors", tmp_path / "m2.safetensors"],
         tmp_path / "out.safetensors",
-    )  # fmt: skip
-    found = load_file(tmp_path / "out.safetensors")["fc.weight"]
+        method="mean",
+    )
+    merged = load_file(tmp_path / "out.safetensors")["fc.weight"]
     tuned = [load_file(tmp_path / f"m{seed}.safetensors")["fc.weight"].double() for seed in (1, 2)]
-    assert found.dtype == dtype
-    torch.testing.assert_close(found.double(), (tuned[0] + tuned[1]) / 2, rtol=1e-2, atol=1e-2)
+    assert merged.dtype == dtype
+    torch.testing.assert_close(merged.double(), (tuned[0] + tuned[1]) / 2, rtol=1e-2, atol=1e-2)
 
 
 def test_weights_that_overflow_the_bases_type_are_refused_and_leave_nothing(tmp_path):
@@ -69,28 +75,34 @@ def test_weights_that_overflow_the_bases_type_are_refused_and_leave_nothing(tmp_
         save_file({"fc.weight": torch.full((2, 2), value, dtype=torch.float16)}, tmp_path / f"{name}.safetensors")
     tuned = [tmp_path / "m1.safetensors", tmp_path / "m2.safetensors"]
     with pytest.raises(ArtifactError, match=r"fc\.weight overflow F16"):
-        merge_files(tmp_path / "base.safetensors", tuned, "sum", {}, tmp_path / "out.safetensors")
+        merge_checkpoints(tmp_path / "base.safetensors", tuned, tmp_path / "out.safetensors", method="sum")
     assert not (tmp_path / "out.safetensors").exists()
 
 
 @pytest.mark.parametrize("method", method_names())
 def test_every_method_merges_checkpoints_in_any_order(files, method):
     for number, order in enumerate([models(files), models(files)[::-1]]):
-        merge_files(files / "base.safetensors", order, method, {}, files / f"{number}.safetensors")
+        merge_checkpoints(files / "base.safetensors", order, files / f"{number}.safetensors", method=method)
     assert (files / "0.safetensors").read_bytes() == (files / "1.safetensors").read_bytes()
 
 
 def test_pytorch_files_give_what_safetensors_give(files):
     for name in ("base", "m1", "m2", "m3"):
         torch.save(load_file(files / f"{name}.safetensors"), files / f"{name}.pt")
-    merge_files(files / "base.safetensors", models(files), "ties", {"density": 0.3}, files / "a.safetensors")
-    merge_files(files / "base.pt", models(files, ".pt"), "ties", {"density": 0.3}, files / "b.safetensors")
+    merge_checkpoints(
+        files / "base.safetensors", models(files), files / "a.safetensors", method="ties", parameters={"density": 0.3}
+    )
+    merge_checkpoints(
+        files / "base.pt", models(files, ".pt"), files / "b.safetensors", method="ties", parameters={"density": 0.3}
+    )
     first, second = load_file(files / "a.safetensors"), load_file(files / "b.safetensors")
     assert all(torch.equal(first[name], second[name]) for name in first)
 
 
 def test_the_output_says_how_it_was_made(files):
-    merge_files(files / "base.safetensors", models(files), "dare", {"seed": 3}, files / "out.safetensors")
+    merge_checkpoints(
+        files / "base.safetensors", models(files), files / "out.safetensors", method="dare", parameters={"seed": 3}
+    )
     with safe_open(files / "out.safetensors", "np") as file:
         metadata = file.metadata()
     assert metadata["method"] == "dare"
@@ -100,20 +112,20 @@ def test_the_output_says_how_it_was_made(files):
 
 def test_the_output_keeps_what_the_base_says_of_itself_and_has_the_format_that_transformers_demands(files):
     save_file(load_file(files / "base.safetensors"), files / "named.safetensors", {"licence": "MIT"})
-    merge_files(files / "named.safetensors", models(files), "mean", {}, files / "out.safetensors")
+    merge_checkpoints(files / "named.safetensors", models(files), files / "out.safetensors", method="mean")
     with safe_open(files / "out.safetensors", "np") as file:
         assert file.metadata().items() >= {"licence": "MIT", "format": "pt"}.items()
 
 
 def test_samples_weigh(files):
-    merge_files(
-        files / "base.safetensors", models(files), "weighted-mean", {}, files / "out.safetensors", samples=[98, 1, 1]
+    merge_checkpoints(
+        files / "base.safetensors", models(files), files / "out.safetensors", method="weighted-mean", samples=[98, 1, 1]
     )
     tuned = [load_file(path)["fc.bias"].double() for path in models(files)]
     expected = 0.98 * tuned[0] + 0.01 * tuned[1] + 0.01 * tuned[2]
     torch.testing.assert_close(load_file(files / "out.safetensors")["fc.bias"], expected.float(), rtol=0, atol=1e-6)
     with pytest.raises(UsageError, match="2 samples for 3 models"):
-        merge_files(files / "base.safetensors", models(files), "mean", {}, files / "x", samples=[1, 2])
+        merge_checkpoints(files / "base.safetensors", models(files), files / "x", method="mean", samples=[1, 2])
 
 
 def test_inner_products_are_those_of_the_differences(files):
@@ -128,7 +140,9 @@ def test_inner_products_are_those_of_the_differences(files):
         for path in models(files)
     ]
     expected = torch.stack(rows) @ torch.stack(rows).T
-    np.testing.assert_allclose(compare_files(files / "base.safetensors", models(files)), expected.numpy(), rtol=1e-9)
+    np.testing.assert_allclose(
+        checkpoint_gram_matrix(files / "base.safetensors", models(files)), expected.numpy(), rtol=1e-9
+    )
 
 
 def test_a_model_of_other_tensors_is_refused_by_name(files):
@@ -137,7 +151,7 @@ def test_a_model_of_other_tensors_is_refused_by_name(files):
     save_file({name: tensor for name, tensor in other.items() if name != "fc.bias"}, files / "less.safetensors")
     for name, says in (("wide", "fc.weight"), ("less", "fc.bias")):
         with pytest.raises(WrongLayout, match=says):
-            merge_files(files / "base.safetensors", [files / f"{name}.safetensors"], "sum", {}, files / "out")
+            merge_checkpoints(files / "base.safetensors", [files / f"{name}.safetensors"], files / "out", method="sum")
     assert not (files / "out").exists()
 
 
@@ -157,13 +171,125 @@ def test_a_model_of_other_tensors_is_refused_by_name(files):
 def test_a_file_that_only_looks_like_a_checkpoint_is_refused(files, content):
     (files / "odd.safetensors").write_bytes(content)
     with pytest.raises(ArtifactError):
-        merge_files(files / "base.safetensors", [files / "odd.safetensors"], "sum", {}, files / "out")
+        merge_checkpoints(files / "base.safetensors", [files / "odd.safetensors"], files / "out", method="sum")
 
 
-def test_a_pytorch_file_with_code_in_it_is_refused(files):
-    torch.save(torch.nn.Linear(2, 2), files / "module.pt")
-    with pytest.raises(ArtifactError, match="no PyTorch state dict"):
-        merge_files(files / "module.pt", [files / "module.pt"], "sum", {}, files / "out")
+def test_a_pytorch_file_with_code_instead_of_weights_is_refused(files):
+    torch.save({"fc.weight": pytest.fail}, files / "module.pt")
+    with pytest.raises(ArtifactError, match="no named tensors"):
+        merge_checkpoints(files / "module.pt", [files / "module.pt"], files / "out", method="sum")
+
+
+def prefixed(prefix, tensors):
+    return {prefix + name: tensor for name, tensor in tensors.items()}
+
+
+def merge_saved(folder, base, tuned, **options):
+    """Save the objects with torch.save and merge them. Return the merged tensors and the notes."""
+    paths = [folder / f"{index}.pth" for index in range(1 + len(tuned))]
+    for path, content in zip(paths, [base, *tuned], strict=True):
+        torch.save(content, path)
+    result = merge_checkpoints(paths[0], paths[1:], folder / "merged.safetensors", **{"method": "mean", **options})
+    return load_file(result.output), " ".join(result.notes)
+
+
+def backbone(seed):
+    return {name: tensor for name, tensor in state(seed, shift=0.01 * seed).items() if not name.startswith("fc.")} | {
+        "layers.0.weight": torch.full((3,), float(seed))
+    }
+
+
+def head(name, classes, value):
+    return {f"{name}.weight": torch.full((classes, 4), value), f"{name}.bias": torch.full((classes,), value)}
+
+
+@pytest.mark.parametrize("base_prefix", ["", "module.", "model."])
+def test_prefixes_and_loss_weights_do_not_matter_and_the_output_has_the_bases_names(tmp_path, base_prefix):
+    lightning = {"state_dict": prefixed("net._orig_mod.", backbone(1)) | {"criterion.weight": torch.ones(4)}}
+    tuned = [lightning, {"model": prefixed("module.", backbone(2)), "epoch": 3}, backbone(6)]
+    merged, notes = merge_saved(tmp_path, prefixed(base_prefix, backbone(0)), tuned)
+    assert merged.keys() == prefixed(base_prefix, backbone(0)).keys()
+    assert merged[f"{base_prefix}layers.0.weight"].tolist() == [3, 3, 3]
+    assert "criterion.weight" in notes
+
+
+@pytest.mark.parametrize(
+    ("base_head", "prefix", "new_head"),
+    [
+        ("fc", "", "fc"),
+        ("fc", "", "fc.1"),
+        ("out", "", "out"),
+        ("fc", "backbone.", "head"),
+        ("pooler", "vit.", "classifier"),
+    ],
+)
+def test_a_replaced_head_becomes_the_mean_of_the_new_heads(tmp_path, base_head, prefix, new_head):
+    tuned = [prefixed(prefix, backbone(seed)) | head(new_head, 2, float(seed)) for seed in (1, 3)]
+    merged, notes = merge_saved(tmp_path, backbone(0) | head(base_head, 10, 9.0), tuned, method="sum")
+    assert merged.keys() == backbone(0).keys() | head(new_head, 2, 0.0).keys()
+    assert merged["layers.0.weight"].tolist() == [4, 4, 4]
+    assert merged[f"{new_head}.weight"].tolist() == [[2] * 4] * 2
+    assert "same classes" in notes
+
+
+def test_heads_for_different_tasks_are_not_merged(tmp_path):
+    tuned = [backbone(1) | head("fc", 2, 1.0), backbone(3) | head("fc", 5, 1.0)]
+    merged, notes = merge_saved(tmp_path, backbone(0) | head("fc", 10, 9.0), tuned)
+    assert (merged["layers.0.weight"].tolist(), merged["fc.bias"].tolist()) == ([2, 2, 2], [9] * 10)
+    assert "train a new head" in notes
+
+
+def test_weights_that_only_the_base_has_are_copied_with_a_note(tmp_path):
+    base = {"state_dict": prefixed("model.", backbone(0)) | {"calibration.scale": torch.ones(1)}}
+    merged, notes = merge_saved(tmp_path, base, [backbone(1), backbone(3)])
+    assert (merged["model.layers.0.weight"].tolist(), merged["calibration.scale"].tolist()) == ([2, 2, 2], [1])
+    assert "calibration.scale" in notes
+
+
+def test_a_deeper_model_is_refused_with_its_path_and_its_extra_tensors(tmp_path):
+    with pytest.raises(WrongLayout, match=rf"{tmp_path}/1\.pth .*unexpected: 1 tensor \(layers\.1\.weight\)"):
+        merge_saved(tmp_path, backbone(0), [backbone(1) | {"layers.1.weight": torch.ones(3)}])
+
+
+@pytest.mark.parametrize("method", ["mean", "dare"])
+def test_tied_weights_stay_tied_whether_or_not_a_file_stores_both_names(tmp_path, method):
+    once = [{"embed.weight": state(seed, shift=0.1)["fc.weight"]} for seed in (0, 1, 2)]
+    twice = [tensors | {"decoder.weight": tensors["embed.weight"]} for tensors in once]
+    merged, _ = merge_saved(tmp_path, twice[0], [once[1], twice[2]], method=method)
+    assert torch.equal(merged["embed.weight"], merged["decoder.weight"])
+    assert not torch.equal(merged["embed.weight"], once[0]["embed.weight"])
+    merged, notes = merge_saved(tmp_path, once[0], [once[1], twice[2]], method=method)
+    assert (list(merged), notes) == (["embed.weight"], "")
+
+
+@pytest.mark.parametrize("name", ["out.pth", "out.pt", "pytorch_model.bin", "out.pth.tar", "out.ckpt"])
+def test_the_output_has_the_format_of_its_name_and_paths_may_be_strings(files, name):
+    arguments = str(files / "base.safetensors"), [str(path) for path in models(files)]
+    expected = load_file(merge_checkpoints(*arguments, str(files / "out.safetensors")).output)
+    merge_checkpoints(*arguments, str(files / "new" / name))
+    saved = torch.load(files / "new" / name, weights_only=True)
+    torch.testing.assert_close(saved["state_dict"] if name == "out.ckpt" else saved, expected, rtol=0, atol=0)
+    assert [path.name for path in (files / "new").iterdir()] == [name]
+
+
+def test_arguments_that_cannot_work_are_usage_errors(files):
+    base = files / "base.safetensors"
+    for tuned, output in ((models(files), files / "out.onnx"), (models(files), files), ([], "out"), (str(base), "out")):
+        with pytest.raises(UsageError):
+            merge_checkpoints(base, tuned, output)
+
+
+def test_only_pytorch_output_needs_torch(files):
+    (files / "folder").mkdir()
+    shutil.copy(files / "m1.safetensors", files / "folder" / "model.safetensors")
+    torch.save(state(2), files / "m2.pth")
+    program = "import sys; sys.modules['torch'] = None; from datavector.commands.main import main; main()"
+    arguments = [sys.executable, "-c", program, "merge", "--base", "base.safetensors", "folder", "m2.pth", "-o"]
+    options = {"cwd": files, "env": {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}}
+    assert subprocess.run([*arguments, "out.safetensors"], check=False, **options).returncode == 0
+    refused = subprocess.run([*arguments, "out.pth"], capture_output=True, text=True, check=False, **options)
+    assert refused.returncode == 2
+    assert "datavector[merge,networks]" in refused.stderr
 
 
 def command(*arguments):
