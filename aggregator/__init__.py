@@ -1,1 +1,1 @@
-"""Takes data vectors in, merges them, and releases the result."""
+"""The aggregator: receives hospitals' data vectors, merges them, and releases the merged model."""

@@ -1,5 +1,14 @@
-"""Decides what happens next at the aggregation site, and carries it out, with or without a cluster.
+"""The aggregator's control loop, shared by the embedded mode and the Kubernetes operator.
 
-Decisions are pure functions of objects and time. The keeper of the objects (`Registry`) and the runner of the jobs
-(`Jobs`) are arguments: SQLite, processes and Kubernetes have no place here.
+The `reconciler` takes a `snapshot`, the `planner` turns it into `actions`, and the `executor` applies them. Planning is
+a pure function of the snapshot and the time. Resource storage and job execution are injected as interfaces (`registry`,
+`job_runner`), so this package depends on neither SQLite, child processes nor Kubernetes.
+
+Terms used throughout the package:
+
+- *start model*: the weights that a version's vectors are added to, either the base model or an earlier version.
+- *body*: the digest of a merged backbone. Versions with the same body differ only in the head.
+- *visit*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.
+- *guest*: a DP-only participant, which uploads noisy feature statistics but no vector.
+- *view*: the copy of all resources that the reconciler writes to the store for the receiver.
 """

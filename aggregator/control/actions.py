@@ -1,4 +1,4 @@
-"""The actions of a plan. Each may be repeated, as after a crash."""
+"""The actions that a plan consists of. All are idempotent, so a plan can be repeated after a crash."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from aggregator.resources.version import ModelVersion
 
 
 class Action:
-    """A step of a plan."""
+    """One step of a plan."""
 
 
 @dataclass(frozen=True)
-class OfVersion(Action):
-    """A step about the version of that name."""
+class VersionAction(Action):
+    """An action on the version with this name."""
 
     version: str
 
@@ -28,61 +28,63 @@ class CreateVersion(Action):
 
 
 @dataclass(frozen=True)
-class Save(Action):
-    """Replaces the status of an object. People are told of each step of a version, and why another object is not Ready.
+class SaveStatus(Action):
+    """Replace a resource's status. Emits an event for every version, and for other resources that are not Ready.
 
     Attributes:
-        told: true if people know it already. Then they are not told again.
+        is_silent: Suppress the event, because it would repeat an earlier one.
     """
 
     resource: BaseModelResource | DataVector | MergePolicy | ModelVersion
-    told: bool = False
+    is_silent: bool = False
 
 
 @dataclass(frozen=True)
-class Remember(Action):
-    """Notes on the volume what versions of older software have released, as their objects do not stay for ever."""
+class RecordReleases(Action):
+    """Add versions that older software released to the store's release history, which outlives their resources."""
 
     versions: tuple[ModelVersion, ...]
 
 
-class Evaluate(OfVersion):
-    """Writes hospitals' evaluations of a version into its status and its release."""
+class RecordEvaluations(VersionAction):
+    """Write hospitals' evaluation results into a version's status and release."""
 
 
-class RunJob(OfVersion):
-    """Starts the Job that makes a version."""
+class RunJob(VersionAction):
+    """Start the job that builds a version."""
 
 
-class StopJob(OfVersion):
-    """Tells a version's Job to end."""
+class StopJob(VersionAction):
+    """Ask a version's job to terminate."""
 
 
-class EraseVersion(OfVersion):
-    """Removes a version's files; its object stays."""
+class EraseVersion(VersionAction):
+    """Delete a version's files. Its resource stays."""
 
 
 @dataclass(frozen=True)
-class EraseVisits(Action):
-    """Removes the sums that hospitals left for a network which no model has any more."""
+class EraseFeatureStatistics(Action):
+    """Delete the hospitals' feature statistics for a merged backbone (`body`) that no version uses any more."""
 
     body: str
 
 
 @dataclass(frozen=True)
 class EraseBlob(Action):
-    """Removes a vector's file, then saves the vector, whose status says so."""
+    """Delete a vector's file, then save `vector`, whose status records the erasure."""
 
     vector: DataVector
 
 
 @dataclass(frozen=True)
 class Fail(Action):
-    """Raises the error that ended the planning."""
+    """Raise the error that aborted planning."""
 
     error: Exception
 
 
 @dataclass(frozen=True)
 class WakeAt(Action):
+    """Reconcile again at this time."""
+
     time: datetime

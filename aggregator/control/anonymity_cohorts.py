@@ -1,9 +1,11 @@
-"""Company: vectors enter releases with those of other hospitals, and stay with them.
+"""Anonymity cohorts, which protect single hospitals against differencing attacks across releases.
 
-Whoever has two releases can subtract one from the other. If a single hospital came or went in between, what is left is
-its vector. Therefore a release has either all vectors of a company or none, and a company has several hospitals. So
-each release follows from the sums of whole companies, and nobody can compute anything of fewer hospitals from it, nor
-from all releases together.
+Anyone who has two releases can subtract one from the other. If only one hospital joined or left in between, the
+difference is that hospital's vector. Therefore vectors are grouped into cohorts of several hospitals, and a release
+contains either all vectors of a cohort or none. Every release is then a function of whole-cohort sums, and no
+combination of releases reveals anything about a smaller group.
+
+The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
 """
 
 from __future__ import annotations
@@ -13,87 +15,106 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 
-Company = Mapping[str, str]
-"""Hospitals by vector: the vectors that were, or are to be, added to a network together."""
+Cohort = Mapping[str, str]
+"""Vectors that are added to a model together, as hospital by vector name."""
+
+TOLERANCE = 1e-9  # relative rounding error of the SVD
 
 
-def in_company(wanted: Company, latest: Collection[str], released: Sequence[Company], least: int) -> frozenset[str]:
-    """The vectors that the next release may add, so that it gives no hospital away: as many of `wanted` as possible.
+def select_releasable(
+    candidates: Cohort, current: Collection[str], history: Sequence[Cohort], min_size: int
+) -> frozenset[str]:
+    """Select the vectors of the next release: as many `candidates` as possible without revealing a hospital.
 
-    Older software kept no company, and policies may be told to keep none, or fewer. Vectors that were parted so are in
-    the next release as long as that gives nobody away who was not before: what is given away cannot be taken back.
+    The history may contain undersized cohorts, from older software or from a policy with a smaller `trigger.together`.
+    What they revealed cannot be undone, so their vectors are included as long as that reveals no further hospital.
 
     Args:
-        wanted: the newest vector of each hospital, oldest first. The newest ones stay out first.
-        latest: the vectors of the newest release that can still be merged. Replaced ones stay if the company would be
-            too small without them.
-        released: what each release so far has added, those that were revoked included: copies stay with people.
-        least: hospitals of a company.
+        candidates: Each hospital's newest vector, oldest first. The newest are dropped first.
+        current: The vectors of the latest release that can still be merged. A replaced vector among them is kept if its
+            cohort would otherwise be too small.
+        history: The vectors that each past release added. Revoked releases count too, because copies may survive.
+        min_size: The minimum number of hospitals in a cohort.
     """
-    found, parted, known, groups = set[str](), set[str](), dict[str, str](), companies(released)
-    for company in groups:
-        known |= company
-        there = [vector for vector in wanted if vector in company]
-        if _count(company, company) >= least:
-            found |= _staying(company, there, latest, least)
+    cohorts = find_cohorts(history)
+    selected: set[str] = set()
+    undersized_members: set[str] = set()
+    released: dict[str, str] = {}
+    for cohort in cohorts:
+        released |= cohort
+        members = [vector for vector in candidates if vector in cohort]
+        if _count_hospitals(cohort, cohort) >= min_size:
+            selected |= _select_from_cohort(cohort, members, current, min_size)
         else:
-            parted.update(there)
-    new = {vector: hospital for vector, hospital in wanted.items() if vector not in known}
-    if _count(new, new) >= least:
-        found |= new.keys()
-    if all(_count(company, company) >= least for company in groups):
-        return frozenset(found)
-    able = [vector for vector in wanted if vector in parted]
-    choices = [found.union(able[:count]) for count in range(len(able), -1, -1)]
-    hospitals = {**known, **wanted}
-    for choice in (*choices, set(latest)):
-        if is_harmless({vector: hospitals[vector] for vector in choice}, released):
-            return frozenset(choice)
+            undersized_members.update(members)
+    new_cohort = {vector: hospital for vector, hospital in candidates.items() if vector not in released}
+    if _count_hospitals(new_cohort, new_cohort) >= min_size:
+        selected |= new_cohort.keys()
+    if all(_count_hospitals(cohort, cohort) >= min_size for cohort in cohorts):
+        return frozenset(selected)
+
+    # Include all members of undersized cohorts, then fewer and fewer. As a last resort, repeat the current release.
+    optional = [vector for vector in candidates if vector in undersized_members]
+    selections = [selected.union(optional[:count]) for count in range(len(optional), -1, -1)]
+    hospitals = {**released, **candidates}
+    for selection in (*selections, set(current)):
+        if reveals_nothing_new({vector: hospitals[vector] for vector in selection}, history):
+            return frozenset(selection)
     return frozenset()
 
 
-def is_harmless(added: Company, released: Sequence[Company]) -> bool:
-    """True if a further release gives nobody away who was not given away before."""
-    return given_away([*released, added]) <= given_away(released)
+def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
+    """Whether releasing `added` reveals no hospital beyond those that the past releases have revealed."""
+    return revealed_hospitals([*history, added]) <= revealed_hospitals(history)
 
 
-def companies(released: Iterable[Company]) -> list[Company]:
-    """The vectors that no release has ever parted."""
-    seen, hospitals = defaultdict[str, set[int]](set), dict[str, str]()
-    for number, added in enumerate(released):
+def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
+    """Partition the released vectors into groups that occur in exactly the same releases."""
+    releases_by_vector = defaultdict[str, set[int]](set)
+    hospitals: dict[str, str] = {}
+    for index, added in enumerate(history):
         hospitals |= added
         for vector in added:
-            seen[vector].add(number)
-    groups = defaultdict[frozenset[int], dict[str, str]](dict)
-    for vector, numbers in seen.items():
-        groups[frozenset(numbers)][vector] = hospitals[vector]
-    return [*groups.values()]
+            releases_by_vector[vector].add(index)
+    cohorts = defaultdict[frozenset[int], dict[str, str]](dict)
+    for vector, indices in releases_by_vector.items():
+        cohorts[frozenset(indices)][vector] = hospitals[vector]
+    return [*cohorts.values()]
 
 
-def given_away(released: Sequence[Company]) -> set[str]:
-    """The hospitals of which something can be computed exactly, by whoever has all these releases."""
-    hospitals = {vector: hospital for added in released for vector, hospital in added.items()}
+def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
+    """Return the hospitals for which some linear combination of the releases involves only that hospital's vectors."""
+    hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
     if not hospitals:
         return set()
-    rows = np.array([[vector in added for vector in hospitals] for added in released], dtype=np.float64)
-    _, strengths, directions = np.linalg.svd(rows, full_matrices=False)
-    computable, owner = directions[strengths > 1e-9 * strengths[0]], np.array([*hospitals.values()])
-    # A direction that lies in one hospital's vectors alone keeps its whole length there.
-    return {str(name) for name in {*owner} if np.linalg.norm(computable[:, owner == name], 2) > 1 - 1e-9}
+    # Shape (releases, vectors). Its row space holds all combinations of vectors that an attacker can compute.
+    membership = np.array([[vector in added for vector in hospitals] for added in history], dtype=np.float64)
+    _, singular_values, right_vectors = np.linalg.svd(membership, full_matrices=False)
+    row_space = right_vectors[singular_values > TOLERANCE * singular_values[0]]
+    owners = np.array([*hospitals.values()])
+    # The spectral norm of a hospital's columns is 1 exactly if a unit vector of the row space lies within them.
+    return {str(name) for name in {*owners} if np.linalg.norm(row_space[:, owners == name], 2) > 1 - TOLERANCE}
 
 
-def _staying(company: Company, wanted: list[str], latest: Collection[str], least: int) -> set[str]:
-    """The vectors of a company that the next release may have. It may part a company into two that are large enough."""
-    left_out = [vector for vector in company if vector not in wanted]
-    if not wanted or not left_out or min(_count(company, wanted), _count(company, left_out)) >= least:
-        return set(wanted)
-    if all(vector in latest for vector in left_out):
-        return set(company)
-    while wanted and _count(company, left_out) < least:
-        left_out.append(wanted.pop())
-    return set(wanted) if _count(company, wanted) >= least else set()
+def _select_from_cohort(cohort: Cohort, members: list[str], current: Collection[str], min_size: int) -> set[str]:
+    """Select a cohort's vectors for the next release. A cohort may be split only if both parts are large enough.
+
+    Args:
+        members: The cohort's vectors that are candidates for the release, oldest first.
+    """
+    included = list(members)
+    excluded = [vector for vector in cohort if vector not in included]
+    if not included or not excluded:
+        return set(included)
+    if min(_count_hospitals(cohort, included), _count_hospitals(cohort, excluded)) >= min_size:
+        return set(included)
+    if all(vector in current for vector in excluded):
+        return set(cohort)
+    while included and _count_hospitals(cohort, excluded) < min_size:
+        excluded.append(included.pop())
+    return set(included) if _count_hospitals(cohort, included) >= min_size else set()
 
 
-def _count(company: Company, vectors: Iterable[str]) -> int:
-    """The number of hospitals of some of a company's vectors."""
-    return len({company[vector] for vector in vectors})
+def _count_hospitals(cohort: Cohort, vectors: Iterable[str]) -> int:
+    """Count the distinct hospitals behind some of a cohort's vectors."""
+    return len({cohort[vector] for vector in vectors})

@@ -1,4 +1,4 @@
-"""When the version that a policy wants is to be made: once nothing new has come for a while, or at once."""
+"""Debounces uploads: decides when a policy's next version is built."""
 
 from __future__ import annotations
 
@@ -9,46 +9,61 @@ from aggregator.control.policy_state import World
 from aggregator.resources.common import LONG_AGO
 from aggregator.resources.version import Phase
 
-_SKEW = timedelta(minutes=5)  # between the clocks that write times
+MAX_CLOCK_SKEW = timedelta(minutes=5)  # between the machines that write timestamps
 
 
-def due(world: World, now: datetime) -> datetime | None:
-    """The time at which the wanted version is to be made; None for at once.
+def merge_due_at(state: World, now: datetime) -> datetime | None:
+    """Return when the policy's desired version is to be built, or None for immediately.
 
-    New vectors wait until none has arrived for quietPeriodSeconds, but at most maxWaitSeconds after the first came and
-    there were enough hospitals. New visits wait likewise. If nothing new has arrived, as after a withdrawal or a change
-    of the policy, the version is made at once. After a withdrawal that left no version, it does not wait for new
-    vectors either. A site that has come back first hears which vectors were withdrawn since.
+    New vectors, or new feature statistics, wait until none has arrived for quietPeriodSeconds. They wait at most
+    maxWaitSeconds after the first one arrived and there were enough hospitals. There is no wait if nothing new has
+    arrived, as after a withdrawal or a change of the policy, or if a withdrawal has left the policy without a version.
+    Nothing is due before the end of the grace period in which hospitals replay their withdrawals.
     """
-    time = _due(world, now)
-    return max(time or now, world.hears_until) if now < world.hears_until else time
+    due_at = _debounced_time(state, now)
+    if now < state.replay_grace_until:
+        return max(due_at or now, state.replay_grace_until)
+    return due_at
 
 
-def _due(world: World, now: datetime) -> datetime | None:
-    trigger, arrivals = world.policy.spec.trigger, len(world.arrivals)
-    quiet, longest = (timedelta(seconds=each) for each in (trigger.quiet_period_seconds, trigger.max_wait_seconds))
-    phases = {version.status.phase for version in world.versions}
-    bereft = phases.isdisjoint((Phase.READY, Phase.PENDING)) and phases != {Phase.FAILED}
-    if bereft and len(world.hospitals) - arrivals >= trigger.min_hospitals:
+def _debounced_time(state: World, now: datetime) -> datetime | None:
+    trigger = state.policy.spec.trigger
+    quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
+    max_wait = timedelta(seconds=trigger.max_wait_seconds)
+    arrival_count = len(state.arrivals)
+
+    phases = {version.status.phase for version in state.versions}
+    has_no_model = phases.isdisjoint((Phase.READY, Phase.PENDING)) and phases != {Phase.FAILED}
+    if has_no_model and len(state.hospitals) - arrival_count >= trigger.min_hospitals:
         return None
-    if arrivals:
-        # The longest wait begins once there is company: whoever waited for that does not cut it short for others.
-        first = _credible_at(world.arrivals_since, min(world.company_size, arrivals) - 1, now)
-        enough = first if world.start else _credible_at(world.hospitals_since, trigger.min_hospitals - 1, now)
-        return min(_credible_at(world.arrived, arrivals - 1, now) + quiet, max(first, enough) + longest)
-    merged = {each.digest for version in world.versions for each in (*version.spec.visits, *version.spec.guests)}
-    body = world.wanted.spec.body
-    visits = (*world.usable_visits(body).values(), *world.usable_guests(body).values())
-    times = [credible(visit.at, now) for visit in visits if visit.digest not in merged]
-    return min(max(times) + quiet, min(times) + longest) if times else None
+
+    if arrival_count:
+        # The maximum wait starts once a cohort is complete, so that a hospital that has long been waiting for a cohort
+        # does not shorten the wait for the others.
+        cohort_size = min(state.min_cohort_size, arrival_count)
+        wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
+        if not state.start:
+            wait_start = max(wait_start, _nth_time(state.hospital_wait_starts, trigger.min_hospitals - 1, now))
+        last_arrival = _nth_time(state.arrival_times, arrival_count - 1, now)
+        return min(last_arrival + quiet_period, wait_start + max_wait)
+
+    used_digests = {
+        visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
+    }
+    body = state.wanted.spec.body
+    visits = (*state.usable_visits(body).values(), *state.usable_guests(body).values())
+    times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
+    if not times:
+        return None
+    return min(max(times) + quiet_period, min(times) + max_wait)
 
 
-def credible(time: datetime, now: datetime) -> datetime:
-    """The time; the distant past if it is in the future, since a wrong clock wrote it and nobody should wait for it."""
-    return time if time <= now + _SKEW else LONG_AGO
+def discard_future(time: datetime, now: datetime) -> datetime:
+    """Replace a timestamp from the future by the Unix epoch, so that a wrong clock cannot cause a long wait."""
+    return time if time <= now + MAX_CLOCK_SKEW else LONG_AGO
 
 
-def _credible_at(times: list[datetime], index: int, now: datetime) -> datetime:
-    """`sorted(credible(time, now) for time in times)[index]`, fast: the times are sorted already."""
-    ahead = len(times) - bisect_right(times, now + _SKEW)
-    return LONG_AGO if index < ahead else times[index - ahead]
+def _nth_time(sorted_times: list[datetime], index: int, now: datetime) -> datetime:
+    """Compute `sorted(discard_future(time, now) for time in sorted_times)[index]` in logarithmic time."""
+    future_count = len(sorted_times) - bisect_right(sorted_times, now + MAX_CLOCK_SKEW)
+    return LONG_AGO if index < future_count else sorted_times[index - future_count]

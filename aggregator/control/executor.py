@@ -1,4 +1,4 @@
-"""Carries out single actions: the only place where a plan changes objects, files and jobs."""
+"""Executes actions. This is the only place where a plan changes resources, files and jobs."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from aggregator.control.actions import (
     Action,
     CreateVersion,
     EraseBlob,
+    EraseFeatureStatistics,
     EraseVersion,
-    EraseVisits,
-    Evaluate,
     Fail,
-    Remember,
+    RecordEvaluations,
+    RecordReleases,
     RunJob,
-    Save,
+    SaveStatus,
     StopJob,
     WakeAt,
 )
-from aggregator.control.anonymity_cohorts import given_away
+from aggregator.control.anonymity_cohorts import revealed_hospitals
 from aggregator.control.job_runner import Jobs
-from aggregator.control.policy_planner import evaluation_of
+from aggregator.control.policy_planner import parse_evaluation
 from aggregator.control.publishing import seal
 from aggregator.control.registry import Registry
 from aggregator.resources.common import Resource, utc_now
@@ -32,105 +32,118 @@ from datavector.errors import ApiConflict
 from datavector.pki.certificate import load_pair
 from datavector.release.write import renew_evaluation
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-TellAbout = Callable[[Resource, str, str], None]  # an object, a reason as one word, and a message that may be empty
+EventSink = Callable[[Resource, str, str], None]
+"""Receives an event: the resource, a CamelCase reason, and a message that may be empty."""
+
+# Reasons of events in normal operation. Any other event, such as a quarantine, a failed job or a revocation, is logged
+# as a warning.
+ROUTINE_REASONS = frozenset({"Created", "Pending", "Ready", "Superseded", "Replaced", "Withdrawn", "Erased"})
 
 
 def log_event(resource: Resource, reason: str, message: str) -> None:
-    """Logs a step that a person wants to see."""
-    log.info("%s: %s%s", resource.name, reason, message and f" ({message})")
+    """Log an event at the level that its reason implies."""
+    level = logging.INFO if reason in ROUTINE_REASONS else logging.WARNING
+    details = f" ({message})" if message else ""
+    logger.log(level, "%s: %s%s", resource.name, reason, details)
 
 
-def carry_out(action: Action, store: Store, registry: Registry, jobs: Jobs, tell: TellAbout) -> None:
-    """Carries out one action.
+def carry_out(action: Action, store: Store, registry: Registry, jobs: Jobs, on_event: EventSink) -> None:
+    """Execute one action, and pass the events that it causes to `on_event`.
 
-    Args:
-        tell: called for every step that a person wants to see.
     Raises:
-        ApiConflict: the object has changed since the plan was made.
+        ApiConflict: The resource has changed since the plan was made.
     """
     match action:
         case CreateVersion(version):
-            added = registry.add(version)
-            if not added.status.conditions:
-                registry.save(added.with_phase(added.status.phase, now=utc_now()))
-            tell(added, "Created", f"merging the vectors of {', '.join(version.hospitals)}")
-        case Save(resource, told):
+            created = registry.add(version)
+            if not created.status.conditions:
+                registry.save(created.with_phase(created.status.phase, now=utc_now()))
+            on_event(created, "Created", f"merging the vectors of {', '.join(version.hospitals)}")
+        case SaveStatus(resource, is_silent):
             if isinstance(resource, ModelVersion):
-                resource = _sealed(resource, store, registry)
-                if resource.status.phase is Phase.READY:  # first, as it can be fetched from then on
-                    _remember([resource], store)
+                resource = _finalise_release(resource, store, registry)
+                if resource.status.phase is Phase.READY:  # record it before clients can download it
+                    _record_releases([resource], store)
             registry.save(resource)
-            said = resource.condition("Ready")
-            if said.reason and not told and (said.status == "False" or isinstance(resource, ModelVersion)):
-                tell(resource, said.reason, said.message)
-        case Remember(versions):
-            _remember(versions, store)
-        case Evaluate(name):
-            registry.save(_sealed(_evaluated(_version(registry, name), store), store, registry))
+            ready = resource.condition("Ready")
+            is_noteworthy = ready.status == "False" or isinstance(resource, ModelVersion)
+            if ready.reason and is_noteworthy and not is_silent:
+                on_event(resource, ready.reason, ready.message)
+        case RecordReleases(versions):
+            _record_releases(versions, store)
+        case RecordEvaluations(name):
+            version = _record_evaluations(_require_version(registry, name), store)
+            registry.save(_finalise_release(version, store, registry))
         case RunJob(name):
-            version = _version(registry, name)
+            version = _require_version(registry, name)
             store.write_version(name, version.dump())
             jobs.start(version)
         case StopJob(name):
             jobs.stop(name)
         case EraseVersion(name):
             store.erase_version(name)
-            log.info("%s: its weights and release are erased%s", name, _why_ended(registry, name))
-        case EraseVisits(body):
+            logger.info("%s: its weights and release are erased%s", name, _phase_suffix(registry, name))
+        case EraseFeatureStatistics(body):
             store.erase_visits(body)
-            log.info("visits/%s: the feature statistics are erased, as all versions of that network have ended", body)
+            logger.info("visits/%s: the feature statistics are erased, as no version uses that backbone any more", body)
         case EraseBlob(vector):
             store.erase_blob(vector.spec.hospital, vector.spec.artifact.digest)
             registry.save(vector)
-            tell(vector, "Erased", "")
+            on_event(vector, "Erased", "")
         case Fail(error):
             raise error
         case WakeAt():
-            pass  # the loop waits
+            pass  # the reconciler does the waiting
 
 
-def _why_ended(registry: Registry, name: str) -> str:
-    """The phase and message of a version, as the end of a log line."""
+def _phase_suffix(registry: Registry, name: str) -> str:
+    """Format a version's phase and message as the suffix of a log line."""
     version = registry.by_name(ModelVersion).get(name)
     return f" ({version.status.phase.value}: {version.status.message})" if version else ""
 
 
-def _remember(versions: Iterable[ModelVersion], store: Store) -> None:
-    """Notes what versions have released. A store of older software learns once whom its releases have given away."""
-    known = store.released()
-    news = {version.spec.body: version.added for version in versions if version.spec.body not in known}
-    for body, added in news.items():
+def _record_releases(versions: Iterable[ModelVersion], store: Store) -> None:
+    """Add versions to the store's release history, and warn once about the hospitals that they newly reveal."""
+    history = store.released()
+    new_entries = {version.spec.body: version.added for version in versions if version.spec.body not in history}
+    if not new_entries:
+        return
+    for body, added in new_entries.items():
         store.remember_release(body, added)
-    if news and (names := sorted(given_away([*known.values(), *news.values()]) - given_away([*known.values()]))):
-        log.warning(
-            "whoever has all models that were released so far can compute what single hospitals sent: %s. That cannot "
-            "be taken back; docs/privacy.md says what it tells",
-            ", ".join(names),
+    previously_revealed = revealed_hospitals([*history.values()])
+    newly_revealed = revealed_hospitals([*history.values(), *new_entries.values()]) - previously_revealed
+    if newly_revealed:
+        logger.warning(
+            "anyone who has all releases so far can compute the vectors of these hospitals: %s. This cannot be "
+            "undone; docs/privacy.md explains what a vector reveals",
+            ", ".join(sorted(newly_revealed)),
         )
 
 
-def _sealed(version: ModelVersion, store: Store, registry: Registry) -> ModelVersion:
-    """A version whose release is signed, with what the policy says about the model."""
+def _finalise_release(version: ModelVersion, store: Store, registry: Registry) -> ModelVersion:
+    """Write the policy's model card fields into a Ready version's release, and sign the release."""
     policy = registry.by_name(MergePolicy).get(version.spec.policy_ref)
     return seal(version, store, policy.spec.about.stated() if policy else None)
 
 
-def _evaluated(version: ModelVersion, store: Store) -> ModelVersion:
-    """A version with hospitals' evaluations so far. Writes them into its release, too."""
-    if store.signing:  # a release that cannot be signed again must stay as it is
+def _record_evaluations(version: ModelVersion, store: Store) -> ModelVersion:
+    """Write all evaluation results so far into a version's release, and return the version with their scores."""
+    if store.signing:  # fail early: a release that cannot be signed again must not be modified
         load_pair(store.signing.certificate, store.signing.key)
-    if not (trials := store.trials(version.name)):  # they were damaged, and are gone
+    evaluations = store.trials(version.name)
+    if not evaluations:  # the files were damaged and have been removed
         return version
-    sums = (each.hospital for each in (*version.spec.visits, *version.spec.guests))
-    members = frozenset((*version.hospitals, *sums))
-    found = renew_evaluation(store.release(version.name), trials, members)
-    return version.with_status(evaluation=evaluation_of(found))
+    head_contributors = (visit.hospital for visit in (*version.spec.visits, *version.spec.guests))
+    contributors = frozenset((*version.hospitals, *head_contributors))
+    evaluation = renew_evaluation(store.release(version.name), evaluations, contributors)
+    return version.with_status(evaluation=parse_evaluation(evaluation))
 
 
-def _version(registry: Registry, name: str) -> ModelVersion:
-    """The version as it is now."""
-    if found := registry.by_name(ModelVersion).get(name):
-        return found
-    raise ApiConflict(f"{ModelVersion.kind_name} {name}", "it was deleted")
+def _require_version(registry: Registry, name: str) -> ModelVersion:
+    """Return the current state of a version. Raise ApiConflict if it was deleted."""
+    version = registry.by_name(ModelVersion).get(name)
+    if version is None:
+        raise ApiConflict(f"{ModelVersion.kind_name} {name}", "it was deleted")
+    return version

@@ -1,8 +1,8 @@
-"""Files in the store that no object names: marked when first seen, erased after a grace period.
+"""Mark-and-sweep collection of orphaned files: files in the store that no resource refers to.
 
-Such files are left when somebody deletes an object by hand, or when a process is killed after it wrote a file and
-before it made the object. The mark is a file, so a restart does not begin the period anew. If the object comes back,
-the mark is removed.
+Orphans remain when a resource is deleted by hand, or when a process is killed between writing a file and creating its
+resource. An orphan is marked when it is first seen, and erased after a grace period. The mark is itself a file, so a
+restart does not reset the period. If the resource reappears, the mark is removed.
 """
 
 from __future__ import annotations
@@ -19,24 +19,26 @@ from aggregator.store.files import Store
 def collect_garbage(
     store: Store, vectors: Iterable[DataVector], versions: Collection[ModelVersion], grace: timedelta, now: datetime
 ) -> list[str]:
-    """Marks files without an object, and erases those that have been marked for longer than `grace`.
-
-    Returns:
-        The marks of what was erased.
-    """
-    known = {version.name for version in versions}
-    # Two kinds of vectors do not keep their files. An erased file may have come back. And if a vector's start is gone,
-    # nobody knows any more what the vector holds of other hospitals.
-    kept = {each.file for each in vectors if not each.status.erased_at and each.spec.start in (None, *known)}
-    named = kept | store.coming()
+    """Mark orphaned files, erase those that have been marked for longer than `grace`, and return the erased marks."""
+    version_names = {version.name for version in versions}
     bodies = {version.spec.body for version in versions}
-    erase: dict[str, Callable[[], None]] = {
-        **{f"blob.{'.'.join(file)}": partial(store.erase_blob, *file) for file in store.blobs() - named},
-        **{f"version.{name}": partial(store.erase_version, name) for name in store.versions() - known},
-        **{f"visits.{body}": partial(store.erase_visits, body) for body in store.visited() - bodies},
+    # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
+    # whose start version is gone, because it is then unknown which other hospitals' data it depends on.
+    vector_files = {
+        vector.file for vector in vectors if not vector.status.erased_at and vector.spec.start in (None, *version_names)
     }
-    overdue = store.mark_orphans(erase, now - grace)
+    referenced_blobs = vector_files | store.coming()
+
+    erasers: dict[str, Callable[[], None]] = {}  # by mark
+    for hospital, sha256 in store.blobs() - referenced_blobs:
+        erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
+    for name in store.versions() - version_names:
+        erasers[f"version.{name}"] = partial(store.erase_version, name)
+    for body in store.visited() - bodies:
+        erasers[f"visits.{body}"] = partial(store.erase_visits, body)
+
+    overdue = store.mark_orphans(erasers, now - grace)
     for mark in overdue:
-        erase[mark]()
+        erasers[mark]()
         store.unmark_orphan(mark)
     return overdue

@@ -1,14 +1,14 @@
-"""Generations: the merged networks from which hospitals train on, and the vectors that are added to them.
+"""Generations: asynchronous rounds in which hospitals retrain from a merged model.
 
-Vectors of generation 0 are trained from the base model. A merged network is ripe once enough hospitals have taught it.
-Hospitals that come by train on from a ripe network, and their vectors are of the next generation.
+Vectors of generation 0 are trained from the base model. Once enough hospitals have contributed to a merged model,
+hospitals that connect retrain from it, and their vectors belong to the next generation.
 
-A version starts from the newest ripe network from which somebody has trained on, its `start`, or else from the base
-model. Each hospital's newest vector is added, unless the network holds it already. A hospital that has not come back
-counts with a vector of zero. So no hospital pulls the model to itself by coming more often.
+A version's *start model* is the newest merged model that a hospital has retrained from, or else the base model. The
+version adds each hospital's newest vector, unless the start model already contains it. A hospital that has not
+retrained counts as a zero vector, so no hospital gains influence by connecting more often.
 
-After the last generation, hospitals train on only to keep another one company (see `company`). That is no further
-generation: such vectors have the generation of the network from which they were trained.
+After the last generation, a hospital retrains only to complete another hospital's cohort (see `anonymity_cohorts`).
+That starts no new generation: such a vector has the generation of the model that it was trained from.
 """
 
 from __future__ import annotations
@@ -22,96 +22,123 @@ from datavector.artifacts.base_model import BaseModel
 
 
 def last_generation(policy: MergePolicy, base: BaseModel) -> int:
-    """The number of the last generation of a policy.
+    """Return the number of a policy's last generation.
 
-    It is 0 if every tensor of the base model is trained, as of CNNs: they have BatchNorm statistics, or change too much
-    to be trained on.
+    It is 0 for base models of which every tensor is trained, such as CNNs. They have BatchNorm statistics, or change
+    too much, to be retrained from a merged model.
     """
     return policy.spec.generations.most if base.trained else 0
 
 
 class Generations:
-    """The generations of a policy.
+    """Decides for one policy which model the next version starts from, and which model a hospital retrains from.
 
     Args:
-        base: the policy's.
-        versions: all there are, of whatever policy. So are the vectors.
+        base: The policy's base model.
+        versions: Versions of any policy.
+        vectors: The newest mergeable vector of each hospital, policy and generation.
 
     Attributes:
-        most: the number of the last generation. With 0, hospitals train from the base model only.
-        least: the number of hospitals that must have taught a network before it is ripe.
-        versions: those of the policy and its base model.
-        standing: names of those that are not Revoked.
-        vectors: the newest of each hospital and generation, if it may be merged. None has a start that is Revoked, or
-            another policy's.
+        max_generation: The number of the last generation. With 0, hospitals train from the base model only.
+        min_hospitals: How many hospitals must have contributed to a model's latest generation before it is retrained.
+        versions: The versions of this policy and base model.
+        vectors: The vectors that were trained from the base model or from one of these versions that is not Revoked.
     """
 
     def __init__(
         self, policy: MergePolicy, base: BaseModel, versions: Iterable[ModelVersion], vectors: Iterable[DataVector]
     ) -> None:
-        spec, own = policy.spec, (policy.name, base.digest)
-        self.most = last_generation(policy, base)
-        self.least = spec.generations.min_hospitals or spec.trigger.min_hospitals
-        self.versions = [each for each in versions if (each.spec.policy_ref, each.spec.base_model_ref) == own]
-        self.standing = {each.name for each in self.versions if each.status.phase is not Phase.REVOKED}
-        self.vectors = [each for each in vectors if each.spec.start is None or each.spec.start in self.standing]
+        self.max_generation = last_generation(policy, base)
+        self.min_hospitals = policy.spec.generations.min_hospitals or policy.spec.trigger.min_hospitals
+        self.versions = [
+            version
+            for version in versions
+            if version.spec.policy_ref == policy.name and version.spec.base_model_ref == base.digest
+        ]
+        self._unrevoked_names = {version.name for version in self.versions if version.status.phase is not Phase.REVOKED}
+        self.vectors = [vector for vector in vectors if self._has_valid_start(vector)]
 
-    def is_ripe(self, version: ModelVersion) -> bool:
-        """True if hospitals may train on from a version."""
-        in_time = version.status.phase is Phase.READY and version.spec.generation < self.most
-        return in_time and len(version.taught_by) >= self.least
+    def can_retrain_from(self, version: ModelVersion) -> bool:
+        """Whether hospitals may train the next generation from a version."""
+        return (
+            version.status.phase is Phase.READY
+            and version.spec.generation < self.max_generation
+            and len(version.taught_by) >= self.min_hospitals
+        )
 
-    def after(self, network: ModelVersion) -> int:
-        """The generation of the vectors that are trained from a network."""
-        return network.spec.generation + self.is_ripe(network)
+    def after(self, version: ModelVersion) -> int:
+        """Return the generation of the vectors that are trained from a version."""
+        generation = version.spec.generation
+        return generation + 1 if self.can_retrain_from(version) else generation
 
     @property
     def start(self) -> ModelVersion | None:
-        """The network to which vectors are added now; None for the base model."""
-        starts = {(each.spec.start, each.spec.generation) for each in self.vectors}
-        for_company = (each for each in self.versions if (each.name, each.spec.generation) in starts)
-        return newest_ready([*for_company, *filter(None, [self._begun])])
+        """The version that vectors are currently added to; None for the base model."""
+        starts = {(vector.spec.start, vector.spec.generation) for vector in self.vectors}
+        # Versions that a hospital retrained from within the same generation, to complete a cohort.
+        candidates = [version for version in self.versions if (version.name, version.spec.generation) in starts]
+        generation_start = self._latest_generation_start()
+        if generation_start:
+            candidates.append(generation_start)
+        return newest_ready(candidates)
 
-    @property
-    def _begun(self) -> ModelVersion | None:
-        """The network from which the newest generation has begun; None if nobody has trained on."""
-        taught = {vector.spec.generation for vector in self.vectors}
-        ripe = [each for each in self.versions if each.spec.generation + 1 in taught and self.is_ripe(each)]
-        newest = max((each.spec.generation for each in ripe), default=0)
-        able = {each.name: each for each in ripe if each.spec.generation == newest}
-        # The generation goes on from where it began, though there may be newer networks of the one before.
-        begun = newest_ready(each for each in self.versions if each.spec.start in able)
-        return able[begun.spec.start] if begun and begun.spec.start else newest_ready(able.values())
+    def _latest_generation_start(self) -> ModelVersion | None:
+        """Return the version that the latest generation builds on, or None if no hospital has retrained."""
+        generations = {vector.spec.generation for vector in self.vectors}
+        retrained_from = [
+            version
+            for version in self.versions
+            if version.spec.generation + 1 in generations and self.can_retrain_from(version)
+        ]
+        latest = max((version.spec.generation for version in retrained_from), default=0)
+        candidates = {version.name: version for version in retrained_from if version.spec.generation == latest}
+        # A generation keeps its start model, even if the previous generation has newer versions by now.
+        successor = newest_ready(version for version in self.versions if version.spec.start in candidates)
+        if successor and successor.spec.start:
+            return candidates[successor.spec.start]
+        return newest_ready(candidates.values())
 
-    def added(self, start: ModelVersion | None) -> list[DataVector]:
-        """The vectors that are added to a network: the newest one of each hospital, unless the network holds it."""
-        held, generation = (start.vectors, start.spec.generation) if start else (frozenset[str](), -1)
-        able = (vector for vector in self.vectors if vector.spec.generation <= generation + 1)
-        newest = {each.spec.hospital: each for each in sorted(able, key=lambda each: each.spec.sequence)}
-        return [vector for vector in newest.values() if vector.name not in held]
+    def vectors_to_add(self, start: ModelVersion | None) -> list[DataVector]:
+        """Return each hospital's newest vector that can be added to `start`, unless `start` already contains it."""
+        inherited = start.vectors if start else frozenset[str]()
+        candidates = [vector for vector in self.vectors if vector.spec.generation <= _max_addable_generation(start)]
+        candidates.sort(key=lambda vector: vector.spec.sequence)
+        newest = {vector.spec.hospital: vector for vector in candidates}
+        return [vector for vector in newest.values() if vector.name not in inherited]
 
-    def fits(self, vector: DataVector, start: ModelVersion | None) -> bool:
-        """True if a vector, which may be replaced, can be added to a network."""
-        held, generation = (start.vectors, start.spec.generation) if start else (frozenset[str](), -1)
-        own = vector.spec.start is None or vector.spec.start in self.standing
-        return own and vector.spec.generation <= generation + 1 and vector.name not in held
+    def can_add(self, vector: DataVector, start: ModelVersion | None) -> bool:
+        """Whether a vector can be added to `start`, regardless of whether a newer vector has replaced it."""
+        if start and vector.name in start.vectors:
+            return False
+        return self._has_valid_start(vector) and vector.spec.generation <= _max_addable_generation(start)
 
     def to_teach(self, hospital: str, *, needed: bool = False) -> ModelVersion | None:
-        """The newest network from which a hospital may train on, and has not since its vector of generation 0.
+        """Return the newest version that a hospital should retrain from.
 
-        None if there is no such network, or if the hospital has no vector of generation 0.
+        Returns None if the hospital has no vector of generation 0, or has already retrained since that vector.
 
         Args:
-            needed: true if the hospital's vector is needed, also after the last generation.
+            needed: Whether a cohort needs a new vector from this hospital, even after the last generation.
         """
-        own = [vector.spec for vector in self.vectors if vector.spec.hospital == hospital]
-        first = max((spec.sequence for spec in own if spec.generation == 0), default=None)
-        if first is None:
+        specs = [vector.spec for vector in self.vectors if vector.spec.hospital == hospital]
+        initial_sequence = max((spec.sequence for spec in specs if spec.generation == 0), default=None)
+        if initial_sequence is None:
             return None
-        taught = {spec.generation for spec in own if spec.sequence >= first}
-        for network in (newest_ready(self.versions), self.start):
-            if network and self.is_ripe(network) and network.spec.generation + 1 not in taught:
-                return network
-        newest = newest_ready(self.versions) if needed and self.most else None
-        able = newest and (newest.spec.generation or self.is_ripe(newest))
-        return newest if able and newest and all(spec.start != newest.name for spec in own) else None
+        trained_generations = {spec.generation for spec in specs if spec.sequence >= initial_sequence}
+        newest = newest_ready(self.versions)
+        for version in (newest, self.start):
+            if version and self.can_retrain_from(version) and version.spec.generation + 1 not in trained_generations:
+                return version
+        if not needed or not self.max_generation or newest is None:
+            return None
+        if newest.spec.generation == 0 and not self.can_retrain_from(newest):
+            return None
+        has_retrained_from_newest = any(spec.start == newest.name for spec in specs)
+        return None if has_retrained_from_newest else newest
+
+    def _has_valid_start(self, vector: DataVector) -> bool:
+        return vector.spec.start is None or vector.spec.start in self._unrevoked_names
+
+
+def _max_addable_generation(start: ModelVersion | None) -> int:
+    return start.spec.generation + 1 if start else 0

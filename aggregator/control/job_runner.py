@@ -1,4 +1,4 @@
-"""The interface between the reconciliation and the runner of the jobs that make versions."""
+"""The interface through which the reconciler runs merge jobs, as child processes or as Kubernetes Jobs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Protocol
 
 from aggregator.resources.version import ModelVersion
 
-ATTEMPTS = 4  # after which a version is Failed
-EXIT_PASSING = 3  # a job's exit code after a failure that may pass by itself
+ATTEMPTS = 4  # a version is Failed after this many non-transient failures
+EXIT_PASSING = 3  # a job's exit code after a transient failure
 
 
 @dataclass(frozen=True)
@@ -18,10 +18,11 @@ class Failure:
     """The failure of a version's job.
 
     Attributes:
-        message: the reason, as a sentence.
-        passing: true if the reason may pass by itself (a full disk, a lost machine). Such a job is always tried again.
-        at: the time of the failure.
-        tries: how many of the ATTEMPTS this failure uses up if it is not passing; in a cluster all.
+        message: Human-readable cause.
+        passing: Whether the cause may go away by itself, like a full disk or a lost node. The job is always retried.
+        at: The time of the failure.
+        tries: How many attempts a non-transient failure uses up. A Kubernetes Job has already retried its Pods, so its
+            failure uses up all of them.
     """
 
     message: str
@@ -31,25 +32,25 @@ class Failure:
 
 
 class Jobs(Protocol):
-    """Runs `aggregator.job` for versions."""
+    """Runs `aggregator.job`. Jobs are identified by the name of their version."""
 
     def running(self) -> Collection[str]:
-        """Versions with a job that has not ended. A job that was told to end is one of them until it has ended."""
+        """Return the versions whose job has not terminated, including jobs that were asked to stop."""
 
     def stopping(self) -> Collection[str]:
-        """Versions whose job was told to end, and has not ended yet."""
+        """Return the versions whose job was asked to stop and has not terminated yet."""
 
     def start(self, version: ModelVersion) -> None:
-        """Starts the job of a version that has none running."""
+        """Start the job of a version that has no running job."""
 
     def stop(self, version: str) -> None:
-        """Tells a version's job to end."""
+        """Ask a version's job to stop."""
 
     def failures(self) -> Mapping[str, Failure]:
-        """The failures of versions' last jobs, by version. A failure stays until the next start."""
+        """Return the failure of each version's last job. A failure is kept until the job is started again."""
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
-        """The reasons why running jobs make no progress, by version: each as one word, and as a sentence."""
+        """Return (reason, message) for each version whose running job makes no progress, such as Unschedulable."""
 
     def next_look(self) -> datetime | None:
-        """The time at which a running job may be in trouble though nothing has changed; None if there is none."""
+        """Return when to check the running jobs again even if no event arrives, or None if there is no need."""

@@ -1,7 +1,7 @@
-"""The next actions for one policy: a pure function of its objects and the time.
+"""Plans the next actions for one policy, as a pure function of its state and the time.
 
-Planning again, as after a crash, gives the same objects, since names are deterministic. The caller carries the actions
-out, and plans again until only waiting is left.
+Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
+actions and plans again, until only `WakeAt` actions are left.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-from aggregator.control.actions import Action, CreateVersion, Evaluate, RunJob, Save, WakeAt
-from aggregator.control.debounce import credible, due
+from aggregator.control.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
+from aggregator.control.debounce import discard_future, merge_due_at
 from aggregator.control.job_runner import ATTEMPTS, Failure
 from aggregator.control.policy_state import World
-from aggregator.control.release_gate import held_back, provisional, silences
-from aggregator.control.status import quarantined
+from aggregator.control.release_gate import gate_failure_reason, missing_thresholds_reason, provisional_head_reason
+from aggregator.control.status import mark_quarantined
 from aggregator.resources.version import (
     JOB_FAILED,
     SERVED,
@@ -26,232 +26,256 @@ from aggregator.resources.version import (
     newest_served,
 )
 
-RETRY_AFTER = timedelta(seconds=30)  # after a job's failure that may pass by itself
+TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 
 
-def plan(world: World, now: datetime) -> list[Action]:
-    """The next actions for one policy, in the order in which they must be carried out.
+def plan_policy(state: World, now: datetime) -> list[Action]:
+    """Return a policy's next actions, in execution order.
 
-    First comes the news of jobs, then the version that the policy wants, then the work on the versions that there are.
-    A site that has come back does nothing of that before hospitals have repeated their withdrawals.
+    Job failures are recorded first, then the desired version is created, and then the existing versions advance.
+    Nothing happens during the grace period in which hospitals replay their withdrawals.
     """
-    if now < world.hears_until:
-        return [WakeAt(world.hears_until)]
-    if news := _news_of_jobs(world, now):
-        return news
-    newer = _next_version(world, now)
-    if newer and not isinstance(newer[0], WakeAt):
-        return newer
-    made = [action for version in world.pending for action in _make(version, world, now)]
-    judged = _note_evaluations(world) or _judge(world, now)  # what a trial shows counts once it is noted
-    return [*newer, *made, *judged, *_end_oldest(world, now)]
+    if now < state.replay_grace_until:
+        return [WakeAt(state.replay_grace_until)]
+    job_updates = _record_job_problems(state, now)
+    if job_updates:
+        return job_updates
+    creation = _plan_desired_version(state, now)
+    if creation and not isinstance(creation[0], WakeAt):
+        return creation
+    builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
+    # The gate considers new evaluation results only after they have been recorded.
+    gate_updates = _record_new_evaluations(state) or _apply_gate(state, now)
+    return [*creation, *builds, *gate_updates, *_enforce_history_limit(state, now)]
 
 
-def abandon(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
-    """Ends the unfinished versions of a policy that is gone."""
-    unfinished = (version for version in versions if version.status.phase is Phase.PENDING)
-    return [superseded(version, "its policy is gone", now) for version in unfinished]
+def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
+    """Supersede the Pending versions of a deleted policy."""
+    pending = (version for version in versions if version.status.phase is Phase.PENDING)
+    return [supersede(version, "its policy is gone", now) for version in pending]
 
 
-def evaluation_of(release: Mapping[str, Any]) -> Evaluation:
-    """The evaluation in a release, as the version's status has it."""
-    found = {
-        "site": _score(release["site"]),
-        "hospitals": {name: _score(told) for name, told in release["hospitals"].items()},
-        "all": _score(release["all"]),
+def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
+    return SaveStatus(version.with_phase(Phase.SUPERSEDED, now=now, message=message))
+
+
+def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
+    """Convert the `evaluation` entry of `release.json` to its form in a version's status."""
+    scores = {
+        "site": _fill_balanced_accuracy(evaluation["site"]),
+        "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
+        "all": _fill_balanced_accuracy(evaluation["all"]),
     }
-    return Evaluation.model_validate(found, extra="ignore")
+    return Evaluation.model_validate(scores, extra="ignore")
 
 
-def _score(told: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """The score of a place. Fewer than two classes have no balanced accuracy, so the accuracy stands for it."""
-    if told is None or told["balancedAccuracy"] is not None:
-        return told
-    return {**told, "balancedAccuracy": told["accuracy"], "balancedMargin": told["margin"]}
+def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """Substitute the accuracy where the balanced accuracy is undefined, that is, with fewer than two classes."""
+    if score is None or score["balancedAccuracy"] is not None:
+        return score
+    return {**score, "balancedAccuracy": score["accuracy"], "balancedMargin": score["margin"]}
 
 
-# --- News of jobs -----------------------------------------------------------------------------------------------
+# --- Job failures -----------------------------------------------------------------------------------------------
 
 
-def _news_of_jobs(world: World, now: datetime) -> list[Action]:
-    """Writes failures and troubles of jobs into the Pending versions that do not have them yet."""
-    news = []
-    for version in world.pending:
-        said, retry_at = version.status.message, version.status.retry_at
-        failure = world.failures.get(version.name)
-        reason, message = world.troubles.get(version.name, (Phase.PENDING.value, ""))
+def _record_job_problems(state: World, now: datetime) -> list[Action]:
+    """Write new failures and troubles of jobs into the status of Pending versions, and clear resolved troubles."""
+    updated = []
+    for version in state.pending:
+        recorded_message = version.status.message
+        retry_at = version.status.retry_at
+        failure = state.failures.get(version.name)
+        reason, message = state.troubles.get(version.name, (Phase.PENDING.value, ""))
         if failure and (retry_at is None or retry_at <= failure.at):
-            news.append(job_failed(version, failure))
-        elif message and message != said:
-            news.append(version.with_message(reason, message, now=now))
-        elif said and not message and version.name in world.running and retry_at is None:  # the trouble has passed
-            news.append(version.with_message(reason, "", now=now))
-    return [Save(version) for version in news]
+            updated.append(apply_job_failure(version, failure))
+        elif message and message != recorded_message:
+            updated.append(version.with_message(reason, message, now=now))
+        elif recorded_message and not message and version.name in state.running and retry_at is None:
+            updated.append(version.with_message(reason, "", now=now))  # the job makes progress again
+    return [SaveStatus(version) for version in updated]
 
 
-def job_failed(version: ModelVersion, failure: Failure) -> ModelVersion:
-    """A version after its job failed: Failed, or Pending until the next try."""
-    attempts = version.status.attempts + (0 if failure.passing else failure.tries)
+def apply_job_failure(version: ModelVersion, failure: Failure) -> ModelVersion:
+    """Return the version after its job failed: Pending with a retry time, or Failed if no attempt is left."""
+    attempts = version.status.attempts
+    if not failure.passing:
+        attempts += failure.tries
     if attempts >= ATTEMPTS:
         return version.with_phase(Phase.FAILED, now=failure.at, message=failure.message)
-    retry_at = failure.at + (RETRY_AFTER if failure.passing else timedelta(seconds=2.0**attempts))
-    changes = {"attempts": attempts, "retry_at": retry_at}
-    return version.with_message(JOB_FAILED, failure.message, now=failure.at, **changes)
+    delay = TRANSIENT_RETRY_DELAY if failure.passing else timedelta(seconds=2.0**attempts)
+    return version.with_message(
+        JOB_FAILED, failure.message, now=failure.at, attempts=attempts, retry_at=failure.at + delay
+    )
 
 
-# --- The version that the policy wants --------------------------------------------------------------------------
+# --- The desired version ----------------------------------------------------------------------------------------
 
 
-def _next_version(world: World, now: datetime) -> list[Action]:
-    """Creates the wanted version once it is due, or takes it up again, and ends the other unfinished ones.
+def _plan_desired_version(state: World, now: datetime) -> list[Action]:
+    """Create or rebuild the desired version once it is due, and supersede the other Pending versions.
 
-    A version that is being made without trouble is finished first, which takes seconds. So there is always a model,
-    however often hospitals send.
+    A healthy build in progress is finished first, which takes seconds. Frequent uploads therefore cannot prevent a
+    model from ever becoming Ready.
     """
-    policy = world.policy.spec
-    if world.refused or policy.suspend or len(world.hospitals) < policy.trigger.min_hospitals:
+    spec = state.policy.spec
+    if state.spec_error or spec.suspend or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
-    wanted, known = world.wanted, world.made
-    if known is not None and known.status.phase is not Phase.SUPERSEDED:
-        return [*_overtake(known, world, now), *_serve(known, world, now)]
-    if any(version.name in world.reports or not version.status.message for version in world.pending):
+    desired = state.wanted
+    existing = state.existing_version
+    if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
+        return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
+    has_healthy_build = any(version.name in state.reports or not version.status.message for version in state.pending)
+    if has_healthy_build:
         return []
-    time = due(world, now)
-    if time is not None and now < time:
-        return [WakeAt(time)]
-    start: Action = CreateVersion(wanted) if known is None else Save(_anew(known, now))
-    return [*_overtake(wanted, world, now), start]
+    due_at = merge_due_at(state, now)
+    if due_at is not None and now < due_at:
+        return [WakeAt(due_at)]
+    creation: Action = CreateVersion(desired) if existing is None else SaveStatus(_reset_to_pending(existing, now))
+    return [*_supersede_other_pending(desired, state, now), creation]
 
 
-def _anew(version: ModelVersion, now: datetime) -> ModelVersion:
-    """A superseded version that is to be made again. Its files are gone, so its status says nothing of them."""
+def _reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
+    """Prepare a Superseded version for a rebuild, by clearing the status fields that describe its erased files."""
     return version.with_phase(
         Phase.PENDING, now=now, head=None, evaluation=None, weights_sha256="", release_digest="", ready_at=None
     )
 
 
-def _overtake(wanted: ModelVersion, world: World, now: datetime) -> list[Action]:
-    """Supersedes the other unfinished versions. One with a report is finished, but for its status."""
-    others = (each for each in world.pending if each.name != wanted.name and each.name not in world.reports)
-    return [superseded(version, f"overtaken by {wanted.name}", now) for version in others]
+def _supersede_other_pending(desired: ModelVersion, state: World, now: datetime) -> list[Action]:
+    """Supersede the other Pending versions, except those whose job has finished and only awaits a status update."""
+    return [
+        supersede(version, f"overtaken by {desired.name}", now)
+        for version in state.pending
+        if version.name != desired.name and version.name not in state.reports
+    ]
 
 
-def _serve(wanted: ModelVersion, world: World, now: datetime) -> list[Action]:
-    """Makes a Ready version the newest one, which clients get: an older version, if a policy was changed back."""
-    ready = {version.name: version.status.ready_at for version in world.ready}
-    own = ready.pop(wanted.name, None)
-    latest = max((ready_at for ready_at in ready.values() if ready_at), default=None)
-    if own is None or latest is None or own > latest:
+def _promote_to_newest(desired: ModelVersion, state: World, now: datetime) -> list[Action]:
+    """Make an older Ready version the newest again, as is needed after a policy change was reverted."""
+    ready_times = {version.name: version.status.ready_at for version in state.ready}
+    desired_ready_at = ready_times.pop(desired.name, None)
+    latest_other = max((ready_at for ready_at in ready_times.values() if ready_at), default=None)
+    if desired_ready_at is None or latest_other is None or desired_ready_at > latest_other:
         return []
-    ready_at = max(now, latest + timedelta(microseconds=1))
-    again = wanted.with_phase(Phase.READY, now=now, message=wanted.status.message, ready_at=ready_at)
-    return [Save(_hold_if_worse(again, world, now))]
+    ready_at = max(now, latest_other + timedelta(microseconds=1))
+    promoted = desired.with_phase(Phase.READY, now=now, message=desired.status.message, ready_at=ready_at)
+    return [SaveStatus(_hold_if_regression(promoted, state, now))]
 
 
-def _hold_if_worse(newest: ModelVersion, world: World, now: datetime) -> ModelVersion:
-    """The version that has just become the newest Ready one; at the gate if clients are better off without it."""
-    why = _worse_for_clients(newest, world)
-    return newest.at_gate(why, now=now) if why and not newest.condition(SERVED).reason else newest
+def _hold_if_regression(newest: ModelVersion, state: World, now: datetime) -> ModelVersion:
+    """Hold back the newest Ready version if it would be a regression, unless the gate has already decided on it."""
+    reason = _regression_reason(newest, state)
+    if reason and not newest.condition(SERVED).reason:
+        return newest.at_gate(reason, now=now)
+    return newest
 
 
-def _worse_for_clients(version: ModelVersion, world: World) -> str:
-    """The reason why clients keep the served version, with or without a gate; empty if there is none."""
-    served = newest_served(world.ready)
-    has_provisional_head = provisional(version, served, world.base) if world.base else ""
-    return has_provisional_head or silences(version, served, world.alarming)
+def _regression_reason(version: ModelVersion, state: World) -> str:
+    """Return why a version must not replace the served one even without a gate, or an empty string."""
+    served = newest_served(state.ready)
+    head_reason = provisional_head_reason(version, served, state.base) if state.base else ""
+    return head_reason or missing_thresholds_reason(version, served, state.versions_with_thresholds)
 
 
-# --- The versions there are -------------------------------------------------------------------------------------
+# --- Existing versions ------------------------------------------------------------------------------------------
 
 
-def _make(version: ModelVersion, world: World, now: datetime) -> list[Action]:
-    """Runs a version's job, or takes over what the job reported."""
-    if world.base and version.spec.base_model_ref != world.base.digest:
-        return [superseded(version, "the policy has another base model now", now)]
-    if (report := world.reports.get(version.name)) is None:
-        return _run(version, world, now)
-    if outliers := _quarantine(report["outliers"], world, now):
-        names = ", ".join(outlier.resource.name for outlier in outliers)
-        return [*outliers, superseded(version, f"{names} is out of line with the others and waits for a person", now)]
-    if "failure" in report:  # a person had accepted the vectors that are out of line, and still no release can be made
-        return [Save(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
-    if not world.keeps_company(version):
-        return [superseded(version, "with another policy's new model it would give a hospital away", now)]
-    changes = {
-        "head": HeadReport.model_validate(report["head"]),
-        "evaluation": evaluation_of(report["evaluation"]),
-        "weights_sha256": report["weights_sha256"],
-    }
-    note = changes["head"].note if version.spec.visits else ""  # whose sums were left out, and why
-    made = version.with_phase(Phase.READY, now=now, message=note, ready_at=now, **changes)
-    if world.policy.spec.gate is None:
-        return [Save(_hold_if_worse(made, world, now))]
-    return [Save(made.at_gate("nobody has tried it yet", now=now))]
+def _advance_pending(version: ModelVersion, state: World, now: datetime) -> list[Action]:
+    """Run a Pending version's job, or apply the job's report."""
+    if state.base and version.spec.base_model_ref != state.base.digest:
+        return [supersede(version, "the policy has another base model now", now)]
+    report = state.reports.get(version.name)
+    if report is None:
+        return _run_job_when_due(version, state, now)
+    quarantines = _quarantine(report["outliers"], state, now)
+    if quarantines:
+        names = ", ".join(action.resource.name for action in quarantines)
+        return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
+    if "failure" in report:  # the outliers were accepted manually, but the build failed
+        return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
+    if not state.preserves_cohorts(version):
+        return [supersede(version, "together with another policy's new model it would reveal a hospital's vector", now)]
+    head = HeadReport.model_validate(report["head"])
+    ready = version.with_phase(
+        Phase.READY,
+        now=now,
+        message=head.note if version.spec.visits else "",  # says whose feature statistics were excluded, and why
+        ready_at=now,
+        head=head,
+        evaluation=parse_evaluation(report["evaluation"]),
+        weights_sha256=report["weights_sha256"],
+    )
+    if state.policy.spec.gate is None:
+        return [SaveStatus(_hold_if_regression(ready, state, now))]
+    return [SaveStatus(ready.at_gate("no hospital has evaluated it yet", now=now))]
 
 
-def _run(version: ModelVersion, world: World, now: datetime) -> list[Action]:
-    if version.name in world.running:
+def _run_job_when_due(version: ModelVersion, state: World, now: datetime) -> list[Action]:
+    if version.name in state.running:
         return []
     retry_at = version.status.retry_at
-    if retry_at and now < credible(retry_at, now):
+    if retry_at and now < discard_future(retry_at, now):
         return [WakeAt(retry_at)]
     return [RunJob(version.name)]
 
 
-def _quarantine(outliers: Mapping[str, str], world: World, now: datetime) -> list[Save]:
-    """Quarantines the vectors that a merge found to be out of line, except those that a person has accepted.
-
-    Args:
-        outliers: the reasons, by vector.
-    """
+def _quarantine(outliers: Mapping[str, str], state: World, now: datetime) -> list[SaveStatus]:
+    """Quarantine the `outliers` (reason by vector name), except those that were accepted manually."""
     return [
-        Save(quarantined(vector, outliers[vector.name], now))
-        for vector in world.vectors
+        SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
+        for vector in state.vectors
         if vector.name in outliers and not vector.accepted
     ]
 
 
-def _note_evaluations(world: World) -> list[Action]:
-    """Takes up the evaluations that hospitals have made of Ready versions since the last time."""
-    noted = {each.name: each.status.evaluation.hospitals if each.status.evaluation else {} for each in world.ready}
-    return [Evaluate(name) for name, known in noted.items() if world.evaluations.get(name, frozenset()) - known.keys()]
+def _record_new_evaluations(state: World) -> list[Action]:
+    """Record evaluation results that are in the store but not yet in a Ready version's status."""
+    actions: list[Action] = []
+    for version in state.ready:
+        evaluation = version.status.evaluation
+        recorded = evaluation.hospitals if evaluation else {}
+        if state.evaluators.get(version.name, frozenset()) - recorded.keys():
+            actions.append(RecordEvaluations(version.name))
+    return actions
 
 
-def _judge(world: World, now: datetime) -> list[Action]:
-    """Serves the versions that nothing holds back any more, and notes why the others wait."""
-    if world.base is None:
+def _apply_gate(state: World, now: datetime) -> list[Action]:
+    """Serve the versions that no longer need to be held back, and update the reason for the others."""
+    if state.base is None:
         return []
-    gate, served, judged = world.policy.spec.gate, newest_served(world.ready), list[Action]()
-    for version in world.at_gate:
-        why, by = "", ""
+    gate = state.policy.spec.gate
+    served = newest_served(state.ready)
+    actions: list[Action] = []
+    for version in state.held_at_gate:
+        hold_reason = ""
+        approver = ""
         if gate and gate.approved == version.name:
-            by = gate.approved_by or "a person"
+            approver = gate.approved_by or "a person"
         else:
-            why = held_back(version, served, gate, world.base.classes, world.trials) if gate else ""
-            why = why or _worse_for_clients(version, world)
-        said = version.condition(SERVED)
-        if said.reason and said.message != why:
-            judged.append(Save(version.at_gate(why, now=now, by=by), told=bool(why)))
-    return judged
+            if gate:
+                hold_reason = gate_failure_reason(version, served, gate, state.base.classes, state.evaluation_results)
+            hold_reason = hold_reason or _regression_reason(version, state)
+        condition = version.condition(SERVED)
+        if condition.reason and condition.message != hold_reason:
+            actions.append(SaveStatus(version.at_gate(hold_reason, now=now, by=approver), is_silent=bool(hold_reason)))
+    return actions
 
 
-def _end_oldest(world: World, now: datetime) -> list[Action]:
-    """Ends Ready versions over the history limit.
-
-    The served one stays, the approved one, and networks from which others start.
-    """
-    newest_first = sorted(world.ready, key=lambda each: (each.status.ready_at or now, each.name), reverse=True)
-    limit = world.policy.spec.history_limit
-    starts = {each.name: each.spec.start for each in newest_first}
-    needed = {world.start.name if world.start else None, *(each.spec.start for each in newest_first[:limit])}
-    for start in sorted(filter(None, needed)):
-        while (start := starts.get(start) or "") and len(needed) <= limit:  # one of them may outlive a withdrawal
-            needed.add(start)
-    served = newest_served(world.ready)
-    needed |= {served.name if served else None, world.policy.approved}
-    over = [version for version in newest_first[limit:] if version.name not in needed]
-    return [superseded(version, "older than historyLimit", now) for version in over]
-
-
-def superseded(version: ModelVersion, message: str, now: datetime) -> Save:
-    return Save(version.with_phase(Phase.SUPERSEDED, now=now, message=message))
+def _enforce_history_limit(state: World, now: datetime) -> list[Action]:
+    """Supersede Ready versions beyond the history limit, except the served one, the approved one and start models."""
+    newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
+    limit = state.policy.spec.history_limit
+    start_by_version = {version.name: version.spec.start for version in newest_first}
+    protected = {version.spec.start for version in newest_first[:limit]}
+    protected.add(state.start.name if state.start else None)
+    # Also keep earlier ancestors, within the limit: one of them may survive a withdrawal.
+    for start in sorted(filter(None, protected)):
+        ancestor = start_by_version.get(start)
+        while ancestor and len(protected) <= limit:
+            protected.add(ancestor)
+            ancestor = start_by_version.get(ancestor)
+    served = newest_served(state.ready)
+    protected |= {served.name if served else None, state.policy.approved_version}
+    excess = [version for version in newest_first[limit:] if version.name not in protected]
+    return [supersede(version, "older than historyLimit", now) for version in excess]

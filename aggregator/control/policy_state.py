@@ -1,4 +1,7 @@
-"""The facts that decide about one policy: the vectors that count, the version that they make, and when it is due."""
+"""The observed state of one policy, and what follows from it: the vectors to merge and the desired version.
+
+Version names are hashes of the dicts that are built here. Their keys, and which keys are omitted, must not change.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,10 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any
 
-from aggregator.control.anonymity_cohorts import Company, given_away, in_company, is_harmless
+from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new, select_releasable
 from aggregator.control.generations import Generations
 from aggregator.control.job_runner import Failure
-from aggregator.control.release_gate import Tried
+from aggregator.control.release_gate import ResultsByHospital
 from aggregator.control.revocation import revocations, taken_back
 from aggregator.resources.common import LONG_AGO, Metadata
 from aggregator.resources.policy import MergePolicy
@@ -29,116 +32,119 @@ from datavector.artifacts.base_model import BaseModel, Recipe
 from datavector.merge import find
 from datavector.utils.fs import canonical_json
 
-MANY = 40  # hospitals
-FEWEST_VISITS = 2  # hospitals whose sums make a last layer: never one alone
+MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
+MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics of a single hospital
 
 
 class Vectors(tuple[DataVector, ...]):
-    """The vectors of one base model, with cached views of them, which all policies and rounds share."""
+    """The vectors of one base model, with cached subsets that all policies and reconciliation rounds share."""
 
     @classmethod
     def of(cls, vectors: Iterable[DataVector]) -> Vectors:
+        """Wrap `vectors`. An existing instance is reused, together with its caches."""
         return vectors if isinstance(vectors, cls) else cls(vectors)
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
-        """The newest vector of each `place`.
-
-        A vector counts once its file is here and fits, or when it is withdrawn.
-        """
-        counting = (vector for vector in self if not vector.granted or vector.status.stored_at)
-        return tuple({vector.place: vector for vector in sorted(counting, key=_seniority)}.values())
+        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn."""
+        candidates = (vector for vector in self if not vector.granted or vector.status.stored_at)
+        by_slot = {vector.place: vector for vector in sorted(candidates, key=_replacement_order)}
+        return tuple(by_slot.values())
 
     @cached_property
     def eligible(self) -> tuple[DataVector, ...]:
-        """The newest vector of each `place`, if it may be merged; sorted by digest.
+        """The newest vector of each slot, if it can be merged; sorted by digest.
 
-        A hospital whose newest vector is withdrawn, erased or quarantined is out: no older one takes its place.
+        If the newest vector is withdrawn, erased or quarantined, no older one takes its place.
         """
-        return _by_digest(each for each in self.newest if each.usable)
+        return _sort_by_digest(vector for vector in self.newest if vector.is_usable)
 
     @cached_property
     def usable(self) -> tuple[DataVector, ...]:
-        """All vectors that can be merged, replaced ones included."""
-        return tuple(each for each in self if each.usable)
+        """All vectors that can be merged, including replaced ones."""
+        return tuple(vector for vector in self if vector.is_usable)
 
     @cached_property
     def quarantined(self) -> tuple[DataVector, ...]:
-        """The newest vectors of their hospitals that wait for a person."""
+        """The newest vectors that are quarantined and await review."""
         return tuple(vector for vector in self.newest if vector.granted and vector.quarantine)
 
     @cached_property
-    def unwanted(self) -> tuple[DataVector, ...]:
-        """The vectors with a file that were withdrawn, or replaced by a newer one."""
-        newest = {vector.name for vector in self.newest}
+    def obsolete(self) -> tuple[DataVector, ...]:
+        """The withdrawn or replaced vectors that have not been erased yet."""
+        newest_names = {vector.name for vector in self.newest}
         return tuple(
             vector
             for vector in self
             if not vector.status.erased_at
-            and (not vector.granted or (vector.status.stored_at and vector.name not in newest))
+            and (not vector.granted or (vector.status.stored_at and vector.name not in newest_names))
         )
 
     @cached_property
-    def going_on(self) -> tuple[DataVector, ...]:
-        """The vectors that were trained from a merged network."""
+    def retrained(self) -> tuple[DataVector, ...]:
+        """The vectors that were trained from a merged model."""
         return tuple(vector for vector in self if vector.spec.start)
 
     @cached_property
     def oldest_first(self) -> tuple[DataVector, ...]:
-        """The vectors with consent, each hospital's in the order in which they replaced each other."""
-        return tuple(sorted((vector for vector in self if vector.granted), key=_seniority))
+        """The vectors with consent, in the order in which each hospital's vectors replaced each other."""
+        return tuple(sorted((vector for vector in self if vector.granted), key=_replacement_order))
 
 
 @dataclass(frozen=True)
 class World:
-    """Everything that decides about one policy.
+    """Everything that the planner needs to know about one policy.
 
     Attributes:
-        base: the policy's base model, or None while the store lacks it.
-        vectors: those of its base model.
-        versions: its own.
-        released: what each network that anybody could ever fetch has added, by its `body`.
-        hears_until: nothing is made before: see `Store.note_return`.
-        beside: Pending versions of other policies with this base model that come first: those earlier by name.
-        reports: the reports of finished jobs, by version.
-        visits: the visits of hospitals, by the `body` for which they left sums, and by hospital.
-        guests: those of guests, likewise, without what was withdrawn.
-        evaluations: the hospitals that have evaluated a Ready version, by version.
-        alarming: the versions whose release has thresholds for any class, so that clients can raise an alarm.
-        trials: the counts of Ready versions, if the policy has a gate.
-        running: versions with a running job.
-        failures: the failures of Pending versions' jobs, by version.
-        troubles: the troubles of Pending versions' running jobs, as `Jobs.troubles` has them.
-        silent: hospitals that have called, and never sent a vector.
-        bases: the names of the store's base models.
-        refused: the reason why the policy cannot be carried out as it is written, as a sentence; empty if it can.
-        full: true if the store has no room for another vector.
+        base: The policy's base model; None while it is missing from the store.
+        vectors: All vectors of that base model.
+        versions: The policy's versions.
+        released: The release history of all policies: the vectors that each released backbone added, by body.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals replay their
+            withdrawals. No version is built earlier.
+        preceding_versions: Pending versions of other policies with the same base model that take precedence in the
+            cohort check. Policies are ordered by name.
+        reports: The reports of finished jobs, by version.
+        visits: Hospitals' feature statistics, by body and hospital.
+        guests: Guests' feature statistics that are not withdrawn, by body and guest.
+        evaluators: The hospitals that have evaluated each Ready version.
+        versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
+        evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a gate.
+        running: The versions with a running job.
+        failures: The job failures of Pending versions, by version.
+        troubles: (reason, message) for each Pending version whose job makes no progress.
+        silent_hospitals: Hospitals that have connected but never uploaded anything.
+        base_names: The names of all base models in the store.
+        spec_error: Why the policy's spec is invalid; empty if it is valid.
+        is_store_full: Whether the store lacks room for another vector and its version.
     """
 
     policy: MergePolicy
     base: BaseModel | None
     vectors: tuple[DataVector, ...] = ()
     versions: tuple[ModelVersion, ...] = ()
-    released: Mapping[str, Company] = field(default_factory=dict)
-    hears_until: datetime = LONG_AGO
-    beside: tuple[ModelVersion, ...] = ()
+    released: Mapping[str, Cohort] = field(default_factory=dict)
+    replay_grace_until: datetime = LONG_AGO
+    preceding_versions: tuple[ModelVersion, ...] = ()
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     visits: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
     guests: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
-    evaluations: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    alarming: frozenset[str] = frozenset()
-    trials: Mapping[str, Tried] = field(default_factory=dict)
+    evaluators: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    versions_with_thresholds: frozenset[str] = frozenset()
+    evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
     failures: Mapping[str, Failure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    silent: tuple[str, ...] = ()
-    bases: tuple[str, ...] = ()
-    refused: str = ""
-    full: bool = False
+    silent_hospitals: tuple[str, ...] = ()
+    base_names: tuple[str, ...] = ()
+    spec_error: str = ""
+    is_store_full: bool = False
+
+    # --- Existing versions
 
     @cached_property
-    def made(self) -> ModelVersion | None:
-        """The version that the policy has by the name of the `wanted` one."""
+    def existing_version(self) -> ModelVersion | None:
+        """The existing resource of the desired version, in whatever phase; None if it has not been created."""
         return {version.name: version for version in self.versions}.get(self.wanted.name)
 
     @cached_property
@@ -150,277 +156,311 @@ class World:
         return tuple(version for version in self.versions if version.status.phase is Phase.READY)
 
     @cached_property
-    def at_gate(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that are newer than the served one, which are not served yet."""
-        since = served.status.ready_at if (served := newest_served(self.ready)) else None
-        return tuple(
-            each for each in self.ready if not each.served and (not since or (each.status.ready_at or since) > since)
-        )
+    def held_at_gate(self) -> tuple[ModelVersion, ...]:
+        """The Ready versions that are held back and are newer than the served one."""
+        held = [version for version in self.ready if not version.served]
+        served = newest_served(self.ready)
+        served_ready_at = served.status.ready_at if served else None
+        if served_ready_at is None:
+            return tuple(held)
+        return tuple(version for version in held if (version.status.ready_at or LONG_AGO) > served_ready_at)
 
-    @cached_property
-    def added(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds to the network that it starts from, sorted by digest.
-
-        None if all that is new for the network waits for company.
-        """
-        if not self.base:
-            return ()
-        newest = self.generations.added(self.start)
-        names = {vector.name for vector in newest}
-        if self.company_size > 1:
-            wanted = {each.name: each.spec.hospital for each in sorted(newest, key=lambda each: each.arrived_at)}
-            newest_one = newest_ready(self.versions)
-            able = (each for each in Vectors.of(self.vectors).usable if newest_one and each.name in newest_one.added)
-            latest = {each.name for each in able if self.generations.fits(each, self.start)}
-            names = set(in_company(wanted, latest, self._known, self.company_size))
-        return _by_digest(vector for vector in Vectors.of(self.vectors).usable if vector.name in names)
+    # --- Inputs of the next version
 
     @cached_property
     def generations(self) -> Generations:
-        assert self.base  # noqa: S101  there are vectors of it
+        assert self.base  # noqa: S101  callers check this
         return Generations(self.policy, self.base, self.versions, Vectors.of(self.vectors).eligible)
 
     @cached_property
     def start(self) -> ModelVersion | None:
-        """The network that the next version starts from; None for the base model."""
+        """The version that the next version starts from; None for the base model."""
         return self.generations.start if self.base else None
 
     @cached_property
-    def company_size(self) -> int:
-        """The `fewest_together` of the policy; 1 for methods that tell of single hospitals anyway."""
-        return 1 if self.singles else self.policy.spec.trigger.fewest_together
+    def vectors_to_add(self) -> tuple[DataVector, ...]:
+        """The vectors that the next version adds to its start model, sorted by digest.
 
-    @cached_property
-    def singles(self) -> str:
-        """The end of a sentence that says what each version tells of single hospitals, whatever company they have."""
-        method = self.policy.spec.method.resolved(self.base.recipe.method if self.base else Recipe().method)
-        return "" if self.refused else find(method["name"]).singles
-
-    @property
-    def queue(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version is to add, or a later one: some wait for company."""
-        return (*self.added, *self._parted)
-
-    @cached_property
-    def _parted(self) -> tuple[DataVector, ...]:
-        """The newest vectors that are not in the next version, as that would give their hospitals away."""
-        if not self.base or self.company_size == 1:
-            return ()
-        there = {vector.name for vector in self.added}
-        return tuple(each for each in self.generations.added(self.start) if each.name not in there)
-
-    @cached_property
-    def lonely(self) -> tuple[DataVector, ...]:
-        """The new vectors that wait for that of another hospital, which then enters with them."""
-        known = {name for added in self.released.values() for name in added}
-        return tuple(each for each in self._parted if each.name not in known)
-
-    @cached_property
-    def alone(self) -> tuple[str, ...]:
-        """The hospitals of these vectors."""
-        return tuple(sorted(each.spec.hospital for each in self.lonely))
-
-    @cached_property
-    def parted(self) -> tuple[str, ...]:
-        """The hospitals that are in no model any more, since one of their company withdrew. They must train anew."""
-        waiting = {*self.alone, *self.hospitals}
-        return tuple(sorted({each.spec.hospital for each in self._parted} - waiting))
-
-    @cached_property
-    def exposed(self) -> tuple[str, ...]:
-        """The hospitals that all releases together have given away, for ever."""
-        return tuple(sorted(given_away([*self.released.values()])))
-
-    @cached_property
-    def supports(self) -> tuple[str, ...]:
-        """The hospitals of which each one's withdrawal would leave no model until others have sent new vectors.
-
-        None where there are many: each is tried, and with many others there is a model.
+        Empty if all candidates are waiting for a cohort.
         """
-        if self.company_size == 1 or not newest_served(self.versions) or len(self.hospitals) > MANY:
+        if not self.base:
             return ()
-        return tuple(name for name in sorted(self.hospitals) if not self._outlives(name))
+        candidates = self.generations.vectors_to_add(self.start)
+        if self.min_cohort_size > 1:
+            names = self._select_releasable(candidates)
+        else:
+            names = frozenset(vector.name for vector in candidates)
+        return _sort_by_digest(vector for vector in Vectors.of(self.vectors).usable if vector.name in names)
 
-    def _outlives(self, hospital: str) -> bool:
-        """True if there would be a model after the withdrawal of a hospital."""
-        vectors = [taken_back(each, LONG_AGO) if each.spec.hospital == hospital else each for each in self.vectors]
-        digests = {each.spec.artifact.digest for each in self.vectors if each.spec.hospital == hospital}
-        revoked = {each.name: each for each in revocations(digests, self.versions, LONG_AGO)}
-        versions = tuple(revoked.get(each.name, each) for each in self.versions)
-        left = replace(self, vectors=Vectors(vectors), versions=versions)
-        return bool(newest_served(versions)) or len(left.hospitals) >= self.policy.spec.trigger.min_hospitals
-
-    def keeps_company(self, version: ModelVersion) -> bool:
-        """True if a version gives nobody away beside what other policies have released since it was begun."""
-        return self.company_size == 1 or is_harmless(version.added, self._known)
-
-    @cached_property
-    def _known(self) -> list[Company]:
-        """All that was released, or is about to be."""
-        return [*self.released.values(), *(version.added for version in self.beside)]
+    def _select_releasable(self, candidates: Iterable[DataVector]) -> frozenset[str]:
+        """Return the names of the vectors that can be released without revealing a hospital."""
+        oldest_first = sorted(candidates, key=lambda vector: vector.arrived_at)
+        hospital_by_vector = {vector.name: vector.spec.hospital for vector in oldest_first}
+        latest_version = newest_ready(self.versions)
+        latest_added = latest_version.added if latest_version else {}
+        current = {
+            vector.name
+            for vector in Vectors.of(self.vectors).usable
+            if vector.name in latest_added and self.generations.can_add(vector, self.start)
+        }
+        return select_releasable(hospital_by_vector, current, self._release_history, self.min_cohort_size)
 
     @cached_property
     def hospitals(self) -> frozenset[str]:
-        """The hospitals whose vectors are in the next version."""
-        there = self.start.hospitals if self.start else ()
-        return frozenset((*there, *(vector.spec.hospital for vector in self.added)))
+        """The hospitals with a vector in the next version, added or inherited."""
+        inherited = self.start.hospitals if self.start else ()
+        return frozenset((*inherited, *(vector.spec.hospital for vector in self.vectors_to_add)))
+
+    @property
+    def queue(self) -> tuple[DataVector, ...]:
+        """The vectors that the next version adds, and those that the cohort rule withholds for now."""
+        return (*self.vectors_to_add, *self._withheld_vectors)
+
+    def usable_visits(self, body: str) -> Mapping[str, Visit]:
+        """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
+        visits = self.visits.get(body, {})
+        return visits if len(visits) >= MIN_HOSPITALS_FOR_HEAD else {}
+
+    def usable_guests(self, body: str) -> Mapping[str, Visit]:
+        """Return a backbone's feature statistics by guest. They are usable only in addition to hospitals'."""
+        return self.guests.get(body, {}) if self.usable_visits(body) else {}
+
+    # --- Anonymity cohorts
 
     @cached_property
-    def arrivals(self) -> tuple[DataVector, ...]:
-        """The added vectors that no version of the policy has."""
-        return tuple(vector for vector in self.added if vector.name not in self._merged)
+    def min_cohort_size(self) -> int:
+        """The policy's minimum cohort size, or 1 if its merge method exposes individual vectors anyway."""
+        return 1 if self.method_exposure else self.policy.spec.trigger.fewest_together
+
+    @cached_property
+    def method_exposure(self) -> str:
+        """How the merge method (such as Krum or the median) exposes individual vectors; empty if it does not.
+
+        The text completes the sentence "each version ...".
+        """
+        if self.spec_error:
+            return ""
+        recipe = self.base.recipe if self.base else Recipe()
+        method = self.policy.spec.method.resolve(recipe.method)
+        return find(method["name"]).singles
+
+    @cached_property
+    def _withheld_vectors(self) -> tuple[DataVector, ...]:
+        """The newest vectors that the next version omits, because including them would reveal a hospital."""
+        if not self.base or self.min_cohort_size == 1:
+            return ()
+        included = {vector.name for vector in self.vectors_to_add}
+        return tuple(vector for vector in self.generations.vectors_to_add(self.start) if vector.name not in included)
+
+    @cached_property
+    def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
+        """The unreleased vectors that wait for new vectors from other hospitals to form a cohort."""
+        released = {name for added in self.released.values() for name in added}
+        return tuple(vector for vector in self._withheld_vectors if vector.name not in released)
+
+    @cached_property
+    def hospitals_awaiting_cohort(self) -> tuple[str, ...]:
+        return tuple(sorted(vector.spec.hospital for vector in self.vectors_awaiting_cohort))
+
+    @cached_property
+    def hospitals_to_retrain(self) -> tuple[str, ...]:
+        """The hospitals that dropped out of the model because a member of their cohort withdrew."""
+        withheld = {vector.spec.hospital for vector in self._withheld_vectors}
+        return tuple(sorted(withheld - {*self.hospitals_awaiting_cohort, *self.hospitals}))
+
+    @cached_property
+    def revealed(self) -> tuple[str, ...]:
+        """The hospitals whose vectors can be computed from the past releases. This cannot be undone."""
+        return tuple(sorted(revealed_hospitals([*self.released.values()])))
+
+    @cached_property
+    def indispensable_hospitals(self) -> tuple[str, ...]:
+        """The hospitals whose withdrawal would leave the policy without a model until others upload new vectors.
+
+        Empty above MAX_HOSPITALS_TO_SIMULATE hospitals: the check simulates one withdrawal per hospital, and large
+        groups survive any single one.
+        """
+        if self.min_cohort_size == 1 or not newest_served(self.versions):
+            return ()
+        if len(self.hospitals) > MAX_HOSPITALS_TO_SIMULATE:
+            return ()
+        return tuple(name for name in sorted(self.hospitals) if not self._survives_withdrawal(name))
+
+    def _survives_withdrawal(self, hospital: str) -> bool:
+        """Whether a version would still be served, or could be built, after this hospital's withdrawal."""
+        vectors = [
+            taken_back(vector, LONG_AGO) if vector.spec.hospital == hospital else vector for vector in self.vectors
+        ]
+        digests = {vector.spec.artifact.digest for vector in self.vectors if vector.spec.hospital == hospital}
+        revoked = {version.name: version for version in revocations(digests, self.versions, LONG_AGO)}
+        versions = tuple(revoked.get(version.name, version) for version in self.versions)
+        simulated = replace(self, vectors=Vectors(vectors), versions=versions)
+        return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
+
+    def preserves_cohorts(self, version: ModelVersion) -> bool:
+        """Whether a version still reveals no hospital, given what other policies have released since its creation."""
+        return self.min_cohort_size == 1 or reveals_nothing_new(version.added, self._release_history)
+
+    @cached_property
+    def _release_history(self) -> list[Cohort]:
+        """The vectors that each release added, including other policies' imminent releases."""
+        return [*self.released.values(), *(version.added for version in self.preceding_versions)]
+
+    # --- The desired version
 
     @cached_property
     def wanted(self) -> ModelVersion:
-        """The version that the added vectors and hospitals' sums make. There must be hospitals for one.
+        """The version that the current vectors and feature statistics define. `hospitals` must not be empty.
 
-        Equal inputs and settings make equal names.
+        Its name is a hash of its inputs and merge method.
         """
-        assert self.base  # noqa: S101  there are vectors of it
-        if self.start and not self.added:
-            return self._with_sums(self.start)
-        method = self.policy.spec.method.resolved(self.base.recipe.method)
-        inputs = [_input(vector) for vector in self.added]
-        start: dict[str, Any] = {}
+        assert self.base  # noqa: S101  there are hospitals, so there is a base model
+        if self.start and not self.vectors_to_add:
+            return self._with_current_statistics(self.start)
+        method = self.policy.spec.method.resolve(self.base.recipe.method)
+        inputs = [_input_entry(vector) for vector in self.vectors_to_add]
+        start_fields: dict[str, Any] = {}
+        inherited_guests = []
         if self.start:
-            start = {"start": self.start.name, "generation": self.generations.after(self.start)}
-            inputs = sorted([*inputs, *self._held(self.start)], key=lambda each: (each["digest"], each["data_vector"]))
-        body = _digest([self.base.digest, method, inputs, *start.values()])
-        sums = self._sums(body, self._held_guests(self.start) if self.start else [])
+            start_fields = {"start": self.start.name, "generation": self.generations.after(self.start)}
+            inputs += self._inherited_inputs(self.start)
+            inputs.sort(key=lambda entry: (entry["digest"], entry["data_vector"]))
+            inherited_guests = self._inherited_guests(self.start)
+        body = _hash_json([self.base.digest, method, inputs, *start_fields.values()])
         spec = {
             "policy_ref": self.policy.name,
             "base_model_ref": self.base.digest,
             "method": method,
             "inputs": inputs,
-            **start,
+            **start_fields,
             "body": body,
-            **sums,
-            **({"class_counts": self._class_counts(inputs)} if self.base.classes.is_multilabel else {}),
+            **self._statistics_fields(body, inherited_guests),
         }
-        return self._version(VersionSpec.model_validate(spec))
+        if self.base.classes.is_multilabel:
+            spec["class_counts"] = self._class_counts(inputs)
+        return self._new_version(VersionSpec.model_validate(spec))
 
-    def _with_sums(self, version: ModelVersion) -> ModelVersion:
-        """A version as it would be with the sums that hospitals have left since, if its vectors are still there."""
-        spec, there = version.spec, {vector.name for vector in Vectors.of(self.vectors).usable}
-        if not version.added.keys() <= there:
+    def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
+        """Return the version with the same backbone and all feature statistics so far, if it can still be built."""
+        usable_names = {vector.name for vector in Vectors.of(self.vectors).usable}
+        if not version.added.keys() <= usable_names:
             return version
-        held = [guest.model_dump() for guest in spec.guests if guest.held]
-        return self._version(VersionSpec.model_validate({**spec.model_dump(), **self._sums(spec.body, held)}))
+        spec = version.spec
+        inherited_guests = [guest.model_dump() for guest in spec.guests if guest.held]
+        fields = {**spec.model_dump(), **self._statistics_fields(spec.body, inherited_guests)}
+        return self._new_version(VersionSpec.model_validate(fields))
 
-    def _version(self, spec: VersionSpec) -> ModelVersion:
+    def _new_version(self, spec: VersionSpec) -> ModelVersion:
         return ModelVersion(metadata=Metadata(name=f"{self.policy.name}-{spec.inputs_hash[:10]}"), spec=spec)
 
-    def _sums(self, body: str, held: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """The sums that make the last layer of a network, and the digest of both.
-
-        Args:
-            held: the guests in the network that it starts from.
-        """
-        visits, guests = (
-            [{"hospital": hospital, "digest": visit.digest} for hospital, visit in sorted(usable.items())]
-            for usable in (self.usable_visits(body), self.usable_guests(body))
-        )
-        # Without guests as it always was: else versions' names change.
-        inputs_hash = _digest([body, *visits, *([{"guests": guests}] if guests else [])])
-        return {"visits": visits, "guests": [*guests, *held], "inputs_hash": inputs_hash}
+    def _statistics_fields(self, body: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Return the spec fields that list a backbone's feature statistics, and the hash of backbone and statistics."""
+        visits = _visit_entries(self.usable_visits(body))
+        guests = _visit_entries(self.usable_guests(body))
+        hashed: list[Any] = [body, *visits]
+        if guests:  # omitted otherwise, so that versions without guests keep their names
+            hashed.append({"guests": guests})
+        return {"visits": visits, "guests": [*guests, *inherited_guests], "inputs_hash": _hash_json(hashed)}
 
     def _class_counts(self, inputs: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, ...]]:
-        """The training images of each class by hospital, as its newest vector among the inputs was announced."""
-        names = {each["data_vector"] for each in inputs}
-        vectors = sorted((vector for vector in self.vectors if vector.name in names), key=_seniority)
+        """Return each hospital's training images per class, as reported with its newest vector among `inputs`."""
+        names = {entry["data_vector"] for entry in inputs}
+        vectors = sorted((vector for vector in self.vectors if vector.name in names), key=_replacement_order)
         return {vector.spec.hospital: vector.spec.class_counts for vector in vectors}
 
-    def _held(self, start: ModelVersion) -> list[dict[str, Any]]:
-        """The vectors in the network `start`, and in those from which the added vectors were trained.
+    def _parent_versions(self, start: ModelVersion) -> list[ModelVersion]:
+        """Return `start` and the versions that the added vectors were trained from.
 
-        They are inputs, too, so that the version is Revoked if one of them is withdrawn.
+        The next version inherits their inputs, so that it is revoked if one of those is withdrawn.
         """
-        names = {start.name, *(vector.spec.start for vector in self.added)}
-        added = {each.name for each in self.added}
-        found = {
-            entry.data_vector: {**entry.model_dump(), "held": True}
-            for version in self.versions
-            if version.name in names
-            for entry in version.spec.inputs
-            if entry.data_vector not in added
-        }
-        return [*found.values()]
+        names = {start.name, *(vector.spec.start for vector in self.vectors_to_add)}
+        return [version for version in self.versions if version.name in names]
 
-    def _held_guests(self, start: ModelVersion) -> list[dict[str, Any]]:
-        """The guests in the same networks, by whom the version is Revoked, too."""
-        names = {start.name, *(vector.spec.start for vector in self.added)}
-        guests = (guest for version in self.versions if version.name in names for guest in version.spec.guests)
-        return [{**guest.model_dump(), "held": True} for guest in {each.digest: each for each in guests}.values()]
+    def _inherited_inputs(self, start: ModelVersion) -> list[dict[str, Any]]:
+        added_names = {vector.name for vector in self.vectors_to_add}
+        entries = {entry.data_vector: entry for parent in self._parent_versions(start) for entry in parent.spec.inputs}
+        return [{**entry.model_dump(), "held": True} for name, entry in entries.items() if name not in added_names]
 
-    def usable_visits(self, body: str) -> Mapping[str, Visit]:
-        """The visits that make a last layer, by hospital; none if fewer than FEWEST_VISITS hospitals came."""
-        visits = self.visits.get(body, {})
-        return visits if len(visits) >= FEWEST_VISITS else {}
+    def _inherited_guests(self, start: ModelVersion) -> list[dict[str, Any]]:
+        guests = {guest.digest: guest for parent in self._parent_versions(start) for guest in parent.spec.guests}
+        return [{**guest.model_dump(), "held": True} for guest in guests.values()]
 
-    def usable_guests(self, body: str) -> Mapping[str, Visit]:
-        """The guests whose sums count in a last layer, by hospital: none without others' sums."""
-        return self.guests.get(body, {}) if self.usable_visits(body) else {}
+    # --- Times for debouncing
 
     @cached_property
-    def arrived(self) -> list[datetime]:
-        """The times at which the arrivals came, sorted."""
+    def arrivals(self) -> tuple[DataVector, ...]:
+        """The vectors to add that are in none of the policy's versions yet."""
+        return tuple(vector for vector in self.vectors_to_add if vector.name not in self._merged_names)
+
+    @cached_property
+    def arrival_times(self) -> list[datetime]:
+        """When the `arrivals` were stored, sorted."""
         return sorted(vector.arrived_at for vector in self.arrivals)
 
     @cached_property
-    def arrivals_since(self) -> list[datetime]:
-        """The times since when the hospitals of the arrivals have waited, sorted."""
-        return sorted(self._waiting_since.get(vector.spec.hospital, vector.arrived_at) for vector in self.arrivals)
+    def arrival_wait_starts(self) -> list[datetime]:
+        """When the hospitals of the `arrivals` began to wait for a merge, sorted."""
+        return sorted(self._wait_start(vector) for vector in self.arrivals)
 
     @cached_property
-    def hospitals_since(self) -> list[datetime]:
-        """The times since when the hospitals of the added vectors have waited, sorted.
+    def hospital_wait_starts(self) -> list[datetime]:
+        """When the hospitals of all `vectors_to_add` began to wait for a merge, sorted."""
+        return sorted(self._wait_start(vector) for vector in self.vectors_to_add)
 
-        For a hospital with nothing new, the time at which its vector came.
-        """
-        return sorted(self._waiting_since.get(vector.spec.hospital, vector.arrived_at) for vector in self.added)
+    def _wait_start(self, vector: DataVector) -> datetime:
+        return self._first_unmerged_arrivals.get(vector.spec.hospital, vector.arrived_at)
 
     @cached_property
-    def _waiting_since(self) -> Mapping[str, datetime]:
-        """The time at which the first vector came that is newer than a hospital's merged ones, by hospital.
+    def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
+        """By hospital, the earliest arrival among its vectors that are newer than its last merged one.
 
-        So a hospital that keeps sending does not put off the others for longer than maxWaitSeconds.
+        Waiting from this time keeps a hospital that uploads continually from delaying others beyond maxWaitSeconds.
         """
-        since: dict[str, datetime] = {}
-        own = {None, *(version.name for version in self.versions)}
-        for vector in (each for each in Vectors.of(self.vectors).oldest_first if each.spec.start in own):
-            if vector.name in self._merged:
-                since.pop(vector.spec.hospital, None)
+        first_arrivals: dict[str, datetime] = {}
+        valid_starts = {None, *(version.name for version in self.versions)}
+        for vector in Vectors.of(self.vectors).oldest_first:
+            if vector.spec.start not in valid_starts:
+                continue
+            hospital = vector.spec.hospital
+            if vector.name in self._merged_names:
+                first_arrivals.pop(hospital, None)
             else:
-                since[vector.spec.hospital] = min(since.get(vector.spec.hospital, vector.arrived_at), vector.arrived_at)
-        return since
+                first_arrivals[hospital] = min(first_arrivals.get(hospital, vector.arrived_at), vector.arrived_at)
+        return first_arrivals
 
     @cached_property
-    def _merged(self) -> frozenset[str]:
-        """Names of the vectors that a version of the policy has."""
+    def _merged_names(self) -> frozenset[str]:
+        """The names of the vectors in any of the policy's versions."""
         return frozenset(name for version in self.versions for name in version.vectors)
 
 
-def _input(vector: DataVector) -> dict[str, Any]:
-    """The entry of a vector in a version. A generation 0 is left out, as it always was: else versions' names change."""
+def _input_entry(vector: DataVector) -> dict[str, Any]:
+    """Return a vector's entry in a version's `spec.inputs`."""
     spec = vector.spec
-    return {
+    entry = {
         "data_vector": vector.name,
         "hospital": spec.hospital,
         "digest": spec.artifact.digest,
         "sample_count": spec.sample_count,
         "told_count": sum(spec.class_counts),
-        **({"generation": spec.generation} if spec.generation else {}),
     }
+    if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
+        entry["generation"] = spec.generation
+    return entry
 
 
-def _by_digest(vectors: Iterable[DataVector]) -> tuple[DataVector, ...]:
+def _visit_entries(visits: Mapping[str, Visit]) -> list[dict[str, str]]:
+    return [{"hospital": hospital, "digest": visit.digest} for hospital, visit in sorted(visits.items())]
+
+
+def _sort_by_digest(vectors: Iterable[DataVector]) -> tuple[DataVector, ...]:
     return tuple(sorted(vectors, key=lambda vector: (vector.spec.artifact.digest, vector.name)))
 
 
-def _seniority(vector: DataVector) -> tuple[int, datetime, str]:
-    """The sort key of a hospital's vectors. The sequence decides; the rest counts only between equal sequences."""
+def _replacement_order(vector: DataVector) -> tuple[int, datetime, str]:
+    """Sort key for one hospital's vectors: by sequence number, with arrival time and name as tie-breakers."""
     return vector.spec.sequence, vector.arrived_at, vector.name
 
 
-def _digest(content: list[Any]) -> str:
+def _hash_json(content: list[Any]) -> str:
     return hashlib.sha256(canonical_json(content)).hexdigest()

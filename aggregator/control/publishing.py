@@ -1,4 +1,4 @@
-"""Releases as clients find them in the store: signed, and the served one of each policy under the policy's name."""
+"""Publishes releases in the store: signs them, and links each policy's name to its served release."""
 
 from __future__ import annotations
 
@@ -12,44 +12,44 @@ from datavector.release import SIGNATURE
 from datavector.release.signature import write_signature
 from datavector.release.write import renew_pages
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 def seal(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
-    """Signs the release of a Ready version, if there is a key, and notes the digest of what must never change in it.
+    """Sign a Ready version's release, if a key is configured, and record the digest of its immutable files.
 
-    A release is not signed again if this digest has changed since the version became Ready. So nobody who can write to
-    the store gets another model signed later, with the next evaluation.
+    A release is signed again after each evaluation, but only if that digest is unchanged. An attacker with write access
+    to the store therefore cannot get a different model signed.
 
     Args:
-        about: what people say of the model; None if that is not known, and then the release keeps what it has.
+        about: The model card fields from the policy; None keeps those that the release has.
     """
     if version.status.phase is not Phase.READY:
         return version
     folder = store.release(version.name)
-    files = renew_pages(folder, about)  # so that nobody's words but ours are signed
+    files = renew_pages(folder, about)  # regenerate the reports, so that no tampered text gets signed
     if version.status.release_digest not in ("", files.lasting):
         raise ReleaseError(
             f"{folder} was altered since it became Ready, and is not signed again",
             remedy="find out who can write to the store; do not use this release. If the disk is at fault, remove the "
-            f"folders {folder} and {store.version(version.name)}: both are made again",
+            f"folders {folder} and {store.version(version.name)}: both are rebuilt",
         )
     if store.signing:
         write_signature(folder, files.digests, certificate=store.signing.certificate, key=store.signing.key)
     return version.with_status(release_digest=files.lasting)
 
 
-def show(versions: Collection[ModelVersion], store: Store) -> None:
-    """Makes `releases/<policy>` lead to the served version of each policy. Without one there is no such link.
+def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
+    """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
-    Releases that were made before there was a key are signed now.
+    Releases that were built before a signing key was configured are signed first.
     """
     for version in versions:
-        unsigned = version.status.phase is Phase.READY and not (store.release(version.name) / SIGNATURE).is_file()
-        if store.signing and unsigned:
+        is_unsigned = version.status.phase is Phase.READY and not (store.release(version.name) / SIGNATURE).is_file()
+        if store.signing and is_unsigned:
             try:
                 seal(version, store)
-            except (DataVectorError, OSError) as error:  # the links matter more
-                log.error("%s is not signed: %s", version.name, error)
+            except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
+                logger.error("%s is not signed: %s", version.name, error)
     served = {} if store.is_on_hold() else served_by_policy(versions)
     store.name_releases({policy: version.name for policy, version in served.items()})

@@ -1,4 +1,4 @@
-"""The reconciliation: looks, decides and acts until only waiting is left, then publishes what there is."""
+"""The reconciliation loop: snapshot, plan and execute until only waiting is left, then publish the result."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 
-from aggregator.control.actions import Action, Save, WakeAt
-from aggregator.control.executor import TellAbout, carry_out, log_event
+from aggregator.control.actions import Action, SaveStatus, WakeAt
+from aggregator.control.executor import EventSink, carry_out, log_event
 from aggregator.control.garbage_collection import collect_garbage
 from aggregator.control.job_runner import Jobs
 from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.planner import OBJECTS, STORE, decide
-from aggregator.control.publishing import show
+from aggregator.control.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
+from aggregator.control.publishing import publish_releases
 from aggregator.control.registry import Registry
-from aggregator.control.resource_recovery import ObjectNames, lost, missing
-from aggregator.control.retention import expired
+from aggregator.control.resource_recovery import ResourceKeys, missing_resources, resources_to_restore
+from aggregator.control.retention import expired_resources
 from aggregator.control.revocation import revocations, taken_back
 from aggregator.control.snapshot import Snapshot, look
-from aggregator.control.status import exposure_warning, policy_fault, policy_state, same_readiness
-from aggregator.control.status_overview import summarise
+from aggregator.control.status import exposure_warning, policy_fault, same_readiness, with_policy_status
+from aggregator.control.status_overview import build_overview
 from aggregator.resources.common import LONG_AGO, Said, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -35,27 +35,28 @@ from datavector.errors import ApiConflict, ApiRejected, ApiUnavailable, DataVect
 from datavector.serving.status_overview import note_alive, note_usual, was_silent
 from datavector.utils.log import LogFields
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-LOOKS = 100  # of one round, after which something must be wrong
-PAUSE = timedelta(seconds=10)  # after a full disk or the like
-GRACE = timedelta(days=1)  # for files without an object
-COLLECT_EVERY = timedelta(minutes=10)
+MAX_PASSES_PER_ROUND = 100  # a round that needs more passes of planning and executing has hit a bug
+RETRY_DELAY = timedelta(seconds=10)  # after an error such as a full disk
+ORPHAN_GRACE_PERIOD = timedelta(days=1)
+CLEANUP_INTERVAL = timedelta(minutes=10)
 
-Faults = dict[str, Exception]  # of a round, by what each concerns: a part of `decide`, a policy, or an object
+ErrorsByScope = dict[str, Exception]
+"""The errors of one round. `planner` defines scopes."""
 
 
 @dataclass(eq=False)
 class Reconciler:
-    """Keeps the aggregation site as its objects say: `await Reconciler(store, registry, jobs).run()`.
+    """Drives the aggregator towards what its resources specify: `await Reconciler(store, registry, jobs).run()`.
 
     Attributes:
-        on_settled: called at the end of each round with the last snapshot, and by policy what it waits for.
-        tell: called for every step that a person wants to see.
-        poll: how often to look for visits of hospitals, if another process stores them.
-        grace: how long files without an object are kept.
-        quiet: the pause after the last of several deletions, before lost objects are made again. A round waits for it.
-        guard: what policies say of the deny list; empty if there is none.
+        on_settled: Called at the end of each round with the last snapshot and each policy's `status.waitingFor`.
+        tell: Receives the events of resources.
+        poll: How often to check the store for new evaluation visits, if another process writes them.
+        grace: How long orphaned files are kept.
+        quiet: How long no further resource must have been deleted before lost resources are restored.
+        guard: Returns the policies' condition about the deny list, or no condition if there is no list.
     """
 
     store: Store
@@ -63,305 +64,320 @@ class Reconciler:
     jobs: Jobs
     on_settled: Callable[[Snapshot, dict[str, str]], None] = lambda *_: None
     _: KW_ONLY
-    tell: TellAbout = log_event
+    tell: EventSink = log_event
     metrics: ReconcileMetrics = field(default_factory=ReconcileMetrics)
     poll: timedelta | None = None
-    grace: timedelta = GRACE
+    grace: timedelta = ORPHAN_GRACE_PERIOD
     quiet: timedelta = timedelta()
     guard: Callable[[], Said] = dict
 
     def __post_init__(self) -> None:
         self._changed = asyncio.Event()
         self._inbox = Inbox(self.store.root)
-        self._seen = Snapshot()
+        self._snapshot = Snapshot()
         self._view: View | None = None
-        self._gone: ObjectNames = frozenset()
-        self._gone_at = 0.0
-        self._collect_at = LONG_AGO
-        self._logged: dict[str, datetime] = {}
-        self._exposure_warnings: set[tuple[str, str]] = set()  # policy and text, as logged
+        self._missing: ResourceKeys = frozenset()
+        self._missing_changed_at = 0.0  # monotonic clock
+        self._next_cleanup_at = LONG_AGO
+        self._error_logged_at: dict[str, datetime] = {}  # by error message
+        self._exposure_warnings: set[tuple[str, str]] = set()  # (policy, warning), as logged
         if was_silent(self.store.root):
             self.store.note_return()
 
     def wake(self) -> None:
-        """Asks for another look soon, since something has changed."""
+        """Request another round, because something has changed."""
         self._changed.set()
 
     async def run(self, *, in_thread: bool = False, coalesce: float = 0) -> None:
-        """Reconciles until cancelled.
+        """Reconcile until cancelled.
 
         Args:
-            in_thread: true if rounds are to run beside the event loop, since they wait for a network.
-            coalesce: seconds that the first of several changes waits for the others.
+            in_thread: Run rounds in a worker thread, for a registry that blocks on the network.
+            coalesce: Seconds to wait after a wake-up, so that one round handles a burst of changes.
         """
         while True:
             self._changed.clear()
             try:
-                next_time = await asyncio.to_thread(self.reconcile) if in_thread else self.reconcile()
-            except Exception as error:  # withdrawals must still arrive, so nothing here ends the receiver
-                self._log_fault(error)
-                next_time = utc_now() + PAUSE
-            timeout = max((next_time - utc_now()).total_seconds(), 0.0)
+                next_round_at = await asyncio.to_thread(self.reconcile) if in_thread else self.reconcile()
+            except Exception as error:  # never stop the process: its receiver must keep accepting withdrawals
+                self._log_error(error)
+                next_round_at = utc_now() + RETRY_DELAY
+            timeout = max((next_round_at - utc_now()).total_seconds(), 0.0)
             try:
-                async with asyncio.timeout(timeout):  # wait_for of Python 3.11 may lose a cancellation
+                async with asyncio.timeout(timeout):  # in Python 3.11, wait_for may lose a cancellation
                     await self._changed.wait()
             except TimeoutError:
                 continue
             await asyncio.sleep(coalesce)
 
     def reconcile(self) -> datetime:
-        """Does one round: looks, decides and acts until settled. A fault stops what it concerns; all else goes on.
+        """Run one round: snapshot, plan and execute until settled. An error stops only its own scope.
 
         Returns:
-            The time at which to look again though nothing has changed.
+            When the next round is due if nothing changes.
         """
-        with self.metrics.round() as faults:
-            with _noted(faults, "an older outbox"):
+        with self.metrics.round() as errors:
+            with _isolate_errors(errors, "an older outbox"):
                 self._inbox.take_over_outbox(utc_now())
-            seen = self._look(faults)
-            if STORE not in faults:
-                kept = self._last_view()
-                if self._are_going(missing(kept, seen)):
+            snapshot = self._take_snapshot(errors)
+            if STORE_SCOPE not in errors:
+                last_view = self._last_view()
+                if self._is_deletion_in_progress(missing_resources(last_view, snapshot)):
                     return utc_now() + self.quiet
-                if self._bring_back(kept, seen, faults):
-                    seen = self._look(faults)
-            if STORE not in faults and self._take_in(seen, faults):
-                seen = self._look(faults)
-            for _ in range(LOOKS):
-                parts = decide(seen, utc_now(), failed=faults)
-                if all(isinstance(action, WakeAt) for actions in parts.values() for action in actions):
-                    return self._settle(seen, parts, faults)
-                for name, actions in parts.items():
-                    self._act(name, actions, faults)
-                seen = self._look(faults)
-            raise RuntimeError(f"still not settled after {LOOKS} looks: {parts}")
+                if self._restore_lost_resources(last_view, snapshot, errors):
+                    snapshot = self._take_snapshot(errors)
+            if STORE_SCOPE not in errors and self._ingest_inbox(snapshot, errors):
+                snapshot = self._take_snapshot(errors)
+            for _ in range(MAX_PASSES_PER_ROUND):
+                plan = plan_round(snapshot, utc_now(), failed_scopes=errors)
+                if all(isinstance(action, WakeAt) for actions in plan.values() for action in actions):
+                    return self._finish_round(snapshot, plan, errors)
+                for scope, actions in plan.items():
+                    self._execute_scope(scope, actions, errors)
+                snapshot = self._take_snapshot(errors)
+            raise RuntimeError(f"still not settled after {MAX_PASSES_PER_ROUND} passes: {plan}")
 
-    def publish(self, seen: Snapshot | None = None) -> None:
-        """Writes the view for the receiver, and shows the releases. Vectors that have an object now leave the inbox.
-
-        Then it writes the overview for people, or notes that it is up to date.
+    def publish(self, snapshot: Snapshot | None = None) -> None:
+        """Write the receiver's view, the release symlinks and the status overview. Drop ingested inbox entries.
 
         Args:
-            seen: the present snapshot, if the caller has just looked.
+            snapshot: A current snapshot, if the caller has one.
         """
-        if seen is None:
-            faults: Faults = {}
-            seen = self._look(faults)
-            if STORE in faults:  # nothing may be written where the volume should be
+        if snapshot is None:
+            errors: ErrorsByScope = {}
+            snapshot = self._take_snapshot(errors)
+            if STORE_SCOPE in errors:  # never write into the mount point of a missing volume
                 return
-        if self._are_going(missing(self._last_view(), seen)):  # while this round ran: the next one tells why
-            self.wake()
+        if self._is_deletion_in_progress(missing_resources(self._last_view(), snapshot)):
+            self.wake()  # resources were deleted during this round; the next round deals with them
             return
-        policies = tuple(_with_reference(policy, seen.reference(policy)) for policy in seen.policies)
-        view = View(policies=policies, vectors=tuple(seen.vectors), versions=tuple(seen.versions))
-        if changed := view != self._view:
+        policies = tuple(_with_base_ref(policy, snapshot.resolve_base_ref(policy)) for policy in snapshot.policies)
+        view = View(policies=policies, vectors=tuple(snapshot.vectors), versions=tuple(snapshot.versions))
+        has_changed = view != self._view
+        if has_changed:
             view.write(self.store.root)
-        show(view.versions, self.store)
-        if arrived := self._inbox.names():
-            for name in arrived & {vector.name for vector in seen.vectors}:
+        publish_releases(view.versions, self.store)
+        inbox_names = self._inbox.names()
+        if inbox_names:
+            for name in inbox_names & {vector.name for vector in snapshot.vectors}:
                 self._inbox.remove(name)
-        if changed:  # last, since nothing depends on it
-            summarise(view, seen.worlds, utc_now()).write(self.store.root)
-            names = [policy.name for policy in view.policies]
-            note_usual(self.store.root, names, served_by_policy(view.versions).keys())
+        if has_changed:  # the overview comes last, because nothing depends on it
+            build_overview(view, snapshot.worlds, utc_now()).write(self.store.root)
+            policy_names = [policy.name for policy in view.policies]
+            note_usual(self.store.root, policy_names, served_by_policy(view.versions).keys())
             self._view = view
         else:
             note_alive(self.store.root)
 
-    # --- Parts of a round
+    # --- Steps of a round
 
-    def _look(self, faults: Faults) -> Snapshot:
-        """A new snapshot. If the store is missing before or after, nothing must be concluded from it."""
-        was_on_hold = self._seen.restore.on_hold
-        self._check_store(faults)  # a restore may end during the look
-        self._seen = look(self.store, self.registry, self.jobs, self._inbox, before=self._seen)
-        faults |= self._seen.unreadable
-        self._check_store(faults)
-        if self._seen.restore.on_hold and not was_on_hold:
-            self._view = None  # the restored one counts
-        return self._seen
+    def _take_snapshot(self, errors: ErrorsByScope) -> Snapshot:
+        """Take a snapshot. If the store is missing before or after, record an error, so that nothing acts on it."""
+        was_on_hold = self._snapshot.restore.on_hold
+        self._check_store(errors)  # a restore may finish while the snapshot is taken
+        self._snapshot = look(self.store, self.registry, self.jobs, self._inbox, previous=self._snapshot)
+        errors |= self._snapshot.unreadable
+        self._check_store(errors)
+        if self._snapshot.restore.on_hold and not was_on_hold:
+            self._view = None  # the view from the backup replaces the cached one
+        return self._snapshot
 
-    def _check_store(self, faults: Faults) -> None:
+    def _check_store(self, errors: ErrorsByScope) -> None:
         try:
             self.store.check()
         except StoreMissing as error:
-            faults[STORE] = error
+            errors[STORE_SCOPE] = error
 
     def _last_view(self) -> View:
-        """The view that was written last, maybe by an earlier process; an empty one if there is none to be read."""
+        """Return the view that this or an earlier process wrote last, or an empty view if none can be read."""
         if self._view is None:
             with suppress(FileNotFoundError, ValueError):
                 return View.read(self.store.root)
         return self._view or View()
 
-    def _are_going(self, gone: ObjectNames) -> bool:
-        """True while objects go one after the other, as when somebody deletes their definitions."""
-        if gone != self._gone:
-            self._gone, self._gone_at = gone, time.monotonic()
-        return bool(gone) and time.monotonic() - self._gone_at < self.quiet.total_seconds()
+    def _is_deletion_in_progress(self, missing: ResourceKeys) -> bool:
+        """Whether resources are still disappearing one by one, as they do when their CRDs are deleted."""
+        if missing != self._missing:
+            self._missing = missing
+            self._missing_changed_at = time.monotonic()
+        return bool(missing) and time.monotonic() - self._missing_changed_at < self.quiet.total_seconds()
 
-    def _bring_back(self, kept: View, seen: Snapshot, faults: Faults) -> bool:
-        """Makes lost objects again. While that fails, only withdrawals count: clients get no model with such a vector.
+    def _restore_lost_resources(self, last_view: View, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
+        """Recreate accidentally lost resources from the last view, and return whether there were any.
 
-        Returns:
-            True if there was anything to bring back.
+        While that fails, withdrawals are still enforced: a release with a withdrawn vector is no longer served.
         """
-        found, back = lost(kept, seen) if self.registry.complete() else [], 0
+        lost = resources_to_restore(last_view, snapshot) if self.registry.complete() else []
+        restored_count = 0
         try:
-            for each in found:
+            for resource in lost:
                 try:
-                    added = self.registry.add(each)
-                    self.registry.save(each.model_copy(update={"metadata": added.metadata}))
-                except ApiRejected as error:  # for good, and the others are wanted
-                    faults[f"the object of {each.name}"] = error
+                    created = self.registry.add(resource)
+                    self.registry.save(resource.model_copy(update={"metadata": created.metadata}))
+                except ApiRejected as error:  # permanent rejection: record it and restore the remaining resources
+                    errors[f"the resource {resource.name}"] = error
                     continue
-                back += 1
-                if isinstance(each, DataVector):
+                restored_count += 1
+                if isinstance(resource, DataVector):
                     self.store.note_return()
                 else:
-                    self.tell(added, "BroughtBack", "its object or its status was gone, and is there again as it was")
+                    self.tell(created, "BroughtBack", "the resource or its status was lost, and has been restored")
         except DataVectorError as error:
-            faults[STORE] = ObjectsLost(len(found), error)
-            withdrawn = in_force(self._inbox.withdrawn(), kept.vectors, kept.versions)
-            revoked = {each.name for each in revocations(withdrawn, kept.versions, utc_now())}
-            show([each for each in kept.versions if each.name not in revoked], self.store)
+            errors[STORE_SCOPE] = ObjectsLost(len(lost), error)
+            withdrawn = in_force(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
+            revoked = {version.name for version in revocations(withdrawn, last_view.versions, utc_now())}
+            publish_releases([version for version in last_view.versions if version.name not in revoked], self.store)
         else:
-            if back:
-                log.warning("%d objects were gone, and are there again as %s had them", back, VIEW)
-        return bool(found)
+            if restored_count:
+                logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW)
+        return bool(lost)
 
-    def _take_in(self, seen: Snapshot, faults: Faults) -> bool:
-        """Makes objects of the vectors that have arrived. Records each withdrawal both in an object and in the store.
+    def _ingest_inbox(self, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
+        """Create resources for uploaded vectors and record withdrawals. Return whether there was anything to do.
 
-        So a withdrawn vector stays withdrawn, whatever becomes of its object.
-
-        Returns:
-            True if there was anything to take in.
+        A withdrawal is recorded both in the resource and in the store, so that it survives the loss of the resource.
         """
-        arrived = sorted(self._inbox.names())
+        uploaded = sorted(self._inbox.names())
         try:
-            for name in arrived:
-                with _noted(faults, name):
+            for name in uploaded:
+                with _isolate_errors(errors, name):
                     vector = self._inbox.read(name)
                     withdrawal = self._inbox.withdrawal(vector.spec.hospital, vector.spec.artifact.digest)
                     self.registry.add(taken_back(vector, withdrawal.withdrawn_at) if withdrawal else vector)
-            for vector in seen.unrecorded:
-                with _noted(faults, vector.name):
+            for vector in snapshot.unrecorded_withdrawals:
+                with _isolate_errors(errors, vector.name):
                     if vector.granted:
                         self.registry.withdraw(vector)
                     else:
                         self._inbox.withdraw(Withdrawal.of(vector, utc_now()))
-                        about = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
-                        log.info(LogFields({**about, "outcome": "done", "by": "the object's consent"}))
+                        call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
+                        logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
         except ApiUnavailable as error:
-            faults["what has arrived"] = error
-        return bool(arrived or seen.unrecorded)
+            errors["the inbox"] = error
+        return bool(uploaded or snapshot.unrecorded_withdrawals)
 
-    def _act(self, name: str, actions: list[Action], faults: Faults) -> None:
-        """Carries out a part of what was decided, up to its first fault."""
+    def _execute_scope(self, scope: str, actions: list[Action], errors: ErrorsByScope) -> None:
+        """Execute the actions of one scope, up to the first error."""
         try:
             for action in actions:
                 carry_out(action, self.store, self.registry, self.jobs, self.tell)
-        except ApiConflict as error:  # the next look shows the newer state
-            log.debug("%s: %s", name, error)
+        except ApiConflict as error:  # the next snapshot has the newer state
+            logger.debug("%s: %s", scope, error)
         except Exception as error:
-            faults[name] = error
+            errors[scope] = error
 
-    def _settle(self, seen: Snapshot, waits: Mapping[str, list[Action]], faults: Faults) -> datetime:
-        """Ends a round: writes what each policy waits for, logs what went wrong, and cleans up if that is due.
-
-        Returns:
-            As `reconcile`.
-        """
+    def _finish_round(self, snapshot: Snapshot, plan: Mapping[str, list[Action]], errors: ErrorsByScope) -> datetime:
+        """Update the policies' status, log errors, clean up if due, and publish. Return when the next round is due."""
         now = utc_now()
-        states = [self._state(policy, seen, faults, now) for policy in seen.policies]
-        changed = [(state, policy) for state, policy in zip(states, seen.policies, strict=True) if state is not policy]
-        for state, policy in changed:
-            save = Save(state, told=same_readiness(policy, state))
+        policies = [self._with_current_status(policy, snapshot, errors, now) for policy in snapshot.policies]
+        changes = [(old, new) for old, new in zip(snapshot.policies, policies, strict=True) if new is not old]
+        for old, new in changes:
+            save = SaveStatus(new, is_silent=same_readiness(old, new))
             try:
                 carry_out(save, self.store, self.registry, self.jobs, self.tell)
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:
-                faults[state.name] = error
-        for fault in faults.values():
-            self._log_fault(fault)
-        self._warn_of_exposure(seen)
-        self.metrics.waiting(seen.worlds.values(), states, now)
-        self.on_settled(seen, {state.name: state.status.waiting_for for state in states})
-        if STORE in faults:
-            return now + PAUSE
-        removed = not faults and now >= self._collect_at and self.registry.complete() and self._clean_up(seen, now)
-        self.publish(None if changed or removed else seen)
-        return self._next_time(seen, waits, faults)
+                errors[new.name] = error
+        for scope_error in errors.values():
+            self._log_error(scope_error)
+        self._warn_of_exposure(snapshot)
+        self.metrics.update_policy_gauges(snapshot.worlds.values(), policies, now)
+        self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
+        if STORE_SCOPE in errors:
+            return now + RETRY_DELAY
+        has_removed_resources = False
+        if not errors and now >= self._next_cleanup_at and self.registry.complete():
+            has_removed_resources = self._clean_up(snapshot, now)
+        is_snapshot_stale = bool(changes) or has_removed_resources
+        self.publish(None if is_snapshot_stale else snapshot)
+        return self._next_round_time(snapshot, plan, errors)
 
-    def _warn_of_exposure(self, seen: Snapshot) -> None:
-        """Warn of each policy whose method reveals single hospitals: at the start, and when its method changes."""
-        warnings = {(name, warning) for name, world in seen.worlds.items() if (warning := exposure_warning(world))}
+    def _warn_of_exposure(self, snapshot: Snapshot) -> None:
+        """Warn of each policy whose merge method reveals single hospitals: at startup, and when the method changes."""
+        warnings = {(name, exposure_warning(state)) for name, state in snapshot.worlds.items() if state.method_exposure}
         for name, warning in sorted(warnings - self._exposure_warnings):
-            log.warning("%s: %s", name, warning)
+            logger.warning("%s: %s", name, warning)
         self._exposure_warnings = warnings
 
-    def _state(self, policy: MergePolicy, seen: Snapshot, faults: Faults, now: datetime) -> MergePolicy:
-        """A policy whose status says what it waits for, or which fault stops it."""
-        for part in (policy.name, OBJECTS, STORE):
-            if part in faults:
-                return policy_fault(policy, faults[part], now)
-        return policy_state(seen.worlds[policy.name], now, self.guard(), seen.restore)
+    def _with_current_status(
+        self, policy: MergePolicy, snapshot: Snapshot, errors: ErrorsByScope, now: datetime
+    ) -> MergePolicy:
+        """Return the policy with a status that says what it is waiting for, or which error blocks it."""
+        for scope in (policy.name, STATUS_SCOPE, STORE_SCOPE):
+            if scope in errors:
+                return policy_fault(policy, errors[scope], now)
+        return with_policy_status(snapshot.worlds[policy.name], now, self.guard(), snapshot.restore)
 
-    def _clean_up(self, seen: Snapshot, now: datetime) -> bool:
-        """Removes files that no object names, and objects that have ended for long enough. Keeps room for withdrawals.
+    def _clean_up(self, snapshot: Snapshot, now: datetime) -> bool:
+        """Delete orphaned files and expired resources, and renew the disk space that is reserved for withdrawals.
 
         Returns:
-            True if objects were removed.
+            Whether resources were deleted.
         """
-        self._collect_at = now + min(COLLECT_EVERY, max(self.grace, timedelta(seconds=1)))
-        for name in collect_garbage(self.store, seen.vectors, seen.versions, self.grace, now):
-            log.info("%s: erased, as no object names it", name)
+        self._next_cleanup_at = now + min(CLEANUP_INTERVAL, max(self.grace, timedelta(seconds=1)))
+        for name in collect_garbage(self.store, snapshot.vectors, snapshot.versions, self.grace, now):
+            logger.info("%s: erased, because no resource refers to it", name)
         keep_reserve(self.store.root)
-        ended = expired(seen.policies, seen.versions, seen.vectors, on_disk=seen.on_disk, now=now)
-        for resource in ended:
+        expired = expired_resources(
+            snapshot.policies, snapshot.versions, snapshot.vectors, on_disk=snapshot.on_disk, now=now
+        )
+        for resource in expired:
             self.registry.remove(resource)
-            log.info("%s: its object is removed, as the policy says (retentionDays)", resource.name)
-        return bool(ended)
+            logger.info("%s: resource deleted after the policy's retentionDays", resource.name)
+        return bool(expired)
 
-    def _next_time(self, seen: Snapshot, waits: Mapping[str, list[Action]], faults: Faults) -> datetime:
+    def _next_round_time(self, snapshot: Snapshot, plan: Mapping[str, list[Action]], errors: ErrorsByScope) -> datetime:
         now = utc_now()
-        times = [action.time for actions in waits.values() for action in actions if isinstance(action, WakeAt)]
-        if faults:
-            times.append(now + PAUSE)
-        # There is always a next time: an alert tells of an operator without rounds.
-        times.append(self._collect_at if self._collect_at > now else now + COLLECT_EVERY)
-        if look_at := self.jobs.next_look():
-            times.append(look_at)
-        without_file = any(vector.granted and not vector.status.stored_at for vector in seen.unsettled)
-        quarantined = any(vectors.quarantined for vectors in seen.by_base.values())
-        waiting = any(world.base is None or world.full or world.at_gate for world in seen.worlds.values())
-        if without_file or quarantined or waiting or seen.restore.on_hold or seen.restore.unconfirmed:
-            # Nothing wakes this when a file has come or gone, and not always when a person has accepted or approved.
-            times.append(now + (self.poll or PAUSE))
-        if self.poll and any(version.status.phase is Phase.READY for version in seen.versions):
-            times.append(now + self.poll)  # a hospital may have come by
+        times = [action.time for actions in plan.values() for action in actions if isinstance(action, WakeAt)]
+        if errors:
+            times.append(now + RETRY_DELAY)
+        # Always schedule a round, because an alert fires for an operator that runs none.
+        times.append(self._next_cleanup_at if self._next_cleanup_at > now else now + CLEANUP_INTERVAL)
+        job_check_at = self.jobs.next_look()
+        if job_check_at:
+            times.append(job_check_at)
+        if _needs_polling(snapshot):
+            times.append(now + (self.poll or RETRY_DELAY))
+        if self.poll and any(version.status.phase is Phase.READY for version in snapshot.versions):
+            times.append(now + self.poll)  # a hospital may upload evaluation results
         return min(times)
 
-    def _log_fault(self, error: Exception) -> None:
-        """Logs a fault. The same fault is logged again only after about a PAUSE, when its work was tried again."""
-        now, foreseen = utc_now(), isinstance(error, (DataVectorError, OSError))
-        if now - self._logged.get(str(error), LONG_AGO) >= 0.9 * PAUSE:
-            self._logged = {text: at for text, at in self._logged.items() if now - at < PAUSE} | {str(error): now}
-            log.error("%s; trying again in %d seconds", error, PAUSE.seconds, exc_info=None if foreseen else error)
+    def _log_error(self, error: Exception) -> None:
+        """Log an error, at most about once per RETRY_DELAY. Only unexpected errors get a traceback."""
+        now = utc_now()
+        message = str(error)
+        if now - self._error_logged_at.get(message, LONG_AGO) < 0.9 * RETRY_DELAY:
+            return
+        self._error_logged_at = {text: at for text, at in self._error_logged_at.items() if now - at < RETRY_DELAY}
+        self._error_logged_at[message] = now
+        is_expected = isinstance(error, (DataVectorError, OSError))
+        logger.error(
+            "%s; trying again in %d seconds", error, RETRY_DELAY.seconds, exc_info=None if is_expected else error
+        )
+
+
+def _needs_polling(snapshot: Snapshot) -> bool:
+    """Whether progress depends on a change that may wake no round: a file, free disk space, or a manual approval."""
+    return (
+        any(vector.granted and not vector.status.stored_at for vector in snapshot.vectors_to_update)
+        or any(vectors.quarantined for vectors in snapshot.by_base.values())
+        or any(state.base is None or state.is_store_full or state.held_at_gate for state in snapshot.worlds.values())
+        or snapshot.restore.on_hold
+        or bool(snapshot.restore.unconfirmed)
+    )
 
 
 @contextmanager
-def _noted(faults: Faults, vector: str) -> Iterator[None]:
-    """Notes an error over one vector, so that it holds up no other vector. An outage of the API does."""
+def _isolate_errors(errors: ErrorsByScope, vector_name: str) -> Iterator[None]:
+    """Record an error about one vector, so that it does not block the others. An API outage is raised."""
     try:
         yield
     except ApiUnavailable:
         raise
     except Exception as error:
-        faults[f"the object of {vector}"] = error
+        errors[f"the resource {vector_name}"] = error
 
 
-def _with_reference(policy: MergePolicy, reference: str) -> MergePolicy:
-    return policy.model_copy(update={"spec": policy.spec.model_copy(update={"base_model_ref": reference})})
+def _with_base_ref(policy: MergePolicy, base_ref: str) -> MergePolicy:
+    return policy.model_copy(update={"spec": policy.spec.model_copy(update={"base_model_ref": base_ref})})

@@ -1,4 +1,4 @@
-"""The interface between the reconciliation and the keeper of the objects."""
+"""The interface through which the reconciler stores resources, in SQLite or in the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ AnyResource = TypeVar("AnyResource", bound=Resource)
 
 
 class Objects(ABC):
-    """The objects that are known."""
+    """Read access to resources."""
 
     @abstractmethod
     def all(self, kind: type[AnyResource]) -> list[AnyResource]:
-        """The objects of a kind."""
+        """List the resources of a kind."""
 
     def by_name(self, kind: type[AnyResource]) -> dict[str, AnyResource]:
-        return {each.name: each for each in self.all(kind)}
+        return {resource.name: resource for resource in self.all(kind)}
 
     def policies(self) -> list[MergePolicy]:
         return self.all(MergePolicy)
@@ -34,24 +34,24 @@ class Objects(ABC):
 
 
 class Registry(Objects):
-    """Keeps the objects. Every change is durable when the call returns."""
+    """Read and write access to resources. Every change is durable when the call returns."""
 
     @abstractmethod
     def add(self, resource: AnyResource) -> AnyResource:
-        """Records an object, and returns it. If there is one of that name already, that one stays and is returned."""
+        """Create a resource and return it. If the name is taken, return the existing resource unchanged."""
 
     @abstractmethod
     def save(self, resource: Resource) -> None:
-        """Replaces the status of an object. Its spec stays: that is for people to change."""
+        """Replace a resource's status. The spec belongs to the user, and stays unchanged."""
 
     @abstractmethod
     def withdraw(self, vector: DataVector) -> None:
-        """Sets the consent of a recorded vector to Withdrawn."""
+        """Set the consent of an existing vector to Withdrawn."""
 
     @abstractmethod
     def remove(self, resource: Resource) -> None:
-        """Removes an object."""
+        """Delete a resource."""
 
     def complete(self) -> bool:
-        """True if this program understands every object. If not, files may belong to one that it does not list."""
+        """Whether every resource could be parsed. If not, a file that looks orphaned may belong to an unlisted one."""
         return True

@@ -1,4 +1,8 @@
-"""The reasons that keep a Ready version from clients: it has not passed the gate, or would serve them worse."""
+"""The checks that hold a Ready version back from clients: the policy's release gate, and two built-in safeguards.
+
+Each check returns a human-readable reason, or an empty string if the version passes. `served` is always the version
+that clients currently get, or None.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
-from aggregator.resources.policy import Demand, ReleaseGate
+from aggregator.resources.policy import GateCriterion, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.patient_counts import Counts
@@ -14,29 +18,29 @@ from datavector.evaluation.roc import FEWEST, Scores, at_threshold, auroc, opera
 from datavector.release.evaluation import pool_scores
 from datavector.utils.console import format_count
 
-Tried = Mapping[str, Counts]
-"""The counts of a version by hospital."""
+ResultsByHospital = Mapping[str, Counts]
+"""The evaluation results of one version."""
 
 
-def silences(version: ModelVersion, served: ModelVersion | None, alarming: Collection[str]) -> str:
-    """The reason why a version would end its clients' alarms, as a sentence; empty if it would not.
-
-    Args:
-        served: the version that clients get now.
-        alarming: the versions that have thresholds for any class.
-    """
-    if served is None or served.name not in alarming or version.name in alarming:
+def missing_thresholds_reason(
+    version: ModelVersion, served: ModelVersion | None, versions_with_thresholds: Collection[str]
+) -> str:
+    """Hold back a version without decision thresholds if the served one has some, as clients would lose alarms."""
+    if served is None or served.name not in versions_with_thresholds or version.name in versions_with_thresholds:
         return ""
-    tried = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
-    trial = f"trials on more patients ({format_count(tried, 'hospital')} tried it)" if tried else "a hospital to try it"
-    return f"it waits for {trial}, as it has no thresholds until then, and clients would get no alarms"
+    evaluator_count = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
+    if evaluator_count:
+        awaited = f"evaluations on more patients ({format_count(evaluator_count, 'hospital')} evaluated it)"
+    else:
+        awaited = "a hospital to evaluate it"
+    return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no alarms"
 
 
-def provisional(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
-    """The reason why a version's provisional head must not replace the served version's; empty if it may.
+def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
+    """Hold back a version with a provisional head if the served one has a final head.
 
-    A provisional head can miss rare classes far more often than one from hospitals' feature statistics. Once all of the
-    version's hospitals have sent theirs, no better head will come, even if they had to be left out.
+    A provisional head can miss rare classes far more often than one fitted on hospitals' feature statistics. The check
+    passes once all of the version's hospitals have sent statistics, even unusable ones: no better head will come then.
     """
     if not base.recipe.refits_head or served is None or served.spec.base_model_ref != version.spec.base_model_ref:
         return ""
@@ -45,7 +49,7 @@ def provisional(version: ModelVersion, served: ModelVersion | None, base: BaseMo
         return ""
     return (
         "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
-        "(docs/policy.md, A gate before readers)"
+        "with spec.gate.approved (see docs/policy.md)"
     )
 
 
@@ -53,83 +57,95 @@ def _has_final_head(version: ModelVersion) -> bool:
     return version.status.head is not None and version.status.head.kind == "hospitals"
 
 
-def held_back(
+def gate_failure_reason(
     version: ModelVersion,
     served: ModelVersion | None,
     gate: ReleaseGate,
     classes: Sequence[str],
-    trials: Mapping[str, Tried],
+    results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
-    """The reason why a version has not passed the gate yet, as a sentence; empty if it has.
-
-    Args:
-        served: the version that clients get now.
-        classes: the base model's.
-        trials: by version.
-    """
+    """Hold back a version that does not meet all criteria of the gate. `classes` are the base model's."""
     if not gate.demands:
-        return "it waits for a person to approve it"
-    if wrong := [said for demand in gate.demands if (said := _wrong(demand, classes))]:
-        return f"{'; '.join(wrong)}: change spec.gate of the policy"
-    able = {name: each for name, each in trials.get(version.name, {}).items() if each.scores is not None}
-    if len(able) < gate.min_hospitals:
-        return f"{len(able)} of {gate.min_hospitals} hospitals have tried it"
-    before = trials.get(served.name, {}) if served else None
-    reasons = (_missed(demand, list(classes), able, before) for demand in gate.demands)
-    return "; ".join(reason for reason in reasons if reason)
+        return "it waits for manual approval"
+    spec_errors = [_criterion_error(criterion, classes) for criterion in gate.demands]
+    if any(spec_errors):
+        return f"{'; '.join(filter(None, spec_errors))}: change spec.gate of the policy"
+    all_results = results_by_version.get(version.name, {})
+    results = {hospital: result for hospital, result in all_results.items() if result.scores is not None}
+    if len(results) < gate.min_hospitals:
+        return f"{len(results)} of {gate.min_hospitals} hospitals have evaluated it"
+    served_results = results_by_version.get(served.name, {}) if served else None
+    reasons = [_check_criterion(criterion, list(classes), results, served_results) for criterion in gate.demands]
+    return "; ".join(filter(None, reasons))
 
 
-def _wrong(demand: Demand, classes: Sequence[str]) -> str:
-    if demand.label not in classes:
-        return f"the gate names {demand.label!r}, which is no class"
-    if demand.least is demand.most_below is None:
-        return f"the gate has neither least nor mostBelow for the {demand.measure} of {demand.label}"
+def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:
+    """Return why a criterion is invalid, or an empty string."""
+    if criterion.label not in classes:
+        return f"the gate names {criterion.label!r}, which is not a class of the base model"
+    if criterion.least is None and criterion.most_below is None:
+        return f"the gate has neither least nor mostBelow for the {criterion.measure} of {criterion.label}"
     return ""
 
 
-def _missed(demand: Demand, classes: Sequence[str], tried: Tried, before: Tried | None) -> str:
-    """The sentence for a figure that a version does not reach; empty if it does.
+def _check_criterion(
+    criterion: GateCriterion,
+    classes: Sequence[str],
+    results: ResultsByHospital,
+    served_results: ResultsByHospital | None,
+) -> str:
+    """Return why a version's `results` do not meet a criterion, or an empty string.
 
-    The version and the served one are compared at the hospitals that have tried both. Sensitivity and specificity are
-    those at the served version's screening threshold, which its clients have set.
+    Sensitivity and specificity are measured at the served version's screening threshold, which clients have configured.
+    The two versions are compared only at the hospitals that evaluated both.
 
     Args:
-        before: the served version's trials; None if none is served.
+        served_results: The served version's evaluation results; None if no version is served.
     """
-    place = classes.index(demand.label)
-    now, known = _summed(tried, place), pool_scores(list((before or {}).values()))
-    if min(now.sum(axis=1)) < FEWEST:
-        return f"{_few(now, demand.label)} have tried it"
-    points = (operating_points(*known[place]) if known is not None else {}) or operating_points(*now)
-    threshold, what = points["screening"].threshold, f"its {demand.measure} for {demand.label} is"
-    if demand.least is not None and (found := _measured(demand, now, threshold)) < demand.least:
-        return f"{what} {found:.3f}, and {demand.least:g} is demanded"
-    if demand.most_below is None or before is None:
+    class_index = classes.index(criterion.label)
+    histograms = _sum_histograms(results, class_index)
+    served_pooled = pool_scores(list((served_results or {}).values()))
+    if min(histograms.sum(axis=1)) < FEWEST:
+        return f"it was evaluated on {_describe_too_few(histograms, criterion.label)}"
+    served_points = operating_points(*served_pooled[class_index]) if served_pooled is not None else {}
+    threshold = (served_points or operating_points(*histograms))["screening"].threshold
+    metric_name = f"its {criterion.measure} for {criterion.label}"
+
+    if criterion.least is not None:
+        value = _compute_metric(criterion, histograms, threshold)
+        if value < criterion.least:
+            return f"{metric_name} is {value:.3f}, but {criterion.least:g} is required"
+    if criterion.most_below is None or served_results is None:
         return ""
-    both = tried.keys() & before.keys()
-    now, then = (_summed({name: each[name] for name in both}, place) for each in (tried, before))
-    if min(*now.sum(axis=1), *then.sum(axis=1)) < FEWEST:
-        return f"{_few(np.minimum(now, then), demand.label)} have tried both it and the served version"
-    found, usual = (_measured(demand, scores, threshold) for scores in (now, then))
-    if usual - found > demand.most_below:
-        return f"{what} {found:.3f}, and that of the served version {usual:.3f} at the same hospitals"
+
+    common_hospitals = results.keys() & served_results.keys()
+    histograms = _sum_histograms({name: results[name] for name in common_hospitals}, class_index)
+    served_histograms = _sum_histograms({name: served_results[name] for name in common_hospitals}, class_index)
+    if min(*histograms.sum(axis=1), *served_histograms.sum(axis=1)) < FEWEST:
+        too_few = _describe_too_few(np.minimum(histograms, served_histograms), criterion.label)
+        return f"it can be compared with the served version on {too_few}"
+    value = _compute_metric(criterion, histograms, threshold)
+    served_value = _compute_metric(criterion, served_histograms, threshold)
+    if served_value - value > criterion.most_below:
+        return f"{metric_name} is {value:.3f}, and that of the served version {served_value:.3f} at the same hospitals"
     return ""
 
 
-def _few(scores: Scores, label: str) -> str:
-    without, having = scores.sum(axis=1)
-    return f"only {having} patients with {label} and {without} without it (of each {FEWEST} are needed)"
+def _describe_too_few(histograms: Scores, label: str) -> str:
+    negatives, positives = histograms.sum(axis=1)
+    return f"only {positives} patients with {label} and {negatives} without it ({FEWEST} of each are needed)"
 
 
-def _summed(tried: Tried, place: int) -> Scores:
-    """The patients without and with a class, by score."""
-    tables = [each.scores[place] for each in tried.values() if each.scores is not None]
-    return np.sum(tables, axis=0) if tables else np.zeros((2, 1), dtype=np.int64)
+def _sum_histograms(results: ResultsByHospital, class_index: int) -> Scores:
+    """Sum the hospitals' score histograms of one class. Shape (2, bins): negative patients, then positive ones."""
+    histograms = [result.scores[class_index] for result in results.values() if result.scores is not None]
+    return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
 
-def _measured(demand: Demand, scores: Scores, threshold: float) -> float:
-    if demand.measure == "auroc":
-        area = auroc(*scores)
+def _compute_metric(criterion: GateCriterion, histograms: Scores, threshold: float) -> float:
+    negatives, positives = histograms
+    if criterion.measure == "auroc":
+        area = auroc(negatives, positives)
         return area.value if area else 0.0
-    point = at_threshold(scores[0], scores[1], threshold)
-    return (point.sensitivity if demand.measure == "sensitivity" else point.specificity).value
+    point = at_threshold(negatives, positives, threshold)
+    return point.sensitivity.value if criterion.measure == "sensitivity" else point.specificity.value

@@ -1,15 +1,15 @@
-"""Objects that are gone by accident, as with their definitions or their cluster. The last view still has them.
+"""Recovers accidentally lost resources, for example after the CRDs or the cluster were deleted, from the last view.
 
-Whoever deletes a single object means it. So only these come back, as they were:
+The deletion of a single resource is taken to be deliberate. Only the following are restored:
 
-- everything, if neither vectors nor versions are left,
-- all vectors, or all versions of the policies that there are, if none is left of several,
-- the version that clients get, or that its policy's gate names as approved, as long as there is the policy,
-- the status of an object that was restored without it,
-- the status of an object whose files a restore has brought back, together with the view. The object is newer than the
-  copy, or saw an empty volume in between; by its status the restored files would be erased.
+- everything, if neither vectors nor versions are left;
+- all vectors, or all versions of the existing policies, if there were several and none is left;
+- the served version and the manually approved version of each existing policy;
+- the status of a resource that was recreated without it;
+- the status of a resource whose files were restored from a backup, together with the view. Such a resource is newer
+  than the backup, or was reconciled against an empty volume; its status would get the restored files erased.
 
-Failed versions stay away, and vectors that have no file and are in no model: people are asked to delete these.
+Failed versions are not restored, nor are vectors that have no file and are in no model: users are asked to delete them.
 """
 
 from __future__ import annotations
@@ -23,91 +23,103 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.inbox import View
 
-LostObject = MergePolicy | DataVector | ModelVersion
-ObjectNames = frozenset[tuple[str, str]]  # kind and name
+ViewResource = MergePolicy | DataVector | ModelVersion
+ResourceKeys = frozenset[tuple[str, str]]  # (kind, name)
 
 
-def missing(kept: View, seen: Snapshot) -> ObjectNames:
-    """The objects of the last view that are not there any more."""
-    before, now = _changed(kept, seen)
-    return _names(before) - _names(now)
+def missing_resources(last_view: View, snapshot: Snapshot) -> ResourceKeys:
+    """Return the resources of the last view that no longer exist."""
+    previous, current = _changed_resources(last_view, snapshot)
+    return _keys(previous) - _keys(current)
 
 
-def lost(kept: View, seen: Snapshot) -> list[LostObject]:
-    """The objects to make again, or to give their status back, as the last view has them."""
-    before, now = _changed(kept, seen)
-    gone = _names(each for each in before if not _is_useless(each)) - _names(now)
-    stripped = _names(each for each in now if not isinstance(each, MergePolicy) and not each.status.conditions)
-    back = stripped & _names(each for each in before if each.status.conditions)
-    back |= _names(_with_restored_files(before, now, seen))
-    if not gone and not back:
+def resources_to_restore(last_view: View, snapshot: Snapshot) -> list[ViewResource]:
+    """Return the resources of the last view that must be recreated, or whose status must be restored."""
+    previous, current = _changed_resources(last_view, snapshot)
+    deleted = _keys(resource for resource in previous if not _is_disposable(resource)) - _keys(current)
+    without_status = _keys(
+        resource for resource in current if not isinstance(resource, MergePolicy) and not resource.status.conditions
+    )
+    to_restore = without_status & _keys(resource for resource in previous if resource.status.conditions)
+    to_restore |= _keys(_with_restored_files(previous, current, snapshot))
+    if not deleted and not to_restore:
         return []
-    back |= _names(_shown(kept, seen)) & gone
-    policies = len(gone & _names(kept.policies))
-    if _none_left((*kept.vectors, *kept.versions), (*seen.vectors, *seen.versions), more=policies):
-        back |= gone
-    there = {policy.name for policy in seen.policies}
-    versions = [version for version in kept.versions if version.spec.policy_ref in there]
-    if _none_left(kept.vectors, seen.vectors):
-        back |= _names(kept.vectors) & gone
-    if _none_left(versions, seen.versions):
-        back |= _names(versions) & gone
-    # The policies come last. So after a crash in between it shows that all were lost.
-    objects: tuple[LostObject, ...] = (*kept.vectors, *kept.versions, *kept.policies)
-    return [each for each in objects if (each.kind_name, each.name) in back]
+
+    to_restore |= _keys(_served_or_approved(last_view, snapshot)) & deleted
+    if _is_mass_deletion(
+        (*last_view.vectors, *last_view.versions),
+        (*snapshot.vectors, *snapshot.versions),
+        other_deletions=len(deleted & _keys(last_view.policies)),
+    ):
+        to_restore |= deleted
+    if _is_mass_deletion(last_view.vectors, snapshot.vectors):
+        to_restore |= _keys(last_view.vectors) & deleted
+    policy_names = {policy.name for policy in snapshot.policies}
+    versions = [version for version in last_view.versions if version.spec.policy_ref in policy_names]
+    if _is_mass_deletion(versions, snapshot.versions):
+        to_restore |= _keys(versions) & deleted
+    # Policies come last, so that after a crash in between their absence still shows that everything was lost.
+    ordered: tuple[ViewResource, ...] = (*last_view.vectors, *last_view.versions, *last_view.policies)
+    return [resource for resource in ordered if (resource.kind_name, resource.name) in to_restore]
 
 
-def _with_restored_files(before: list[LostObject], now: list[LostObject], seen: Snapshot) -> Iterator[LostObject]:
-    """The objects of the view that have their files, although their present status says otherwise."""
-    phases = {version.name: version.status.phase for version in now if isinstance(version, ModelVersion)}
-    ended = {name for name, phase in phases.items() if phase not in (Phase.READY, Phase.REVOKED)}
-    erased = {vector.name for vector in now if isinstance(vector, DataVector) and vector.status.erased_at}
-    for resource in before:
+def _with_restored_files(
+    previous: list[ViewResource], current: list[ViewResource], snapshot: Snapshot
+) -> Iterator[ViewResource]:
+    """Yield the `previous` resources whose files exist, although their `current` status says otherwise."""
+    phases = {version.name: version.status.phase for version in current if isinstance(version, ModelVersion)}
+    without_release = {name for name, phase in phases.items() if phase not in (Phase.READY, Phase.REVOKED)}
+    erased = {vector.name for vector in current if isinstance(vector, DataVector) and vector.status.erased_at}
+    for resource in previous:
         match resource:
-            case ModelVersion() if resource.name in ended and resource.name in seen.releases:
+            case ModelVersion() if resource.name in without_release and resource.name in snapshot.releases:
                 if resource.status.phase is Phase.READY:
                     yield resource
-            case DataVector() if resource.name in erased and resource.file in seen.blobs:
-                if not resource.status.erased_at:  # a withdrawn one is then erased again at once
+            case DataVector() if resource.name in erased and resource.file in snapshot.blobs:
+                if not resource.status.erased_at:  # a withdrawn vector is then erased again immediately
                     yield resource
 
 
-def _is_useless(each: LostObject) -> bool:
-    """True for a Failed version, and for a vector that has no file and is in no model."""
-    if isinstance(each, DataVector):
-        return each.granted and not (each.status.stored_at or each.status.erased_at or each.status.merged_in)
-    return isinstance(each, ModelVersion) and each.status.phase is Phase.FAILED
+def _is_disposable(resource: ViewResource) -> bool:
+    """Whether a resource is a Failed version, or a vector that has no file and is in no model."""
+    if isinstance(resource, DataVector):
+        status = resource.status
+        return resource.granted and not (status.stored_at or status.erased_at or status.merged_in)
+    return isinstance(resource, ModelVersion) and resource.status.phase is Phase.FAILED
 
 
-def _changed(kept: View, seen: Snapshot) -> tuple[list[LostObject], list[LostObject]]:
-    """The objects of the view that are not the very same now, and those of now that were not in it.
+def _changed_resources(last_view: View, snapshot: Snapshot) -> tuple[list[ViewResource], list[ViewResource]]:
+    """Return the resources that are only in the view, and those that are only in the snapshot.
 
-    Of thousands these are mostly few, and each round asks.
+    They are compared by identity, which is fast: every round does this, and few of thousands of resources change.
     """
-    before: tuple[LostObject, ...] = (*kept.policies, *kept.vectors, *kept.versions)
-    now: tuple[LostObject, ...] = (*seen.policies, *seen.vectors, *seen.versions)
-    old, new = set(map(id, before)), set(map(id, now))
-    return [each for each in before if id(each) not in new], [each for each in now if id(each) not in old]
+    previous: tuple[ViewResource, ...] = (*last_view.policies, *last_view.vectors, *last_view.versions)
+    current: tuple[ViewResource, ...] = (*snapshot.policies, *snapshot.vectors, *snapshot.versions)
+    previous_ids = set(map(id, previous))
+    current_ids = set(map(id, current))
+    only_previous = [resource for resource in previous if id(resource) not in current_ids]
+    only_current = [resource for resource in current if id(resource) not in previous_ids]
+    return only_previous, only_current
 
 
-def _names(objects: Iterable[Resource]) -> ObjectNames:
-    return frozenset((each.kind_name, each.name) for each in objects)
+def _keys(resources: Iterable[Resource]) -> ResourceKeys:
+    return frozenset((resource.kind_name, resource.name) for resource in resources)
 
 
-def _none_left(before: Sequence[Resource], now: Sequence[Resource], *, more: int = 0) -> bool:
-    """True if none of several objects is left. One that was made again has another uid, so it counts as gone.
+def _is_mass_deletion(previous: Sequence[Resource], current: Sequence[Resource], *, other_deletions: int = 0) -> bool:
+    """Whether all `previous` resources are gone, and, with `other_deletions`, more than one resource was deleted.
 
-    Args:
-        more: others that are gone.
+    A recreated resource has a new uid, so it counts as gone.
     """
-    old, new = ({each.metadata.uid or each.name for each in objects} for objects in (before, now))
-    return bool(old) and len(old) + more > 1 and old.isdisjoint(new)
+    previous_uids = {resource.metadata.uid or resource.name for resource in previous}
+    current_uids = {resource.metadata.uid or resource.name for resource in current}
+    return bool(previous_uids) and len(previous_uids) + other_deletions > 1 and previous_uids.isdisjoint(current_uids)
 
 
-def _shown(kept: View, seen: Snapshot) -> list[ModelVersion]:
-    """The versions that clients get, or are to get, and whose files are there."""
-    served = served_by_policy(kept.versions)
-    wanted = {policy.approved for policy in seen.policies}
-    wanted |= {served[policy.name].name for policy in seen.policies if policy.name in served}
-    ready = (version for version in kept.versions if version.status.phase is Phase.READY)
-    return [version for version in ready if version.name in wanted and version.name in seen.on_disk]
+def _served_or_approved(last_view: View, snapshot: Snapshot) -> list[ModelVersion]:
+    """Return the view's served and approved versions whose policy and files still exist."""
+    served = served_by_policy(last_view.versions)
+    names = {policy.approved_version for policy in snapshot.policies}
+    names |= {served[policy.name].name for policy in snapshot.policies if policy.name in served}
+    ready = (version for version in last_view.versions if version.status.phase is Phase.READY)
+    return [version for version in ready if version.name in names and version.name in snapshot.on_disk]

@@ -1,73 +1,78 @@
-"""Jobs and files that nobody may use or needs any more, and objects that ended long ago."""
+"""Data retention: which jobs to stop, which files to erase, and which resources have expired."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
-from aggregator.control.actions import Action, EraseBlob, EraseVersion, EraseVisits, StopJob
+from aggregator.control.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
 from aggregator.control.policy_state import Vectors
-from aggregator.control.status import erased
+from aggregator.control.status import mark_erased
 from aggregator.resources.policy import MergePolicy, PolicySpec
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ENDED, ModelVersion, Phase, newest_ready
+from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, newest_ready
 
 
-def sweep(
+def plan_erasure(
     versions: Collection[ModelVersion],
-    vectors: Iterable[Vectors],
+    vectors_by_base: Iterable[Vectors],
     *,
     running: Collection[str],
     on_disk: Collection[str],
-    visited: Collection[str],
+    bodies_with_statistics: Collection[str],
     policies: Collection[str],
     now: datetime,
 ) -> dict[str, Action]:
-    """The actions that stop jobs and erase files which nobody may use or needs any more, by what each is about.
+    """Return independent actions, by scope, that erase the files which must not or need not be kept.
 
-    None of these actions depends on another.
-
-    - An ended version: first its job is stopped, then its files are erased.
-    - A vector that was withdrawn, replaced, or trained from a network that was revoked: its file is erased, unless a
-      version is being made of it. A replaced one stays until a policy's newest version does without it: its company
-      may need it.
-    - The sums that hospitals left for a network: they are erased once all versions with that network have ended.
+    - A version in a terminal phase: its job is stopped first, and then its files are erased.
+    - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
+      is being built from it. A replaced vector stays while a policy's newest version adds it: its cohort may need it.
+    - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
 
     Args:
-        versions: all there are, also those whose policy is gone.
-        vectors: all there are, by base model.
-        running: versions with a running job.
-        on_disk: versions with files in the store.
-        visited: the bodies for which hospitals have left sums.
-        policies: names of those that there are.
+        versions: All versions, including those of deleted policies.
+        vectors_by_base: All vectors, grouped by base model.
+        running: The versions with a running job.
+        on_disk: The versions with files in the store.
+        bodies_with_statistics: The backbones for which the store has feature statistics.
+        policies: The names of the existing policies.
     """
-    needed, bodies, actions = set[str](), set[str](), dict[str, Action]()
+    actions: dict[str, Action] = {}
+    live_bodies: set[str] = set()
+    vectors_in_use: set[str] = set()
     for version in versions:
-        if version.status.phase not in ENDED:
-            bodies.add(version.spec.body)
+        if version.status.phase not in TERMINAL_PHASES:
+            live_bodies.add(version.spec.body)
         elif version.name in running:
             actions[f"the job of {version.name}"] = StopJob(version.name)
         elif version.name in on_disk:
             actions[f"the files of {version.name}"] = EraseVersion(version.name)
         if version.status.phase is Phase.PENDING or version.name in running:
-            needed |= version.vectors
+            vectors_in_use |= version.vectors
     for policy in policies:
-        if newest := newest_ready(version for version in versions if version.spec.policy_ref == policy):
-            needed |= newest.added.keys()
+        newest = newest_ready(version for version in versions if version.spec.policy_ref == policy)
+        if newest:
+            vectors_in_use |= newest.added.keys()
+
     revoked = {version.name for version in versions if version.status.phase is Phase.REVOKED}
-    for of_base in vectors:
-        spoilt = (each for each in of_base.going_on if each.spec.start in revoked and not each.status.erased_at)
-        for vector in {each.name: each for each in (*spoilt, *of_base.unwanted)}.values():
-            if vector.name not in needed:
-                spoilt_by = vector.spec.start if vector.spec.start in revoked else None
-                actions[f"the file of {vector.name}"] = EraseBlob(erased(vector, now, revoked_start=spoilt_by))
-    ended = {version.spec.body for version in versions if version.status.phase in ENDED}
-    for body in sorted(ended.intersection(visited) - bodies):
-        actions[f"the sums for {body}"] = EraseVisits(body)
+    for vectors in vectors_by_base:
+        tainted = (
+            vector for vector in vectors.retrained if vector.spec.start in revoked and not vector.status.erased_at
+        )
+        erasable = {vector.name: vector for vector in (*tainted, *vectors.obsolete)}
+        for vector in erasable.values():
+            if vector.name not in vectors_in_use:
+                revoked_start = vector.spec.start if vector.spec.start in revoked else None
+                actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
+
+    terminal_bodies = {version.spec.body for version in versions if version.status.phase in TERMINAL_PHASES}
+    for body in sorted(terminal_bodies.intersection(bodies_with_statistics) - live_bodies):
+        actions[f"the feature statistics for {body}"] = EraseFeatureStatistics(body)
     return actions
 
 
-def expired(
+def expired_resources(
     policies: Iterable[MergePolicy],
     versions: Iterable[ModelVersion],
     vectors: Collection[DataVector],
@@ -75,29 +80,32 @@ def expired(
     on_disk: Collection[str],
     now: datetime,
 ) -> list[ModelVersion | DataVector]:
-    """Objects that ended longer ago than the retention of their policy.
+    """Return the terminal versions and erased vectors whose retention period is over.
 
-    For vectors, and for versions whose policy is gone, the longest retention of all policies counts. A vector's object
-    stays as long as there is a version with the vector. A version's object stays as long as the version has files, or a
-    vector that was trained from it is not erased. The store remembers a withdrawal for ever.
+    Vectors, and versions of deleted policies, get the longest retention period of all policies. A vector is kept while
+    a version contains it. A version is kept while it has files, or while a vector that was retrained from it is not
+    erased. The store keeps its own record of withdrawals permanently.
 
     Args:
-        on_disk: versions with files in the store.
+        on_disk: The versions with files in the store.
     """
-    kept = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
-    longest = max(kept.values(), default=timedelta(days=PolicySpec.model_fields["retention_days"].default))
-    ended: list[ModelVersion | DataVector] = []
-    needed = set[str]()
+    retention = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
+    default_retention = timedelta(days=PolicySpec.model_fields["retention_days"].default)
+    max_retention = max(retention.values(), default=default_retention)
     starts = {vector.spec.start for vector in vectors if not vector.status.erased_at}
+    expired: list[ModelVersion | DataVector] = []
+    vectors_in_use: set[str] = set()
     for version in versions:
-        since = max((each.last_transition_time for each in version.status.conditions), default=now)
-        over = version.status.phase in ENDED and version.name not in on_disk and version.name not in starts
-        if over and now - since > kept.get(version.spec.policy_ref, longest):
-            ended.append(version)
+        changed_at = max((condition.last_transition_time for condition in version.status.conditions), default=now)
+        is_unused = (
+            version.status.phase in TERMINAL_PHASES and version.name not in on_disk and version.name not in starts
+        )
+        if is_unused and now - changed_at > retention.get(version.spec.policy_ref, max_retention):
+            expired.append(version)
         else:
-            needed |= version.vectors
+            vectors_in_use |= version.vectors
     for vector in vectors:
         erased_at = vector.status.erased_at
-        if erased_at and now - erased_at > longest and vector.name not in needed:
-            ended.append(vector)
-    return ended
+        if erased_at and now - erased_at > max_retention and vector.name not in vectors_in_use:
+            expired.append(vector)
+    return expired

@@ -1,4 +1,4 @@
-"""Withdrawals: what hospitals take back, and versions that are Revoked for it."""
+"""Withdrawal of consent, and the revocation of the versions that contain withdrawn data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aggregator.resources.version import ModelVersion, Phase, VersionGuest, Vers
 
 
 def taken_back(vector: DataVector, now: datetime) -> DataVector:
-    """A vector without consent; the same object if its consent was withdrawn before."""
+    """Return a copy of the vector with its consent withdrawn, or the vector itself if it is already withdrawn."""
     if not vector.granted:
         return vector
     spec = vector.spec.model_copy(update={"consent": Consent.WITHDRAWN})
@@ -18,18 +18,18 @@ def taken_back(vector: DataVector, now: datetime) -> DataVector:
 
 
 def revocations(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:
-    """The versions that contain something withdrawn and are not Revoked yet, now in the phase Revoked.
+    """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
 
     Args:
-        withdrawn: digests of vectors' files, since a vector's object may be gone, and of guests' sums.
+        withdrawn: Digests of withdrawn vectors and guest statistics. Digests still work after a resource is deleted.
     """
     revoked = []
     for version in versions:
-        names = sorted(_called(source) for source in version.sources if source.digest in withdrawn)
+        names = sorted(_describe_source(source) for source in version.sources if source.digest in withdrawn)
         if names and version.status.phase is not Phase.REVOKED:
             revoked.append(version.with_phase(Phase.REVOKED, now=now, message=f"{', '.join(names)} was withdrawn"))
     return revoked
 
 
-def _called(source: VersionInput | VersionGuest) -> str:
-    return source.data_vector if isinstance(source, VersionInput) else f"what {source.hospital} sent as a guest"
+def _describe_source(source: VersionInput | VersionGuest) -> str:
+    return source.data_vector if isinstance(source, VersionInput) else f"the contribution of guest {source.hospital}"

@@ -1,4 +1,4 @@
-"""Snapshots of objects, files and jobs. This module only reads: it changes and decides nothing."""
+"""Reads resources, files and jobs into an immutable snapshot, the planner's only input. Nothing here writes."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 
-from aggregator.control.anonymity_cohorts import Company
+from aggregator.control.anonymity_cohorts import Cohort
 from aggregator.control.job_runner import Failure, Jobs
 from aggregator.control.policy_state import Vectors, World
 from aggregator.control.registry import Registry
 from aggregator.control.revocation import revocations, taken_back
-from aggregator.control.status import is_lonely, is_told
+from aggregator.control.status import awaits_cohort, is_status_current
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.common import LONG_AGO, utc_now
 from aggregator.resources.policy import MergePolicy
@@ -30,30 +30,32 @@ from datavector.release.lineage import has_thresholds
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The objects, files and jobs at one moment.
+    """The resources, files and jobs at one moment.
 
     Attributes:
-        vectors: all of them. A withdrawn vector is Withdrawn here, even if only the store remembers that.
-        by_base: the same vectors, by base model.
-        versions: all of them. A version with a withdrawn vector is Revoked here, even if its object is not yet.
-        revoked: those that are Revoked here, and not yet in their objects.
-        unrecorded: vectors withdrawn in their object or in the store, but not yet in both; each as its object says.
-        bases: the store's base models, by digest.
-        file_sizes: bytes of the file of each vector that is not noted as stored, or whose stored file is gone; None
-            without a file.
-        released: what each network that anybody could ever fetch has added, by its `body`.
-        hears_until: nothing is made before: see `Store.note_return`.
-        restore: what is left to do after a restore.
-        unremembered: versions of whose networks only their objects say that.
-        on_disk: versions with files in the store.
-        releases: those of them with a release.
-        blobs: hospital and SHA-256 of each vector with a file.
-        visited: merged networks for which hospitals have left sums.
-        withdrawn: digests of all that was taken back: vectors, and reports of guests.
-        running: versions with a running job.
-        stopping: those of them whose job was told to end.
-        worlds: the world of each policy, by policy.
-        unreadable: the errors that kept a policy's world from being read, by policy.
+        vectors: All vectors. A withdrawn vector is Withdrawn here, even if only the store has recorded that.
+        by_base: The same vectors, by the digest of their base model.
+        versions: All versions. One that contains withdrawn data is Revoked here, even if its resource is not yet.
+        revoked: The versions that are Revoked here but not yet in the registry.
+        unrecorded_withdrawals: Vectors that are withdrawn in the registry or in the store, but not yet in both. They
+            appear as the registry has them.
+        bases: The store's base models, by digest.
+        file_sizes: The file size in bytes, or None without a file, of each vector that is not marked as stored or
+            whose file has disappeared.
+        released: The release history: the vectors that each released backbone added, by body.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals replay their
+            withdrawals. No version is built earlier.
+        restore: The remaining steps after a restore from a backup.
+        unrecorded_releases: Released versions that are missing from the store's release history.
+        on_disk: The versions with files in the store.
+        releases: The versions with a release in the store.
+        blobs: (hospital, SHA-256) of each vector file in the store.
+        bodies_with_statistics: The backbones for which the store has feature statistics.
+        withdrawn: The digests of all withdrawn vectors and guest statistics.
+        running: The versions with a running job.
+        stopping: The versions whose running job was asked to stop.
+        worlds: The state of each policy, by policy name.
+        unreadable: The error of each policy whose state could not be read, by policy name.
     """
 
     policies: list[MergePolicy] = field(default_factory=list)
@@ -62,192 +64,223 @@ class Snapshot:
     by_base: Mapping[str, Vectors] = field(default_factory=dict)
     versions: list[ModelVersion] = field(default_factory=list)
     revoked: list[ModelVersion] = field(default_factory=list)
-    unrecorded: list[DataVector] = field(default_factory=list)
+    unrecorded_withdrawals: list[DataVector] = field(default_factory=list)
     bases: Mapping[str, BaseModel] = field(default_factory=dict)
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
-    released: Mapping[str, Company] = field(default_factory=dict)
-    hears_until: datetime = LONG_AGO
+    released: Mapping[str, Cohort] = field(default_factory=dict)
+    replay_grace_until: datetime = LONG_AGO
     restore: RestoreState = field(default_factory=RestoreState)
-    unremembered: tuple[ModelVersion, ...] = ()
+    unrecorded_releases: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
     releases: Collection[str] = ()
     blobs: Collection[tuple[str, str]] = ()
-    visited: Collection[str] = ()
+    bodies_with_statistics: Collection[str] = ()
     withdrawn: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
     stopping: frozenset[str] = frozenset()
     worlds: Mapping[str, World] = field(default_factory=dict)
     unreadable: Mapping[str, Exception] = field(default_factory=dict)
 
-    def reference(self, policy: MergePolicy) -> str:
-        """A policy's baseModelRef as the store understands it: a digest, or a base model's name there."""
-        named = {base.name: base.spec.artifact_digest for base in self.base_models}
-        return named.get(policy.spec.base_model_ref, policy.spec.base_model_ref)
+    def resolve_base_ref(self, policy: MergePolicy) -> str:
+        """Return a policy's baseModelRef, with the name of a BaseModel resource replaced by its digest."""
+        digests = {base.name: base.spec.artifact_digest for base in self.base_models}
+        return digests.get(policy.spec.base_model_ref, policy.spec.base_model_ref)
 
     def base(self, policy: MergePolicy) -> BaseModel | None:
-        """The policy's base model; None if the store has none, or several of that name."""
-        found = find_bases(self.bases.values(), self.reference(policy))
-        return found[0] if len(found) == 1 else None
+        """Return a policy's base model, or None if it is missing from the store or its name is ambiguous."""
+        matches = find_bases(self.bases.values(), self.resolve_base_ref(policy))
+        return matches[0] if len(matches) == 1 else None
 
     @cached_property
     def merged_in(self) -> Mapping[str, tuple[str, ...]]:
-        """Names of the Ready versions, by vector."""
-        found = defaultdict[str, list[str]](list)
+        """The names of the Ready versions that contain each vector, by vector name."""
+        versions_by_vector = defaultdict[str, list[str]](list)
         for version in self.versions:
             if version.status.phase is Phase.READY:
                 for name in version.vectors:
-                    found[name].append(version.name)
-        return {name: tuple(sorted(versions)) for name, versions in found.items()}
+                    versions_by_vector[name].append(version.name)
+        return {name: tuple(sorted(versions)) for name, versions in versions_by_vector.items()}
 
     @cached_property
-    def lonely(self) -> frozenset[str]:
-        """Names of the vectors that are in no version, as they wait for company."""
-        waiting = {vector.name for world in self.worlds.values() for vector in world.lonely}
+    def awaiting_cohort(self) -> frozenset[str]:
+        """The names of the vectors that are in no Ready version because they are waiting for a cohort."""
+        waiting = {vector.name for state in self.worlds.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 
     @cached_property
-    def unsettled(self) -> list[DataVector]:
-        """Vectors that wait for a file or a base model, or whose status is not up to date: seldom any."""
+    def vectors_to_update(self) -> list[DataVector]:
+        """The vectors that lack a file or a base model, or whose status is outdated. Usually there are none."""
         return [
             vector
             for vector in self.vectors
             if vector.name in self.file_sizes
             or vector.status.merged_in != self.merged_in.get(vector.name)
             or vector.spec.base_model_ref not in self.bases
-            or is_lonely(vector) is not (vector.name in self.lonely)
-            or not is_told(vector)
+            or awaits_cohort(vector) != (vector.name in self.awaiting_cohort)
+            or not is_status_current(vector)
         ]
 
 
-def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, before: Snapshot | None = None) -> Snapshot:
-    """Reads everything once.
+def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, previous: Snapshot | None = None) -> Snapshot:
+    """Take a snapshot.
 
     Args:
-        before: an earlier snapshot. Parts that are still true are used again, with their cached views.
+        previous: An earlier snapshot. Its unchanged parts are reused, together with their cached properties.
     """
-    now, before = utc_now(), before or Snapshot()
-    running = frozenset(jobs.running())  # first: a job that ends meanwhile wakes the next round
-    versions, listed = registry.versions(), registry.vectors()
-    withdrawn = in_force(inbox.withdrawn(), listed, versions)
-    unrecorded = [vector for vector in listed if vector.granted is (vector.spec.artifact.digest in withdrawn)]
-    taken = withdrawn.keys() | {vector.spec.artifact.digest for vector in unrecorded}
-    vectors = [taken_back(vector, now) if vector.spec.artifact.digest in taken else vector for vector in listed]
-    revoked = {each.name: each for each in revocations(taken, versions, now)}
-    by_base, blobs = _by_base(vectors, before.by_base), store.blobs()
-    remembered = store.released()
-    unremembered = tuple(each for each in versions if each.status.ready_at and each.spec.body not in remembered)
-    missing = [vector for vector in vectors if not vector.status.stored_at]
-    missing += [each for group in by_base.values() for each in group.newest if _is_lost(each, blobs)]
-    seen = Snapshot(
+    now = utc_now()
+    previous = previous or Snapshot()
+    running = frozenset(jobs.running())  # read first: a job that ends during the snapshot triggers another round
+    versions = registry.versions()
+    registered_vectors = registry.vectors()
+
+    withdrawals = in_force(inbox.withdrawn(), registered_vectors, versions)
+    unrecorded_withdrawals = []
+    for vector in registered_vectors:
+        is_withdrawn_in_registry = not vector.granted
+        is_withdrawn_in_store = vector.spec.artifact.digest in withdrawals
+        if is_withdrawn_in_registry != is_withdrawn_in_store:
+            unrecorded_withdrawals.append(vector)
+    withdrawn = withdrawals.keys() | {vector.spec.artifact.digest for vector in unrecorded_withdrawals}
+    vectors = [
+        taken_back(vector, now) if vector.spec.artifact.digest in withdrawn else vector for vector in registered_vectors
+    ]
+    revoked = {version.name: version for version in revocations(withdrawn, versions, now)}
+
+    by_base = _group_by_base(vectors, previous.by_base)
+    blobs = store.blobs()
+    history = store.released()
+    unrecorded_releases = tuple(
+        version for version in versions if version.status.ready_at and version.spec.body not in history
+    )
+    without_known_file = [vector for vector in vectors if not vector.status.stored_at]
+    for group in by_base.values():
+        without_known_file += [vector for vector in group.newest if _is_file_lost(vector, blobs)]
+
+    snapshot = Snapshot(
         policies=registry.policies(),
         base_models=registry.all(BaseModelResource),
         vectors=vectors,
         by_base=by_base,
         versions=[revoked.get(version.name, version) for version in versions],
         revoked=list(revoked.values()),
-        unrecorded=unrecorded,
+        unrecorded_withdrawals=unrecorded_withdrawals,
         bases={base.digest: base for base in store.bases()},
-        file_sizes={vector.name: store.blob_size(vector) for vector in missing},
-        released={**remembered, **{each.spec.body: each.added for each in unremembered}},
-        hears_until=store.came_back_at() + HEARING,
-        unremembered=unremembered,
+        file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
+        released={**history, **{version.spec.body: version.added for version in unrecorded_releases}},
+        replay_grace_until=store.came_back_at() + HEARING,
+        unrecorded_releases=unrecorded_releases,
         restore=RestoreState.read(store),
         on_disk=store.versions(),
         releases=store.releases(),
         blobs=blobs,
-        visited=store.visited(),
-        withdrawn=frozenset(taken),
+        bodies_with_statistics=store.visited(),
+        withdrawn=frozenset(withdrawn),
         running=running,
         stopping=frozenset(jobs.stopping()),
     )
-    sent = {vector.spec.hospital for vector in listed} | {each.hospital for each in withdrawn.values()}
-    sent |= GuestBook(store.root).names()
-    return _with_worlds(seen, store, jobs, before.worlds, silent=tuple(sorted(store.callers() - sent)))
+    uploaders = {vector.spec.hospital for vector in registered_vectors}
+    uploaders |= {withdrawal.hospital for withdrawal in withdrawals.values()}
+    uploaders |= GuestBook(store.root).names()
+    silent_hospitals = tuple(sorted(store.callers() - uploaders))
+    return _with_policy_states(snapshot, store, jobs, previous.worlds, silent_hospitals)
 
 
-def _is_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
-    """True if a vector's file was stored and not erased, and is gone."""
-    expected = vector.status.stored_at and not vector.status.erased_at
-    return bool(expected) and vector.file not in blobs
+def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
+    """Whether a vector's file is missing although it was stored and not erased."""
+    should_exist = bool(vector.status.stored_at) and not vector.status.erased_at
+    return should_exist and vector.file not in blobs
 
 
-def _by_base(vectors: Collection[DataVector], before: Mapping[str, Vectors]) -> dict[str, Vectors]:
-    found = defaultdict[str, list[DataVector]](list)
+def _group_by_base(vectors: Collection[DataVector], previous: Mapping[str, Vectors]) -> dict[str, Vectors]:
+    """Group vectors by base model, reusing the `previous` groups that are unchanged."""
+    lists = defaultdict[str, list[DataVector]](list)
     for vector in vectors:
-        found[vector.spec.base_model_ref].append(vector)
-    groups = {base: Vectors(group) for base, group in found.items()}
-    return {base: before[base] if before.get(base) == group else group for base, group in groups.items()}
+        lists[vector.spec.base_model_ref].append(vector)
+    groups = {base: Vectors(group) for base, group in lists.items()}
+    return {base: previous[base] if previous.get(base) == group else group for base, group in groups.items()}
 
 
-def _with_worlds(
-    seen: Snapshot, store: Store, jobs: Jobs, before: Mapping[str, World], *, silent: tuple[str, ...]
+def _with_policy_states(
+    snapshot: Snapshot, store: Store, jobs: Jobs, previous: Mapping[str, World], silent_hospitals: tuple[str, ...]
 ) -> Snapshot:
-    """Adds the world of each policy. An error over one policy does not stop the others."""
-    failures, troubles = jobs.failures(), jobs.troubles()
-    worlds, unreadable = dict[str, World](), dict[str, Exception]()
-    for policy in seen.policies:
+    """Add the state of each policy to a snapshot. An error in one policy does not affect the others."""
+    failures = jobs.failures()
+    troubles = jobs.troubles()
+    states: dict[str, World] = {}
+    unreadable: dict[str, Exception] = {}
+    for policy in snapshot.policies:
         try:
-            world = replace(_observe(policy, seen, store, failures, troubles), silent=silent)
+            state = _read_policy_state(policy, snapshot, store, failures, troubles, silent_hospitals)
         except Exception as error:
             unreadable[policy.name] = error
         else:
-            known = before.get(policy.name)
-            worlds[policy.name] = known if known == world else world
-    return replace(seen, worlds=worlds, unreadable=unreadable)
+            previous_state = previous.get(policy.name)
+            states[policy.name] = previous_state if previous_state == state else state
+    return replace(snapshot, worlds=states, unreadable=unreadable)
 
 
-def _observe(
+def _read_policy_state(
     policy: MergePolicy,
-    seen: Snapshot,
+    snapshot: Snapshot,
     store: Store,
     failures: Mapping[str, Failure],
     troubles: Mapping[str, tuple[str, str]],
+    silent_hospitals: tuple[str, ...],
 ) -> World:
-    """The world of a policy: its part of the snapshot, and the files that jobs and hospitals left for its versions."""
-    base, versions = seen.base(policy), [each for each in seen.versions if each.spec.policy_ref == policy.name]
+    """Combine a policy's part of the snapshot with the files that jobs and hospitals wrote for its versions."""
+    base = snapshot.base(policy)
+    versions = [version for version in snapshot.versions if version.spec.policy_ref == policy.name]
     ready = [version for version in versions if version.status.phase is Phase.READY]
     pending = [version for version in versions if version.status.phase is Phase.PENDING]
-    reports = {version.name: store.report(version.name) for version in pending}
-    reported = {name: report for name, report in reports.items() if report is not None}
-    names, bodies = [version.name for version in ready], {version.spec.body for version in (*ready, *pending)}
-    tried = {name: store.trials(name).items() for name in names} if policy.spec.gate else {}
+    ready_names = [version.name for version in ready]
+    pending_names = [version.name for version in pending]
+    bodies = {version.spec.body for version in (*ready, *pending)}
+    reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
+    evaluation_results = {}
+    if policy.spec.gate:
+        for name in ready_names:
+            evaluations = store.trials(name)
+            evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
     return World(
         policy=policy,
         base=base,
-        vectors=seen.by_base.get(base.digest, ()) if base else (),
+        vectors=snapshot.by_base.get(base.digest, ()) if base else (),
         versions=tuple(versions),
-        released=seen.released,
-        hears_until=seen.hears_until,
-        beside=tuple(
-            each
-            for each in seen.versions
-            if each.status.phase is Phase.PENDING
+        released=snapshot.released,
+        replay_grace_until=snapshot.replay_grace_until,
+        preceding_versions=tuple(
+            version
+            for version in snapshot.versions
+            if version.status.phase is Phase.PENDING
             and base
-            and each.spec.base_model_ref == base.digest
-            and each.spec.policy_ref < policy.name
+            and version.spec.base_model_ref == base.digest
+            and version.spec.policy_ref < policy.name
         ),
-        reports=reported,
+        reports=reports,
         visits={body: store.visits(body) for body in bodies},
-        guests={body: GuestBook(store.root).guests(body, seen.withdrawn) for body in bodies},
-        # Evaluations beside a release of datavector-release/2 are of other models. Its merged weights are elsewhere.
-        evaluations={name: store.evaluators(name) for name in names if store.weights(name).is_file()},
-        alarming=frozenset(name for name in (*names, *reported) if has_thresholds(store.release(name))),
-        trials={name: {hospital: each.counts for hospital, each in found} for name, found in tried.items()},
-        running=seen.running,
-        failures={name: failures[name] for name in reports if name in failures},
-        troubles={name: troubles[name] for name in reports if name in troubles},
-        bases=tuple(sorted(object_name(each.name) for each in seen.bases.values())),
-        refused=_refusal(policy),
-        full=base is not None and not store.has_room(_room_needed(base)),
+        guests={body: GuestBook(store.root).guests(body, snapshot.withdrawn) for body in bodies},
+        # A datavector-release/2 version has no weights at this path, and its evaluations are of other models.
+        evaluators={name: store.evaluators(name) for name in ready_names if store.weights(name).is_file()},
+        versions_with_thresholds=frozenset(
+            name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
+        ),
+        evaluation_results=evaluation_results,
+        running=snapshot.running,
+        failures={name: failures[name] for name in pending_names if name in failures},
+        troubles={name: troubles[name] for name in pending_names if name in troubles},
+        silent_hospitals=silent_hospitals,
+        base_names=tuple(sorted(object_name(model.name) for model in snapshot.bases.values())),
+        spec_error=_spec_error(policy),
+        is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )
 
 
-def _room_needed(base: BaseModel) -> int:
-    """The bytes for another vector and its version: the merged weights, and a release with the whole network."""
+def _bytes_for_next_version(base: BaseModel) -> int:
+    """Return the disk space for one more vector, the merged weights, and a release with the full model."""
     return 2 * base.vector_layout.size + base.layout.size
 
 
-def _refusal(policy: MergePolicy) -> str:
+def _spec_error(policy: MergePolicy) -> str:
     try:
         policy.spec.check()
     except ConfigError as error:

@@ -1,4 +1,4 @@
-"""The overview of a site for people: what `datavector status` tells, for the page of `datavector serve --web`."""
+"""Builds the aggregator's status overview, which the web page of `datavector serve --web` shows."""
 
 from __future__ import annotations
 
@@ -7,7 +7,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 from aggregator.control.policy_state import World
-from aggregator.control.status import CONSENT, GUARDED, RESTORED, Cause, explain, is_lonely, score_in_words
+from aggregator.control.status import (
+    CONSENT,
+    GUARDED,
+    RESTORED,
+    WaitCause,
+    WaitReason,
+    awaits_cohort,
+    explain,
+    score_in_words,
+)
 from aggregator.resources.common import LONG_AGO
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -17,112 +26,115 @@ from datavector.serving.status_overview import Hospital, Overview, Reason, Versi
 from datavector.utils.console import format_count
 
 
-def summarise(view: View, worlds: Mapping[str, World], now: datetime) -> Overview:
-    """The overview of a view.
+def build_overview(view: View, states: Mapping[str, World], now: datetime) -> Overview:
+    """Summarise the resources in a view.
 
     Args:
-        worlds: those of its policies, as far as they can be read.
+        states: The state of each policy that could be read, by policy name.
     """
-    units = {name: world.base.classes.unit for name, world in worlds.items() if world.base}
-    scores = {each.name: _score(each) for each in view.versions}
+    sample_units = {name: state.base.classes.unit for name, state in states.items() if state.base}
+    scores = {version.name: _headline_score(version) for version in view.versions}
     return Overview(
-        {policy.name: explain_age(policy, worlds.get(policy.name), now) for policy in view.policies},
-        _hospitals(view.vectors, served_by_policy(view.versions), units),
-        [
-            Version(each.name, each.status.phase.value, in_words(_since(each)), _reached(each), each.status.message)
-            for each in sorted(view.versions, key=_since, reverse=True)
-        ],
+        {policy.name: explain_staleness(policy, states.get(policy.name), now) for policy in view.policies},
+        _hospital_rows(view.vectors, served_by_policy(view.versions), sample_units),
+        [_version_row(version) for version in sorted(view.versions, key=_version_time, reverse=True)],
         {name: (score.balanced_accuracy, score.balanced_margin) for name, score in scores.items() if score},
     )
 
 
-def explain_age(policy: MergePolicy, world: World | None, now: datetime) -> Reason:
-    """The reason why a policy has no newer model.
-
-    Args:
-        world: that of the policy; None if it cannot be read.
-    """
-    text, broken = policy.status.waiting_for, {each.type for each in policy.status.conditions if each.status == "False"}
-    if world is None or "Ready" in broken:
-        cause = Cause.REFUSED
-    elif GUARDED in broken:
-        cause = Cause.UNGUARDED
+def explain_staleness(policy: MergePolicy, state: World | None, now: datetime) -> Reason:
+    """Explain why a policy has no newer model. `state` is None if the policy's state could not be read."""
+    false_conditions = {condition.type for condition in policy.status.conditions if condition.status == "False"}
+    if state is None or "Ready" in false_conditions:
+        reason = WaitReason(WaitCause.ERROR, policy.status.waiting_for)
+    elif GUARDED in false_conditions:
+        reason = WaitReason(WaitCause.INVALID_DENY_LIST, policy.status.waiting_for)
     elif policy.condition(CONSENT).reason == RESTORED:
-        cause = Cause.RESTORED
+        reason = WaitReason(WaitCause.RESTORED, policy.status.waiting_for)
     else:
-        cause = explain(world, now).cause
-    if world and cause is Cause.AT_GATE and world.made:
-        text = _at_gate(world.made)
-    elif not text.startswith(f"{policy.name}-"):  # a version's name stays as it is
+        reason = explain(state, now)
+
+    text = reason.sentence
+    if state and reason.cause is WaitCause.AT_GATE and state.existing_version:
+        version = state.existing_version
+        text = f"{version.name} is built, but not served yet: {version.condition(SERVED).message}"
+    elif not reason.starts_with_name:
         text = f"{text[:1].upper()}{text[1:]}"
-    kind, why = cause.value
-    newer = "No newer model yet" if policy.status.served_version else "No model yet"
-    return Reason(kind, f"{newer}: {why}", f"{text}.")
+    severity, headline = reason.cause.value
+    prefix = "No newer model yet" if policy.status.served_version else "No model yet"
+    return Reason(severity, f"{prefix}: {headline}", f"{text}.")
 
 
-def _at_gate(version: ModelVersion) -> str:
-    """The reason why a version is not served."""
-    return f"{version.name} is finished, but nobody gets it yet: {version.condition(SERVED).message}"
-
-
-def _hospitals(
-    vectors: Iterable[DataVector], served: Mapping[str, ModelVersion], units: Mapping[str, str]
+def _hospital_rows(
+    vectors: Iterable[DataVector], served: Mapping[str, ModelVersion], sample_units: Mapping[str, str]
 ) -> list[Hospital]:
-    """The hospitals that have sent anything, by name.
+    """Return one row for each hospital that has uploaded anything, sorted by name.
 
     Args:
-        units: by policy the word for what has a label.
+        served: The served version of each policy.
+        sample_units: By policy, the noun for one labelled sample, such as "image" or "case".
     """
-    sent = defaultdict[str, list[DataVector]](list)
+    uploads = defaultdict[str, list[DataVector]](list)
     for vector in vectors:
-        sent[vector.spec.hospital].append(vector)
-    taught = defaultdict[str, list[str]](list)
+        uploads[vector.spec.hospital].append(vector)
+    contributions = defaultdict[str, list[str]](list)
     for policy, version in served.items():
+        unit = sample_units.get(policy, "image")
         for name in version.hospitals:
-            taught[name].append(f"{policy}: {_part(version, name, units.get(policy, 'image'))}")
+            contributions[name].append(f"{policy}: {_describe_contribution(version, name, unit)}")
         for name in sorted({guest.hospital for guest in version.spec.guests}):
-            taught[name].append(f"{policy}: sums as a guest")
+            contributions[name].append(f"{policy}: feature statistics as a guest")
     return [
-        Hospital(name, "; ".join(taught[name]), "; ".join(_notes(sent[name], served.values())))
-        for name in sorted({*sent, *taught})
+        Hospital(name, "; ".join(contributions[name]), "; ".join(_hospital_notes(uploads[name], served.values())))
+        for name in sorted({*uploads, *contributions})
     ]
 
 
-def _part(version: ModelVersion, hospital: str, unit: str) -> str:
-    """What a version has of a hospital, such as "100 images, 2 trainings"."""
-    own = [entry for entry in version.spec.inputs if entry.hospital == hospital]
-    newest = max(own, key=lambda entry: entry.generation)
-    return f"{format_count(newest.sample_count, unit)}, {format_count(len(own), 'training')}"
+def _describe_contribution(version: ModelVersion, hospital: str, unit: str) -> str:
+    """Describe a hospital's contribution to a version, such as "100 images, 2 vectors"."""
+    entries = [entry for entry in version.spec.inputs if entry.hospital == hospital]
+    newest = max(entries, key=lambda entry: entry.generation)
+    return f"{format_count(newest.sample_count, unit)}, {format_count(len(entries), 'vector')}"
 
 
-def _notes(vectors: Sequence[DataVector], served: Collection[ModelVersion]) -> Iterator[str]:
-    """What else there is to say of a hospital's vectors; nothing of a guest, who has none."""
+def _hospital_notes(vectors: Sequence[DataVector], served: Collection[ModelVersion]) -> Iterator[str]:
+    """Yield remarks about a hospital's withdrawn or unused vectors. A guest has no vectors, and gets no remarks."""
     if not vectors:
         return
+    withdrawn = [vector for vector in vectors if not vector.granted]
+    if withdrawn:
+        yield f"{format_count(len(withdrawn), 'vector')} withdrawn"
     newest = max(vectors, key=lambda vector: vector.arrived_at)
-    if withdrawn := [vector for vector in vectors if not vector.granted]:
-        yield f"{format_count(len(withdrawn), 'training')} withdrawn"
     if newest.granted and newest.quarantine:
-        yield f"its newest training, {newest.name}, waits for a person: {newest.quarantine}"
+        yield f"its newest vector, {newest.name}, is quarantined: {newest.quarantine}"
     elif newest.granted and not any(newest.name in version.vectors for version in served):
-        why = ", as it waits for company" if is_lonely(newest) else ""
-        yield f"its newest training, {newest.name}, is in no model that is served{why}"
+        cause = ", as it waits for a cohort" if awaits_cohort(newest) else ""
+        yield f"its newest vector, {newest.name}, is in no model that is served{cause}"
 
 
-def _since(version: ModelVersion) -> datetime:
+def _version_row(version: ModelVersion) -> Version:
+    status = version.status
+    time = in_words(_version_time(version))
+    return Version(version.name, status.phase.value, time, _describe_score(version), status.message)
+
+
+def _version_time(version: ModelVersion) -> datetime:
+    """Return when a version became Ready, or else when it was created."""
     return version.status.ready_at or version.metadata.creation_timestamp or LONG_AGO
 
 
-def _score(version: ModelVersion) -> Score | None:
-    """On all hospitals' patients, or else on the site's; None if nobody has tried the version."""
+def _headline_score(version: ModelVersion) -> Score | None:
+    """Return the score pooled over all hospitals, or else the score on the reference set, or None."""
     evaluation = version.status.evaluation
     return (evaluation.all or evaluation.site) if evaluation else None
 
 
-def _reached(version: ModelVersion) -> str:
-    """The balanced accuracy of a version, and where; empty if nobody has tried it."""
-    evaluation, score = version.status.evaluation, _score(version)
+def _describe_score(version: ModelVersion) -> str:
+    """Describe a version's balanced accuracy and where it was measured; empty if it was not evaluated."""
+    evaluation = version.status.evaluation
+    score = _headline_score(version)
     if not evaluation or not score:
         return ""
-    where = format_count(len(evaluation.hospitals), "hospital") if evaluation.all else "the site alone"
-    return f"{score_in_words(score)} at {where}"
+    if evaluation.all:
+        return f"{score_in_words(score)} at {format_count(len(evaluation.hospitals), 'hospital')}"
+    return f"{score_in_words(score)} on the reference set only"

@@ -1,1 +1,1 @@
-"""From vectors to a release. `Making` (version.py) has the steps, which `aggregator.job` takes one after the other."""
+"""The pipeline from data vectors to a release. `aggregator.job` runs the steps of `builder.VersionBuilder` in order."""

@@ -1,4 +1,4 @@
-"""A version while it is made, step by step: its vectors are compared, merged and judged, and its release is written."""
+"""The steps that build a version: compare the vectors, merge them, refit the head, screen, and write the release."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from aggregator.pipeline.head_refit import Solved, ask_merged, ask_start, solve, trained_heads
-from aggregator.pipeline.screening import find_harmful
+from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, hospital_heads, solve
+from aggregator.pipeline.screening import find_harmful_vectors
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
@@ -32,12 +32,13 @@ from datavector.utils.fs import sha256_file
 
 
 @dataclass(frozen=True)
-class Making:
-    """A version while it is made.
+class VersionBuilder:
+    """Builds one version from the files in the store.
 
     Attributes:
-        base: the base model, with the network from which the version starts.
-        vectors: the added vectors by name, and the held ones of their generations that still have a file.
+        base: The base model, set up to start from the weights of `version.spec.start`, if there is one.
+        vectors: Vector files by name: the added vectors, and for comparison the inherited vectors of the same
+            generations whose files still exist.
     """
 
     store: Store
@@ -46,156 +47,169 @@ class Making:
     vectors: Mapping[str, MergeInput]
 
     @classmethod
-    def begin(cls, store: Store, name: str) -> Making:
-        """Reads a version from the store, and checks the files of its vectors."""
+    def load(cls, store: Store, name: str) -> VersionBuilder:
+        """Read a version from the store and verify the files of its vectors."""
         version = ModelVersion.parse(store.read_version(name))
         spec = version.spec
         base = store.base(spec.base_model_ref)
         if spec.start:
-            base = base.going_on(_start(store, spec.start))
+            base = base.going_on(_require_start_weights(store, spec.start))
         generations = {entry.generation for entry in spec.inputs if not entry.held}
-        vectors = {
-            entry.data_vector: _input(store, entry, base.vector_layout.size)
-            for entry in spec.inputs
-            if not entry.held
-            or (entry.generation in generations and store.blob(entry.hospital, entry.digest).is_file())
-        }
+        vectors = {}
+        for entry in spec.inputs:
+            if entry.held and entry.generation not in generations:
+                continue
+            if entry.held and not store.blob(entry.hospital, entry.digest).is_file():
+                continue
+            vectors[entry.data_vector] = _verified_input(store, entry, base.vector_layout.size)
         return cls(store, version, base, vectors)
 
     @property
-    def weights(self) -> Path:
-        """The file for the merged network."""
+    def weights_path(self) -> Path:
+        """The file for the merged weights."""
         return self.store.weights(self.version.name)
 
-    def added(self, but: Set[str] = frozenset()) -> list[VersionInput]:
-        """The vectors that the version adds to the network from which it starts, without those of some names."""
-        return [entry for entry in self.version.spec.inputs if not (entry.held or entry.data_vector in but)]
+    def added_inputs(self, exclude: Set[str] = frozenset()) -> list[VersionInput]:
+        """Return the inputs that the version adds to its start model, without the vectors named in `exclude`."""
+        return [entry for entry in self.version.spec.inputs if not (entry.held or entry.data_vector in exclude)]
 
-    def compare(self) -> tuple[dict[str, str], dict[str, Any]]:
-        """Compares the added vectors with the others of their generation.
+    def compare_vectors(self) -> tuple[dict[str, str], dict[str, Any]]:
+        """Compare each added vector with the other vectors of its generation.
 
         Returns:
-            By vector, the reason why it is out of line; and the norms and cosines of the newest generation's vectors.
+            The outliers, as reason by vector name, and the norms and cosine similarities of the latest generation.
         """
-        found, cohort = dict[str, str](), dict[str, Any]()
-        known = [entry for entry in self.version.spec.inputs if entry.data_vector in self.vectors]
-        for generation in sorted({entry.generation for entry in known}):
-            there = [entry for entry in known if entry.generation == generation]
-            files = [self.vectors[entry.data_vector] for entry in there]
-            gram = gram_matrix(self.base, files)
-            reasons = zip(there, self._find_outliers(there, gram), strict=True)
-            found |= {entry.data_vector: reason for entry, reason in reasons if reason and not entry.held}
-            cohort = _cohort([entry.hospital for entry in there], gram)
-        return found, cohort
+        outliers: dict[str, str] = {}
+        similarity: dict[str, Any] = {}
+        available = [entry for entry in self.version.spec.inputs if entry.data_vector in self.vectors]
+        for generation in sorted({entry.generation for entry in available}):
+            entries = [entry for entry in available if entry.generation == generation]
+            gram = gram_matrix(self.base, [self.vectors[entry.data_vector] for entry in entries])
+            for entry, reason in zip(entries, self._find_outliers(entries, gram), strict=True):
+                if reason and not entry.held:
+                    outliers[entry.data_vector] = reason
+            similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
+        return outliers, similarity
 
     def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
+        """Return for each entry why it is an outlier, or an empty string."""
         paths = [self.vectors[entry.data_vector].path for entry in entries]
         if not self.base.recipe.refits_head:
             return find_outliers(gram, statistic_norms(self.base, paths))
-        heads = np.array([head.norm for head in trained_heads(self.base, paths)])
+        head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
-        return find_fully_tuned_outliers(gram, heads, steps)
+        return find_fully_tuned_outliers(gram, head_norms, steps)
 
-    def merge(self, weights: Path, but: Set[str] = frozenset()) -> None:
-        """Adds the vectors to the network from which the version starts; for a trial without those of some names."""
-        method, added = self.version.spec.method, self.added(but)
-        counted = capped([entry.sample_count for entry in added])
+    def merge(self, output: Path, exclude: Set[str] = frozenset()) -> None:
+        """Merge the added vectors into the start model, except those named in `exclude`, and write the weights."""
+        method = self.version.spec.method
+        entries = self.added_inputs(exclude)
+        sample_counts = capped([entry.sample_count for entry in entries])
         inputs = [
-            replace(self.vectors[each.data_vector], samples=int(n)) for each, n in zip(added, counted, strict=True)
+            replace(self.vectors[entry.data_vector], samples=int(count))
+            for entry, count in zip(entries, sample_counts, strict=True)
         ]
-        taught = {entry.hospital for entry in added}
-        share = len(taught) / len(taught | {entry.hospital for entry in self.version.spec.inputs if entry.held})
-        statistics = pooled_statistics(self.base, [each.path for each in inputs])
-        merge_vectors(self.base, inputs, method.name, method.parameters, weights, share=share, statistics=statistics)
+        # A hospital that has not retrained counts as a zero vector, which scales the update down.
+        contributors = {entry.hospital for entry in entries}
+        inherited = {entry.hospital for entry in self.version.spec.inputs if entry.held}
+        share = len(contributors) / len(contributors | inherited)
+        statistics = pooled_statistics(self.base, [vector.path for vector in inputs])
+        merge_vectors(self.base, inputs, method.name, method.parameters, output, share=share, statistics=statistics)
 
-    def solve(self) -> Solved:
-        """Solves the last layer of the merged network, which then has it."""
-        store, spec = self.store, self.version.spec
-        # Of a hospital's vectors that of the newest generation counts, so it comes last.
-        images = {entry.hospital: entry.told_count for entry in sorted(spec.inputs, key=lambda each: each.generation)}
-        taught = spec.class_counts or {}  # only with several labels
-        images |= {name: count_images(np.array(counts), 2) for name, counts in taught.items()}
-        # Hospitals get the directions, so they are chosen from the added vectors alone, which are whole companies.
-        files, known = [self.vectors[entry.data_vector].path for entry in self.added()], store.directions(spec.body)
-        visits = {each.hospital: store.sums(spec.body, each.hospital) for each in spec.visits}
-        book = GuestBook(store.root)
-        guests = book.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
-        solved = solve(self.base, self.weights, files, [*images.values()], visits, known, guests)
-        replace_tensors(self.weights, self.base, solved.head)
-        store.save_directions(spec.body, solved.directions)
-        if solved.frame:
-            book.save_frame(spec.body, solved.frame)
-        return solved
+    def refit_head(self) -> HeadRefit:
+        """Refit the head, write it into the merged weights, and store the projection for hospitals' statistics."""
+        store = self.store
+        spec = self.version.spec
+        # Sorted, so that each hospital's latest generation overwrites its earlier ones.
+        by_generation = sorted(spec.inputs, key=lambda entry: entry.generation)
+        image_counts = {entry.hospital: entry.told_count for entry in by_generation}
+        for hospital, class_counts in (spec.class_counts or {}).items():  # multi-label models only
+            image_counts[hospital] = count_images(np.array(class_counts), 2)
+        # Hospitals download the projection, so it may depend only on the added vectors, which form complete cohorts.
+        vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
+        stored_projection = store.directions(spec.body)
+        statistics = {visit.hospital: store.sums(spec.body, visit.hospital) for visit in spec.visits}
+        guest_store = GuestBook(store.root)
+        guests = guest_store.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
+        refit = solve(
+            self.base, self.weights_path, vector_paths, [*image_counts.values()], statistics, stored_projection, guests
+        )
+        replace_tensors(self.weights_path, self.base, refit.head)
+        store.save_directions(spec.body, refit.directions)
+        if refit.frame:
+            guest_store.save_frame(spec.body, refit.frame)
+        return refit
 
-    def find_harmful(self, answers: Counts | None) -> dict[str, str]:
-        """The vectors that spoil the version, with the reasons. Those that are in a release already are not tried.
+    def screen_new_vectors(self, results: Counts | None) -> dict[str, str]:
+        """Return the harmful vectors, as reason by vector name. Vectors that were released before are not screened.
 
         Args:
-            answers: of the version to all of the site's images, counted; None without images.
+            results: The version's evaluation results on the whole reference set; None without a reference set.
         """
         released = {name for added in self.store.released().values() for name in added}
-        trial = self.weights.with_name("trial.safetensors")
+        new_vectors = self.version.added.keys() - released
+        scratch_weights = self.weights_path.with_name("trial.safetensors")
 
-        def without(names: frozenset[str]) -> Counts:
-            if not self.added(names):
-                return ask_start(self.base)
-            self.merge(trial, names)
-            return ask_merged(self.base, trial)
+        def evaluate_without(names: frozenset[str]) -> Counts:
+            if not self.added_inputs(names):
+                return evaluate_start_model(self.base)
+            self.merge(scratch_weights, names)
+            return evaluate_merged(self.base, scratch_weights)
 
         try:
-            return find_harmful(answers, self.version.added.keys() - released, without, self.base.classes)
+            return find_harmful_vectors(results, new_vectors, evaluate_without, self.base.classes)
         finally:
-            trial.unlink(missing_ok=True)
+            scratch_weights.unlink(missing_ok=True)
 
-    def release(self, solved: Solved, cohort: Mapping[str, Any]) -> dict[str, Any]:
-        """Writes the release of the merged network.
+    def release(self, refit: HeadRefit, similarity: Mapping[str, Any]) -> dict[str, Any]:
+        """Write the release, and return its entries for the job's report.
 
         Args:
-            cohort: as `compare` returns it.
-        Returns:
-            The release's part of the version's report.
+            similarity: Norms and cosine similarities of the vectors, for the release's lineage.
         """
-        store, name, spec = self.store, self.version.name, self.version.spec
+        store = self.store
+        name = self.version.name
+        spec = self.version.spec
         lineage = {
             "version": name,
             "created": utc_now().isoformat(timespec="seconds"),
-            "inputs": [_described(entry) for entry in spec.inputs],
+            "inputs": [_lineage_entry(entry) for entry in spec.inputs],
             "inputsHash": spec.inputs_hash,
             "method": {"name": spec.method.name, "parameters": spec.method.parameters},
-            "cohort": cohort,
+            "cohort": similarity,
         }
         if self.base.classes.is_multilabel:
-            taught = spec.class_counts or {}
+            class_counts = spec.class_counts or {}
             lineage["taught"] = {
-                name: np.reshape(counts, (-1, 2)).tolist() for name, counts in taught.items() if counts
+                hospital: np.reshape(counts, (-1, 2)).tolist() for hospital, counts in class_counts.items() if counts
             }
         report = {
-            "weights_sha256": sha256_file(self.weights),
-            "head": solved.report.model_dump(mode="json", exclude=None if solved.report.guests else {"guests"}),
-            "evaluation": evaluate_site(solved.site),
+            "weights_sha256": sha256_file(self.weights_path),
+            "head": refit.report.model_dump(mode="json", exclude=None if refit.report.guests else {"guests"}),
+            "evaluation": evaluate_site(refit.held_out_results),
         }
-        familiar = None if solved.features is None else Familiar.learn(solved.features)
-        if familiar:
-            store.save_familiar(name, familiar.pack())
+        detector = None if refit.features is None else Familiar.learn(refit.features)
+        if detector:
+            store.save_familiar(name, detector.pack())
         write_release(
-            store.release(name), base=self.base, weights=self.weights, lineage=lineage | report, familiar=familiar
+            store.release(name), base=self.base, weights=self.weights_path, lineage=lineage | report, familiar=detector
         )
         return report
 
 
-def _start(store: Store, version: str) -> Path:
-    """The weights of the network that a version starts from."""
-    weights = store.weights(version)
+def _require_start_weights(store: Store, start_version: str) -> Path:
+    """Return the path of the weights that a version starts from."""
+    weights = store.weights(start_version)
     if not weights.is_file():
-        raise FileNotFoundError(f"the network of {version} is lost; it is made again from its vectors")
+        raise FileNotFoundError(f"the weights of {start_version} are missing; they are rebuilt from its vectors")
     return weights
 
 
-def _input(store: Store, entry: VersionInput, size: int) -> MergeInput:
-    """A vector, checked against the digest that it was stored by. A whole file has `size` bytes."""
+def _verified_input(store: Store, entry: VersionInput, expected_size: int) -> MergeInput:
+    """Return a vector's file after verifying its size in bytes and its digest."""
     path = store.blob(entry.hospital, entry.digest)
-    if not path.is_file() or path.stat().st_size != size:
-        # An OSError, so that the job is tried again: the file may come back.
+    if not path.is_file() or path.stat().st_size != expected_size:
+        # An OSError counts as transient, so the job is retried: the hospital may upload the file again.
         raise FileNotFoundError(
             f"the file of the vector {entry.data_vector} is lost; {entry.hospital!r} sends it again when its agent is "
             "restarted"
@@ -208,20 +222,26 @@ def _input(store: Store, entry: VersionInput, size: int) -> MergeInput:
     return MergeInput(path, entry.digest)
 
 
-def _described(entry: VersionInput) -> dict[str, Any]:
-    """The entry of a vector in a release."""
-    generation = {"generation": entry.generation} if entry.generation else {}
-    named = {"vector": entry.data_vector, "hospital": entry.hospital, "digest": entry.digest}
-    return {**named, "sampleCount": entry.sample_count, **generation}
+def _lineage_entry(entry: VersionInput) -> dict[str, Any]:
+    """Return a vector's entry in `release.json`."""
+    fields = {
+        "vector": entry.data_vector,
+        "hospital": entry.hospital,
+        "digest": entry.digest,
+        "sampleCount": entry.sample_count,
+    }
+    if entry.generation:
+        fields["generation"] = entry.generation
+    return fields
 
 
-def _cohort(hospitals: Sequence[str], gram: DoubleArray) -> dict[str, Any]:
-    """Norms and cosines of the vectors, sorted by hospital."""
+def _summarise_similarity(hospitals: Sequence[str], gram: DoubleArray) -> dict[str, Any]:
+    """Return the vectors' norms and pairwise cosine similarities, sorted by hospital."""
     order = sorted(range(len(hospitals)), key=hospitals.__getitem__)
-    ordered = gram[np.ix_(order, order)]
-    norms = np.sqrt(np.diag(ordered))
+    sorted_gram = gram[np.ix_(order, order)]
+    norms = np.sqrt(np.diag(sorted_gram))
     return {
         "hospitals": [hospitals[index] for index in order],
         "norms": [float(f"{norm:.6g}") for norm in norms],
-        "cosine": [[round(float(value), 4) for value in row] for row in cosines(ordered)],
+        "cosine": [[round(float(value), 4) for value in row] for row in cosines(sorted_gram)],
     }

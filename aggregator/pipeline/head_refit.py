@@ -1,4 +1,9 @@
-"""The last layer of a merged network: solved from the site's images, then with the sums of hospitals that came by."""
+"""Refits the linear head of a merged model by ridge regression, in two stages.
+
+1. The *provisional* head is fitted on the aggregator's reference set, shrunk towards the merged head.
+2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
+   towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from aggregator.control.policy_state import FEWEST_VISITS
+from aggregator.control.policy_state import MIN_HOSPITALS_FOR_HEAD
 from aggregator.pipeline.reference_set import Site
 from aggregator.pipeline.screening import contradicting_site
 from aggregator.resources.version import HeadReport
@@ -31,36 +36,40 @@ from datavector.head.ridge import (
 )
 from datavector.labels import count_images
 
-# How strongly a solved layer is drawn to the one before, as `solve_head` takes it.
-FIRST_STRENGTH = 20.0  # of the layer from the site's images, drawn to the merged one
-OF_CASES_STRENGTH = 3.0  # in place of the recipe's `head_ridge`, with which balanced accuracy is 4 points lower
-PASSES = 2  # of solving the first layer where labels are of cases: what counts of a case depends on the layer before
-# The share of the previous layer's answers at the centre of the features that a solved layer keeps. The site's images
-# may come from other cameras, and have another centre than hospitals' images. Nothing is kept where all blocks were
-# trained: the merge moves the features' centre, so that the merged layer's biases are wrong.
+# Ridge penalty that shrinks the provisional head towards the merged head.
+PROVISIONAL_RIDGE_PENALTY = 20.0
+# Ridge penalty of a case-level model's final head. With the recipe's `head_ridge`, balanced accuracy is 4 points lower.
+CASE_LEVEL_RIDGE_PENALTY = 3.0
+# A case-level provisional head is fitted repeatedly, because the pooling of a case's images depends on the last head.
+CASE_LEVEL_PASSES = 2
+# Fraction of the prior head's logits at the feature centroid that is kept in the new bias. The reference set may come
+# from other cameras than the hospitals' images, and so have another centroid. Nothing is kept if all blocks were
+# fine-tuned: the merge then moves the centroid, which makes the merged head's biases wrong.
 KEPT = 0.5
-NOBODY = Guests()
+NO_GUESTS = Guests()
 
 
 @dataclass(frozen=True, eq=False)
-class Solved:
-    """The last layer of a version.
+class HeadRefit:
+    """The result of refitting a version's head.
 
     Attributes:
-        head: the layer's tensors by name; empty if the network has no single linear last layer, and stays as merged.
-        directions: those in which hospitals sum the features, shape (directions, features); no rows if there can be no
-            sums.
-        site: the counted answers on the site's held-out images; None without images.
-        every: the same on all of its images, those that taught included. It only compares models with each other.
-        features: what the layer takes for all of its images, shape (images, features).
-        frame: in which guests sum features; None if there can be no sums of theirs.
+        head: The head's tensors by name. Empty if the model has no single linear head; the merged head then stays.
+        directions: The projection in which hospitals compute feature statistics, shape (dimensions, features). It has
+            no rows if no statistics can be collected.
+        report: How the head was obtained.
+        held_out_results: Evaluation results on the held-out part of the reference set; None without a reference set.
+        full_reference_results: Evaluation results on the whole reference set. They include the training part, so they
+            serve only to compare models with each other.
+        features: The head's inputs for the whole reference set, shape (images, features).
+        frame: The centre and clipping norm for guests' DP queries; None if guests cannot be queried.
     """
 
     head: Mapping[str, FloatArray]
     directions: FloatArray
     report: HeadReport
-    site: Counts | None
-    every: Counts | None
+    held_out_results: Counts | None
+    full_reference_results: Counts | None
     features: FloatArray | None = None
     frame: Frame | None = None
 
@@ -69,166 +78,200 @@ def solve(
     base: BaseModel,
     weights: Path,
     vectors: Sequence[Path],
-    images: Sequence[int],
-    visits: Mapping[str, FeatureSums],
-    directions: FloatArray | None = None,
-    guests: Guests = NOBODY,
-) -> Solved:
-    """Solves the last layer: from the site's images, then with the sums of the hospitals that came by.
+    image_counts: Sequence[int],
+    statistics: Mapping[str, FeatureSums],
+    projection: FloatArray | None = None,
+    guests: Guests = NO_GUESTS,
+) -> HeadRefit:
+    """Fit the provisional head, and then the final head if there are feature statistics.
 
     Args:
-        weights: of the merged network, with the pooled statistics.
-        vectors: the files of hospitals' vectors.
-        images: the number of each hospital's images in the classes that it tells of, as `count_images` has it.
-        visits: the sums of each hospital, in the directions of this network, by name.
-        directions: those of this network, if they were chosen before.
-        guests: their sums, likewise. They only count beside those of hospitals.
+        weights: The merged weights, including the pooled BatchNorm statistics.
+        vectors: The files of the hospitals' vectors.
+        image_counts: Each hospital's number of training images in the classes whose counts are not suppressed.
+        statistics: Projected feature statistics by hospital.
+        projection: The projection of this backbone, if one was chosen earlier; shape (dimensions, features).
+        guests: Guests' noisy feature statistics. They are used only in addition to hospitals' statistics.
     """
     if not base.head:
-        note = "the network's last layer is not linear, or there are several"
-        nothing = np.empty((0, 0), dtype=np.float32)
-        return Solved({}, nothing, HeadReport(kind="merged", note=note), None, None)
-    merged = MergedNetwork.find(base, weights)
-    layer, report = merged.solve_from_site()
-    own, classes = merged.site, apart(base.classes)
-    if directions is None:
-        count = count_directions(images, len(classes) - len(classes) // classes.softmax_size)
-        heads = [head.weight for head in trained_heads(base, vectors)]
-        directions = choose_directions(layer.weight, heads, count, classes.softmax_size)
-        if own and len(directions):
-            directions = add_directions(directions, own.teaching.features, images)
+        report = HeadReport(kind="merged", note="the model has no single linear head")
+        return HeadRefit({}, np.empty((0, 0), dtype=np.float32), report, None, None)
+    merged = MergedModel.load(base, weights)
+    reference = merged.reference
+    classes = apart(base.classes)
+    head, report = merged.fit_provisional_head()
+    if projection is None:
+        dimensions = count_directions(image_counts, len(classes) - len(classes) // classes.softmax_size)
+        hospital_weights = [hospital_head.weight for hospital_head in hospital_heads(base, vectors)]
+        projection = choose_directions(head.weight, hospital_weights, dimensions, classes.softmax_size)
+        if reference and len(projection):
+            projection = add_directions(projection, reference.train.features, image_counts)
     frame = guests.frame
-    if own and frame is None and len(directions):
-        frame = Frame.find(*own.teaching.by_label(layer, directions))
-    site = own.held_out.answers(layer) if own else None
-    if visits:
-        better, told = merged.solve_from_visits(layer, report, directions, visits, guests)
-        better = own.teaching.level(better) if own and classes.is_case_level else better
-        after = own.held_out.answers(better) if own else None
-        loss = balanced_accuracy(site.confusion) - balanced_accuracy(after.confusion) if site and after else 0.0
-        if (
-            site and loss > 2 * spread(site.confusion, base.classes.softmax_size)[1]
-        ):  # chance and other cameras explain less
-            note = f"hospitals' sums are left out: they cost {loss:.0%} of balanced accuracy on the site's images"
+    if reference and frame is None and len(projection):
+        frame = Frame.find(*reference.train.labelled_features(head, projection))
+    results = reference.held_out.evaluate(head) if reference else None
+    if statistics:
+        final_head, final_report = merged.fit_final_head(head, report, projection, statistics, guests)
+        if reference and classes.is_case_level:
+            final_head = reference.train.calibrate_bias(final_head)
+        final_results = reference.held_out.evaluate(final_head) if reference else None
+        drop = _significant_drop(results, final_results, base.classes.softmax_size)
+        if drop:
+            note = (
+                f"the hospitals' feature statistics are excluded: they cost {drop:.0%} of balanced accuracy on the "
+                "reference set"
+            )
             report = report.model_copy(update={"note": note})
         else:
-            layer, report, site = better, told, after
-    every, features = (own.every.answers(layer), own.every.features) if own else (None, None)
-    return Solved(layer.tensors(base), directions, report, site, every, features, frame)
+            head = final_head
+            report = final_report
+            results = final_results
+    full_results = reference.full.evaluate(head) if reference else None
+    features = reference.full.features if reference else None
+    return HeadRefit(head.tensors(base), projection, report, results, full_results, features, frame)
+
+
+def _significant_drop(provisional: Counts | None, final: Counts | None, softmax_size: int) -> float:
+    """Return the final head's loss of balanced accuracy, or 0 if chance or different cameras can explain it."""
+    if not provisional or not final:
+        return 0.0
+    drop = balanced_accuracy(provisional.confusion) - balanced_accuracy(final.confusion)
+    _, half_width = spread(provisional.confusion, softmax_size)
+    return drop if drop > 2 * half_width else 0.0
 
 
 @dataclass(frozen=True, eq=False)
-class MergedNetwork:
-    """A merged network, before its last layer is solved.
+class MergedModel:
+    """A merged model before its head is refitted.
 
     Attributes:
-        layer: the last layer as merged.
-        site: the site's images, as the network sees them; None if there are none.
-        kept: as `solve_head` takes it.
-        recipe: the base model's.
+        head: The head as merged.
+        reference: The reference set, embedded by the merged backbone; None if the aggregator has none.
+        bias_retention: Fraction of the prior head's logits at the feature centroid that a refitted head keeps.
+        recipe: The base model's training recipe.
     """
 
-    layer: Layer
-    site: Site | None
-    kept: float
+    head: Layer
+    reference: Site | None
+    bias_retention: float
     recipe: Recipe
 
     @classmethod
-    def find(cls, base: BaseModel, weights: Path) -> MergedNetwork:
+    def load(cls, base: BaseModel, weights: Path) -> MergedModel:
         with base.open_tuned(weights) as file:
-            layer = Layer.read(file, base)
-        return cls(layer, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe)
+            head = Layer.read(file, base)
+        return cls(head, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe)
 
-    def solve_from_site(self) -> tuple[Layer, HeadReport]:
-        """The last layer from the site's images, or the merged one if they do not suffice.
+    def fit_provisional_head(self) -> tuple[Layer, HeadReport]:
+        """Fit a head on the reference set. Fall back to the merged head if the set is missing or has only one class.
 
-        That of a model of cases may stay as merged, too, if it does better on the site's cases.
+        A case-level model also keeps the merged head if that is more accurate on the reference cases.
         """
-        layer, site, classes = self.layer, self.site, self.layer.classes
-        report = HeadReport(kind="merged", note="the site has no labelled images of several classes")
-        if site is None:
-            return layer, report
-        for _ in range(PASSES if classes.is_case_level else 1):
-            if solvable(sums := site.teaching.sum(layer), apart(classes).softmax_size):
-                layer = self.layer.solved(sums, strength=FIRST_STRENGTH, kept=self.kept)
-                report = HeadReport(kind="site", images=len(site.teaching.labels))
+        head = self.head
+        classes = head.classes
+        report = HeadReport(kind="merged", note="the aggregator has no reference set with at least two classes")
+        if self.reference is None:
+            return head, report
+        train = self.reference.train
+        for _ in range(CASE_LEVEL_PASSES if classes.is_case_level else 1):
+            statistics = train.feature_statistics(head)
+            if solvable(statistics, apart(classes).softmax_size):
+                head = self.head.solved(statistics, strength=PROVISIONAL_RIDGE_PENALTY, kept=self.bias_retention)
+                report = HeadReport(kind="site", images=len(train.labels))
         if classes.is_case_level:
-            layer, before = site.teaching.level(layer), site.teaching.level(self.layer)
-            if site.teaching.reached(before) > site.teaching.reached(layer):
-                return before, HeadReport(kind="merged", note="it does better on the site's cases than a solved one")
-        return layer, report
+            head = train.calibrate_bias(head)
+            merged_head = train.calibrate_bias(self.head)
+            if train.balanced_accuracy(merged_head) > train.balanced_accuracy(head):
+                note = "the merged head is more accurate on the reference cases than a refitted one"
+                return merged_head, HeadReport(kind="merged", note=note)
+        return head, report
 
-    def solve_from_visits(
+    def fit_final_head(
         self,
-        first: Layer,
-        report: HeadReport,
-        directions: FloatArray,
-        visits: Mapping[str, FeatureSums],
+        provisional_head: Layer,
+        provisional_report: HeadReport,
+        projection: FloatArray,
+        statistics: Mapping[str, FeatureSums],
         guests: Guests,
     ) -> tuple[Layer, HeadReport]:
-        """The last layer from the sums of hospitals and the site, or the first one if those sums do not suffice.
+        """Fit a head on the pooled feature statistics of hospitals, guests and the reference set.
 
-        Hospitals whose sums contradict the site's images are left out.
+        Statistics that contradict the reference set are excluded. If too few remain, the provisional head is returned.
 
         Args:
-            first, report: as `solve_from_site` returns them.
+            projection: The projection in which the statistics were computed, shape (dimensions, features).
+            statistics: Projected feature statistics by hospital.
         """
-        site, classes, small = self.site, apart(first.classes), first.turned(directions.T)
-        contradicting, own, weighed = dict[str, str](), list[FeatureSums](), dict[str, FeatureSums]()
-        if site:
-            seen = site.every.by_label(first, directions)
-            contradicting = contradicting_site(
-                small.weight, *seen, visits, classes, sampling_error=self.recipe.refits_head
+        reference = self.reference
+        classes = apart(provisional_head.classes)
+        projected_head = provisional_head.turned(projection.T)
+        excluded: dict[str, str] = {}  # reason by hospital or guest
+        reference_statistics: list[FeatureSums] = []
+        if reference:
+            features, labels = reference.full.labelled_features(provisional_head, projection)
+            excluded = contradicting_site(
+                projected_head.weight, features, labels, statistics, classes, sampling_error=self.recipe.refits_head
             )
-            # Without the site's own sums accuracy on skin was 4 points lower.
-            own = [site.teaching.sum(first, directions)]
-        honest = {name: sums for name, sums in visits.items() if name not in contradicting}
-        enough = len(honest) >= FEWEST_VISITS
-        if site and enough and guests.frame:
-            weighed, noise = weigh_guests(guests, add_sums([*honest.values(), *own]), classes.softmax_size)
-            contradicting |= contradicting_site(small.weight, *seen, weighed, classes, noise)
-            weighed = {name: sums for name, sums in weighed.items() if name not in contradicting}
-        note = "; ".join(f"the sums of {name} are left out: {reason}" for name, reason in contradicting.items())
-        places = weigh_sums([*honest.values(), *weighed.values(), *own], classes.softmax_size) if enough else []
-        if not places or not solvable(pooled := add_sums(places), classes.softmax_size):
-            return first, report.model_copy(update={"note": note or "hospitals' sums are of one class only"})
-        strength = OF_CASES_STRENGTH if classes.is_case_level else self.recipe.head_ridge
-        layer = small.solved(pooled, strength=strength, kept=self.kept).turned(directions)
-        # The site's part is the last one, and has no name.
-        shares = [round(float(each.counts.sum() / pooled.counts.sum()), 3) for each in places]
-        found = HeadReport(
+            # Without the reference set's statistics, accuracy on skin lesions was 4 points lower.
+            reference_statistics = [reference.train.feature_statistics(provisional_head, projection)]
+        accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
+        has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD
+
+        guest_statistics: dict[str, FeatureSums] = {}
+        if reference and has_enough_hospitals and guests.frame:
+            noise_free = add_sums([*accepted.values(), *reference_statistics])
+            guest_statistics, noise_stds = weigh_guests(guests, noise_free, classes.softmax_size)
+            excluded |= contradicting_site(
+                projected_head.weight, features, labels, guest_statistics, classes, noise_stds
+            )
+            guest_statistics = {name: sums for name, sums in guest_statistics.items() if name not in excluded}
+
+        note = "; ".join(f"the feature statistics of {name} are excluded: {why}" for name, why in excluded.items())
+        contributions = [*accepted.values(), *guest_statistics.values(), *reference_statistics]
+        weighted = weigh_sums(contributions, classes.softmax_size) if has_enough_hospitals else []
+        pooled = add_sums(weighted) if weighted else None
+        if pooled is None or not solvable(pooled, classes.softmax_size):
+            note = note or "the hospitals' feature statistics cover only one class"
+            return provisional_head, provisional_report.model_copy(update={"note": note})
+
+        penalty = CASE_LEVEL_RIDGE_PENALTY if classes.is_case_level else self.recipe.head_ridge
+        head = projected_head.solved(pooled, strength=penalty, kept=self.bias_retention).turned(projection)
+        # In the order of `contributions`. The last share, that of the reference set, is not reported.
+        shares = [round(float(sums.counts.sum() / pooled.counts.sum()), 3) for sums in weighted]
+        report = HeadReport(
             kind="hospitals",
-            hospitals=dict(zip(honest, shares, strict=False)),
-            guests=dict(zip(weighed, shares[len(honest) :], strict=False)),
-            images=sum(count_images(sums.counts, classes.softmax_size) for sums in honest.values()),
+            hospitals=dict(zip(accepted, shares, strict=False)),
+            guests=dict(zip(guest_statistics, shares[len(accepted) :], strict=False)),
+            images=sum(count_images(sums.counts, classes.softmax_size) for sums in accepted.values()),
             note=note,
         )
-        return layer, found
+        return head, report
 
 
-def ask_merged(base: BaseModel, weights: Path) -> Counts:
-    """The answers of a merged network to the site's images, of which there must be some, with the first last layer."""
-    merged = MergedNetwork.find(base, weights)
-    assert merged.site  # noqa: S101
-    return merged.site.every.answers(merged.solve_from_site()[0])
+def evaluate_merged(base: BaseModel, weights: Path) -> Counts:
+    """Evaluate merged weights, with a provisional head, on the whole reference set, which must exist."""
+    merged = MergedModel.load(base, weights)
+    assert merged.reference  # noqa: S101
+    head, _ = merged.fit_provisional_head()
+    return merged.reference.full.evaluate(head)
 
 
-def ask_start(base: BaseModel) -> Counts:
-    """The answers of the network that training starts from to the site's images, of which there must be some."""
+def evaluate_start_model(base: BaseModel) -> Counts:
+    """Evaluate the model that training started from on the whole reference set, which must exist."""
     weights = base.start or base.path / WEIGHTS
-    site = Site.find(base, weights)
-    assert site  # noqa: S101
-    with base.open_tuned(weights) as start:
-        return site.every.answers(Layer.read(start, base))
+    reference = Site.find(base, weights)
+    assert reference  # noqa: S101
+    with base.open_tuned(weights) as file:
+        return reference.full.evaluate(Layer.read(file, base))
 
 
-def trained_heads(base: BaseModel, vectors: Sequence[Path]) -> list[Layer]:
-    """The base model's head with each hospital's change, also where a hospital began from a merged network."""
+def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[Layer]:
+    """Return the base model's head plus each vector's head delta, even for vectors retrained from a merged model."""
+    with base.open() as file:
+        base_head = Layer.read(file, base)
     heads = []
-    with base.open() as pretrained:
-        shared = Layer.read(pretrained, base)
     for path in vectors:
-        with open_vector(path, base) as difference:
-            change = Layer.read(difference, base)
-        heads.append(Layer(shared.weight + change.weight, shared.bias + change.bias, base.classes))
+        with open_vector(path, base) as file:
+            delta = Layer.read(file, base)
+        heads.append(Layer(base_head.weight + delta.weight, base_head.bias + delta.bias, base.classes))
     return heads

@@ -1,4 +1,4 @@
-"""The labelled images of the aggregation site, as a merged network sees them."""
+"""The reference set (the aggregator's labelled images), embedded by a merged backbone."""
 
 from __future__ import annotations
 
@@ -23,82 +23,91 @@ from datavector.utils.fs import atomic_write
 
 
 @dataclass(frozen=True, eq=False)
-class SiteImages:
-    """Labelled images of the site.
+class ReferenceSplit:
+    """The features and labels of some reference samples. A sample is an image, or a case of consecutive images.
 
     Attributes:
-        features: what the last layer takes for each, shape (images, features).
-        labels, sizes: as in `Reference`.
-        classes: the base model's.
+        features: The head's input for each image, shape (images, features).
+        labels: The labels of each sample.
+        case_sizes: The number of images in each case; empty if the samples are images.
+        classes: The base model's classes.
     """
 
     features: FloatArray
     labels: Labels
-    sizes: NDArray[np.int64]
+    case_sizes: NDArray[np.int64]
     classes: Classes
 
-    def part(self, chosen: NDArray[np.bool_]) -> SiteImages:
-        """Some of the images, or cases."""
-        if not len(self.sizes):
-            return SiteImages(self.features[chosen], self.labels[chosen], self.sizes, self.classes)
-        features = self.features[np.repeat(chosen, self.sizes)]
-        return SiteImages(features, self.labels[chosen], self.sizes[chosen], self.classes)
+    def subset(self, mask: NDArray[np.bool_]) -> ReferenceSplit:
+        """Return the samples that `mask` selects."""
+        if not len(self.case_sizes):
+            return ReferenceSplit(self.features[mask], self.labels[mask], self.case_sizes, self.classes)
+        features = self.features[np.repeat(mask, self.case_sizes)]
+        return ReferenceSplit(features, self.labels[mask], self.case_sizes[mask], self.classes)
 
-    def answers(self, layer: Layer) -> Counts:
-        """The counted answers of a last layer."""
-        return count_answers(self.labels, self._logits(layer))
+    def evaluate(self, head: Layer) -> Counts:
+        """Return the evaluation results of a head on these samples."""
+        return count_answers(self.labels, self._sample_logits(head))
 
-    def reached(self, layer: Layer) -> float:
-        """The balanced accuracy of a last layer."""
-        return balanced_accuracy(self.answers(layer).confusion)
+    def balanced_accuracy(self, head: Layer) -> float:
+        return balanced_accuracy(self.evaluate(head).confusion)
 
-    def level(self, layer: Layer) -> Layer:
-        """The layer as `datavector.head.linear.level` corrects it for cases."""
-        return layer.shifted(level(self._logits(layer), self.labels, self.classes.softmax_size))
+    def calibrate_bias(self, head: Layer) -> Layer:
+        """Shift a case-level head's biases, so that pooling over images favours no class."""
+        return head.shifted(level(self._sample_logits(head), self.labels, self.classes.softmax_size))
 
-    def by_label(self, layer: Layer, directions: FloatArray | None = None) -> tuple[FloatArray, NDArray[np.int64]]:
-        """The features for each known label, in some directions, and its class."""
-        features = self.features if directions is None else self.features @ directions.T
+    def labelled_features(
+        self, head: Layer, projection: FloatArray | None = None
+    ) -> tuple[FloatArray, NDArray[np.int64]]:
+        """Return one feature row and one class index per known label.
+
+        Args:
+            head: Its logits decide how the images of a case are pooled.
+            projection: Applied to the features, shape (dimensions, features).
+        """
+        features = self.features if projection is None else self.features @ projection.T
         labels = labels_apart(self.labels, self.classes)
-        return features_by_label(features, labels, self.sizes.tolist(), layer.logits(self.features), self.classes)
+        return features_by_label(features, labels, self.case_sizes.tolist(), head.logits(self.features), self.classes)
 
-    def sum(self, layer: Layer, directions: FloatArray | None = None) -> FeatureSums:
-        """The sums of the features for each class."""
-        return sum_values(*self.by_label(layer, directions), len(layer.bias))
+    def feature_statistics(self, head: Layer, projection: FloatArray | None = None) -> FeatureSums:
+        """Return the per-class sums and the second moment of `labelled_features`."""
+        features, labels = self.labelled_features(head, projection)
+        return sum_values(features, labels, len(head.bias))
 
-    def _logits(self, layer: Layer) -> FloatArray:
-        return join_logits(layer.logits(self.features), self.sizes.tolist(), several=self.classes.is_multilabel)
+    def _sample_logits(self, head: Layer) -> FloatArray:
+        return join_logits(head.logits(self.features), self.case_sizes.tolist(), several=self.classes.is_multilabel)
 
 
 class Site(NamedTuple):
-    """All images, those that teach, and those that only measure."""
+    """The whole reference set, and its training and held-out splits."""
 
-    every: SiteImages
-    teaching: SiteImages
-    held_out: SiteImages
+    full: ReferenceSplit
+    train: ReferenceSplit
+    held_out: ReferenceSplit
 
     @classmethod
     def find(cls, base: BaseModel, weights: Path) -> Site | None:
-        """The images, as the network with these weights sees them; None if the site has none."""
-        if (reference := load_reference(base)) is None:
+        """Embed the base model's reference images with these weights. Return None if it has no reference images."""
+        reference = load_reference(base)
+        if reference is None:
             return None
-        features = ask_graph(base, weights, _seen(base, reference))
-        every = SiteImages(features, reference.labels, reference.sizes, base.classes)
-        return cls(every, every.part(~reference.held_out), every.part(reference.held_out))
+        features = ask_graph(base, weights, _backbone_inputs(base, reference))
+        full = ReferenceSplit(features, reference.labels, reference.sizes, base.classes)
+        return cls(full, full.subset(~reference.held_out), full.subset(reference.held_out))
 
 
-def _seen(base: BaseModel, reference: Reference) -> Seen:
-    """The site's images after the layers that are never trained. The result is kept beside them for the next merge."""
-    file = base.path / SEEN
+def _backbone_inputs(base: BaseModel, reference: Reference) -> Seen:
+    """Return the input of the trainable layers: the images, or the frozen layers' output, which is cached on disk."""
     if not base.caches_tokens:
         return reference.images
+    cache_path = base.path / SEEN
     try:
-        found: Seen = np.load(file, allow_pickle=False)
-        if len(found) == len(reference.images):
-            return found
-    except (OSError, ValueError, EOFError):  # absent, or damaged
+        tokens: Seen = np.load(cache_path, allow_pickle=False)
+        if len(tokens) == len(reference.images):
+            return tokens
+    except (OSError, ValueError, EOFError):  # the cache is missing or damaged
         pass
-    found = embed(base, reference.images)
-    with atomic_write(file, mode=0o600) as output:
-        np.save(output, found)
-    return found
+    tokens = embed(base, reference.images)
+    with atomic_write(cache_path, mode=0o600) as output:
+        np.save(output, tokens)
+    return tokens

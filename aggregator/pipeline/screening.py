@@ -1,10 +1,11 @@
-"""Hospitals whose vectors or sums would spoil a model, found with the site's images."""
+"""Uses the reference set to detect vectors and feature statistics that would harm a model, such as swapped labels."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from itertools import permutations
 from types import MappingProxyType
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,131 +17,196 @@ from datavector.head.ridge import FeatureSums
 from datavector.labels import Classes
 from datavector.merge.vector_set import DoubleArray
 
-# Limits of `contradicting_site`; bench/README.md says how often it errs.
-LEAST_APART = 0.2
-LEAST_WAY, MOST_WAY = 0.45, 3.0
-# Images that the site must have of a class to judge by it, and to judge at full strictness. The last layer is solved
-# from the same images: if they are few, classes seem to lie further apart than they do.
-FEWEST_OF_CLASS, ENOUGH_OF_CLASS = 10, 40
-STANDARD_ERRORS = 2  # of a hospital's class means: what its sample of patients may explain
+# Limits of a hospital's class separation, in units of the reference set's. bench/README.md has the error rates.
+MIN_SEPARATION = 0.2
+MIN_SINGLE_CLASS_SEPARATION = 0.45  # if the hospital has only one class of the pair
+MAX_SEPARATION = 3.0
+# Reference images that a class needs to be checked at all, and to be checked at full strictness. The head is fitted on
+# the same images, so few images make classes look better separated than they are.
+MIN_CLASS_IMAGES = 10
+FULL_STRICTNESS_CLASS_IMAGES = 40
+# Tolerances, in standard deviations of a class mean: for the sampling of patients, and for a guest's DP noise.
+SAMPLING_TOLERANCE_STDS = 2
+NOISE_TOLERANCE_STDS = 3
 
 
-def find_harmful(
-    after: Counts | None,
-    new: Set[str],
-    without: Callable[[frozenset[str]], Counts],
+def find_harmful_vectors(
+    results: Counts | None,
+    new_vectors: Set[str],
+    evaluate_without: Callable[[frozenset[str]], Counts],
     classes: Sequence[str],
 ) -> dict[str, str]:
-    """The vectors that spoil a model, each with a sentence that says how.
+    """Return the vectors that make a model much worse on the reference set, as reason by vector name.
 
-    With them it does grossly worse on the site's images than without. Nobody is blamed by guessing: new vectors are
-    added to what was there one at a time, and those that spoil it are taken out again.
+    This is a greedy forward selection: the new vectors are added one at a time, and a vector that makes the model
+    significantly worse than the baseline without new vectors is flagged and removed again.
 
     Args:
-        after: the model's answers on the site's images; None without images, which tell nothing.
-        new: its vectors that nobody could fetch in any model yet.
-        without: the answers of the model without some of them.
+        results: The model's evaluation results on the reference set; None without a reference set.
+        new_vectors: Names of the model's vectors that have never been released.
+        evaluate_without: Evaluates the model merged without the named vectors.
     """
-    found = dict[str, str]()
-    if not new or not after or not is_worse(after, 1.0):  # no model could be that much better
-        return found
-    before = there = without(frozenset(new))
-    if not is_worse(after, _reached(before)):
-        return found
-    left_out = set(new)
-    for name in sorted(new):
-        tried = without(frozenset(left_out - {name}))
-        if is_worse(tried, _reached(before)):
-            found[name] = _difference(tried, there, classes)
+    if not new_vectors or not results:
+        return {}
+    if not is_significantly_worse(results, 1.0):  # not even a perfect baseline would be significantly better
+        return {}
+    accepted_results = evaluate_without(frozenset(new_vectors))
+    baseline = balanced_accuracy(accepted_results.confusion)
+    if not is_significantly_worse(results, baseline):
+        return {}
+    harmful = {}
+    excluded = set(new_vectors)
+    for name in sorted(new_vectors):
+        candidate_results = evaluate_without(frozenset(excluded - {name}))
+        if is_significantly_worse(candidate_results, baseline):
+            harmful[name] = _describe_harm(candidate_results, accepted_results, classes)
         else:
-            there = tried
-            left_out.remove(name)
-    return found
+            accepted_results = candidate_results
+            excluded.remove(name)
+    return harmful
 
 
-def is_worse(after: Counts, before: float) -> bool:
-    """True if a model is worse than another one by more than chance, or another camera, would explain.
-
-    Args:
-        before: the other one's balanced accuracy.
-    """
-    return before - _reached(after) > 2 * spread(after.confusion, after.rivals)[1]
+def is_significantly_worse(results: Counts, baseline: float) -> bool:
+    """Whether the balanced accuracy is further below `baseline` than chance or a different camera would explain."""
+    _, half_width = spread(results.confusion, results.rivals)
+    return baseline - balanced_accuracy(results.confusion) > 2 * half_width
 
 
-def _reached(answers: Counts) -> float:
-    return balanced_accuracy(answers.confusion)
-
-
-def _difference(after: Counts, before: Counts, classes: Sequence[str]) -> str:
-    """What a vector changes, and the mistake that it makes more often than any other, as a sentence."""
-    shares = [each.confusion / np.maximum(each.confusion.sum(axis=1, keepdims=True), 1) for each in (after, before)]
-    more = shares[0] - shares[1]
-    np.fill_diagonal(more, 0)
-    truth, taken = np.unravel_index(more.argmax(), more.shape)
+def _describe_harm(with_vector: Counts, without_vector: Counts, classes: Sequence[str]) -> str:
+    """Describe the confusion that a vector increases most, and its effect on the balanced accuracy."""
+    increase = _confusion_rates(with_vector) - _confusion_rates(without_vector)
+    np.fill_diagonal(increase, 0)
+    label, prediction = np.unravel_index(increase.argmax(), increase.shape)
     return (
-        f"with it the site's images of {classes[truth]} are taken for {classes[taken]}, and the model's balanced "
-        f"accuracy there is {_reached(after):.0%} instead of {_reached(before):.0%}"
+        f"with this vector, reference images of {classes[label]} are classified as {classes[prediction]}, and "
+        f"balanced accuracy on the reference set is {balanced_accuracy(with_vector.confusion):.0%} instead of "
+        f"{balanced_accuracy(without_vector.confusion):.0%}"
     )
+
+
+def _confusion_rates(results: Counts) -> DoubleArray:
+    """Return the confusion matrix with each row normalised to a sum of 1."""
+    rates: DoubleArray = results.confusion / np.maximum(results.confusion.sum(axis=1, keepdims=True), 1)
+    return rates
+
+
+class _Separation(NamedTuple):
+    """How far a hospital's mean of one class lies from another class, in units of that distance in the reference set.
+
+    Attributes:
+        value: The measured separation.
+        tolerance: The deviation that noise and sampling error can explain.
+        minimum: The lowest plausible separation.
+    """
+
+    value: float
+    tolerance: float
+    minimum: float
 
 
 def contradicting_site(
     weight: FloatArray,
     features: FloatArray,
     labels: NDArray[np.int64],
-    visits: Mapping[str, FeatureSums],
+    statistics: Mapping[str, FeatureSums],
     classes: Classes,
-    doubts: Mapping[str, DoubleArray] = MappingProxyType({}),
+    noise_stds: Mapping[str, DoubleArray] = MappingProxyType({}),
     *,
     sampling_error: bool = False,
 ) -> dict[str, str]:
-    """The hospitals whose sums contradict the site's images, as sums of swapped labels do, each with the reason.
+    """Return the hospitals whose feature statistics contradict the reference set, as reason by hospital.
 
-    Two classes that lie apart at the site must lie apart at a hospital, too. The way between the hospital's means of
-    both is measured in units of the site's. Another camera moves all means of a hospital alike, and so changes little.
-    If a hospital has only one of two classes, the place of its mean counts: 0 is the site's mean of the other class, 1
-    the site's mean of this one.
+    Two classes that are separated in the reference set must be separated at a hospital too; swapped labels violate
+    this. The difference between the hospital's two class means is measured in units of that difference in the reference
+    set. A different camera shifts all of a hospital's means alike, so it has little effect. If the hospital has only
+    one of the two classes, the reference set's mean of the other class takes the place of the missing mean.
 
     Args:
-        weight: of the site's last layer. The way between two classes is measured in the direction in which this layer
-            tells them apart.
-        features, labels: of the site: a row for each known label, and its class.
-        doubts: standard deviations of noise in the means of guests, by class. What noise explains is no contradiction.
-        sampling_error: nor is what the sampling error of a hospital's means explains; and its classes of fewer than
-            FEWEST_OF_CLASS images do not serve as the other class. Base models before datavector-base/7 are judged
-            without this, so that their releases stay the same.
+        weight: The provisional head's weight, shape (classes, dimensions). Two classes are compared along the
+            difference of their rows.
+        features: The reference set's features, one row per known label.
+        labels: The class index of each row.
+        statistics: Feature statistics by hospital.
+        noise_stds: By guest, the standard deviation of the DP noise in each class mean, which is tolerated.
+        sampling_error: Also tolerate the sampling error of a hospital's means, and treat the other class as missing if
+            the hospital has fewer than MIN_CLASS_IMAGES images of it. False for base models before datavector-base/7,
+            so that their releases stay the same.
     """
-    images = np.bincount(labels)
-    judged = np.flatnonzero(images >= FEWEST_OF_CLASS).tolist()
-    compared = [
-        pair for pair in permutations(judged, 2) if pair[0] // classes.softmax_size == pair[1] // classes.softmax_size
+    checked_classes = np.flatnonzero(np.bincount(labels) >= MIN_CLASS_IMAGES).tolist()
+    pairs = [
+        (label, other)
+        for label, other in permutations(checked_classes, 2)
+        if label // classes.softmax_size == other // classes.softmax_size  # they compete in the same softmax
     ]
-    found = {}
-    for name, sums in sorted(visits.items()):
-        ways, noise = [], doubts.get(name, np.zeros(len(classes)))
-        for own, other in compared:
-            direction = weight[own] - weight[other]
-            ours, theirs = (features[labels == each].mean(axis=0) @ direction for each in (own, other))
-            # What counts of cases without a class are slices that hardly differ from those of cases with it.
-            least_way = np.std(features @ direction) if classes.is_case_level else 0.0
-            if sums.counts[own] and ours > theirs + least_way:
-                both = sums.counts[other] >= FEWEST_OF_CLASS if sampling_error else sums.counts[other] > 0
-                begin = sums.sums[other] / sums.counts[other] @ direction if both else theirs
-                way = float((sums.sums[own] / sums.counts[own] @ direction - begin) / (ours - theirs))
-                doubt = 3 * float(
-                    np.hypot(noise[own], noise[other] * both) * np.linalg.norm(direction) / (ours - theirs)
-                )
-                if sampling_error:
-                    variance = np.mean([np.var(features[labels == label] @ direction) for label in (own, other)])
-                    variance *= 1 / sums.counts[own] + (1 / sums.counts[other] if both else 0)
-                    doubt += STANDARD_ERRORS * float(np.sqrt(variance) / (ours - theirs))
-                strictness = (min(images[own], images[other]) - FEWEST_OF_CLASS) / (ENOUGH_OF_CLASS - FEWEST_OF_CLASS)
-                least = LEAST_APART * min(strictness, 1) if both else LEAST_WAY
-                ways.append((way + doubt - least, way - doubt, classes[own], classes[other]))
-        if not ways:
+    reasons = {}
+    for name, sums in sorted(statistics.items()):
+        noise = noise_stds.get(name, np.zeros(len(classes)))
+        comparisons = []
+        for label, other in pairs:
+            separation = _measure_separation(
+                (label, other),
+                weight[label] - weight[other],
+                features,
+                labels,
+                sums,
+                noise,
+                is_case_level=classes.is_case_level,
+                sampling_error=sampling_error,
+            )
+            if separation is not None:
+                slack = separation.value + separation.tolerance - separation.minimum
+                lower_bound = separation.value - separation.tolerance
+                comparisons.append((slack, lower_bound, classes[label], classes[other]))
+        if not comparisons:
             continue
-        left, _, own_class, other_class = min(ways)
-        if left < 0:
-            found[name] = f"its images of {own_class} look like the site's of {other_class}"
-        elif max(way for _, way, _, _ in ways) > MOST_WAY:
-            found[name] = "its images look like none of the site's"
-    return found
+        min_slack, _, class_name, other_name = min(comparisons)
+        if min_slack < 0:
+            reasons[name] = f"its images of {class_name} look like the reference images of {other_name}"
+        elif max(lower_bound for _, lower_bound, _, _ in comparisons) > MAX_SEPARATION:
+            reasons[name] = "its images look like none of the reference images"
+    return reasons
+
+
+def _measure_separation(
+    pair: tuple[int, int],
+    axis: FloatArray,
+    features: FloatArray,
+    labels: NDArray[np.int64],
+    hospital: FeatureSums,
+    noise: DoubleArray,
+    *,
+    is_case_level: bool,
+    sampling_error: bool,
+) -> _Separation | None:
+    """Measure along `axis` how far a hospital separates the first class of `pair` from the second.
+
+    Returns None if the hospital lacks the first class, or if the reference set does not separate the two.
+    """
+    label, other = pair
+    class_features = features[labels == label]
+    other_features = features[labels == other]
+    reference_mean = class_features.mean(axis=0) @ axis
+    reference_other_mean = other_features.mean(axis=0) @ axis
+    # Pooled features of negative and positive cases can be close, so require a gap of one standard deviation.
+    min_gap = np.std(features @ axis) if is_case_level else 0.0
+    if not (hospital.counts[label] and reference_mean > reference_other_mean + min_gap):
+        return None
+    reference_gap = reference_mean - reference_other_mean
+
+    has_other = hospital.counts[other] >= MIN_CLASS_IMAGES if sampling_error else hospital.counts[other] > 0
+    mean = hospital.sums[label] / hospital.counts[label] @ axis
+    other_mean = hospital.sums[other] / hospital.counts[other] @ axis if has_other else reference_other_mean
+    value = float((mean - other_mean) / reference_gap)
+
+    noise_std = np.hypot(noise[label], noise[other] if has_other else 0.0)
+    tolerance = NOISE_TOLERANCE_STDS * float(noise_std * np.linalg.norm(axis) / reference_gap)
+    if sampling_error:
+        variance = np.mean([np.var(class_features @ axis), np.var(other_features @ axis)])
+        variance *= 1 / hospital.counts[label] + (1 / hospital.counts[other] if has_other else 0)
+        tolerance += SAMPLING_TOLERANCE_STDS * float(np.sqrt(variance) / reference_gap)
+
+    if not has_other:
+        return _Separation(value, tolerance, MIN_SINGLE_CLASS_SEPARATION)
+    reference_images = min(len(class_features), len(other_features))
+    strictness = (reference_images - MIN_CLASS_IMAGES) / (FULL_STRICTNESS_CLASS_IMAGES - MIN_CLASS_IMAGES)
+    return _Separation(value, tolerance, MIN_SEPARATION * min(strictness, 1))

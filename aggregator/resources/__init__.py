@@ -1,4 +1,4 @@
-"""The objects that the aggregator reconciles: a module for each kind, and the definitions that are made of them.
+"""The resources that the aggregator reconciles, one module per kind. The CRDs are generated from these classes.
 
-No decisions, no files, no Kubernetes.
+This package only defines data: it makes no decisions, and accesses neither files nor Kubernetes.
 """

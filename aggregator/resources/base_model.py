@@ -1,4 +1,4 @@
-"""BaseModel: a pretrained classifier that hospitals start from."""
+"""The BaseModel resource: a pretrained classifier that hospitals fine-tune."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from aggregator.resources.common import Condition, Digest, Part, Resource
 
 
 class BaseModelSpec(Part):
-    architecture: str = Field(description="Name of the network, such as efficientnet_lite0.", min_length=1)
-    classes: tuple[str, ...] = Field(description="Label of each output, in order.", min_length=2)
+    architecture: str = Field(description="Name of the backbone, such as efficientnet_lite0.", min_length=1)
+    classes: tuple[str, ...] = Field(description="Class label of each output, in order.", min_length=2)
     input_size: int = Field(description="Height and width of the input in pixels.", ge=1)
     artifact_digest: Digest = Field(description="Digest of the base model in the store.")
 
 
 class BaseModelStatus(Part):
-    conditions: tuple[Condition, ...] = Field(default=(), description="Available: whether the store has it.")
+    conditions: tuple[Condition, ...] = Field(
+        default=(), description="Available: whether the base model's files are in the store."
+    )
 
 
 class BaseModelResource(Resource):
-    """A pretrained classifier that hospitals start from; its files are in the aggregator's store."""
+    """A pretrained classifier that hospitals fine-tune. Its files are in the aggregator's store."""
 
     kind_name: ClassVar[str] = "BaseModel"
     plural: ClassVar[str] = "basemodels"

@@ -1,7 +1,7 @@
-"""The objects that the aggregator reconciles: group datavector.dev/v1alpha1.
+"""Base classes and status conditions of the resources in the API group datavector.dev/v1alpha1.
 
-The objects are the same in the embedded mode (rows of SQLite) and in Kubernetes (custom resources, whose definitions
-`make crds` makes of these classes). Field names are camelCase outside and snake_case here.
+The same classes describe SQLite rows in the embedded mode and custom resources in Kubernetes; `make crds` generates the
+CRDs from them. Field names are snake_case in Python and camelCase in JSON. They are a released API: do not rename them.
 """
 
 from __future__ import annotations
@@ -15,17 +15,19 @@ from pydantic import BaseModel as Schema
 from pydantic import ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
-GROUP, API_VERSION = "datavector.dev", "v1alpha1"
+GROUP = "datavector.dev"
+API_VERSION = "v1alpha1"
 LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
 
-# Names of objects, as Kubernetes limits them. A hospital's or policy's is shorter: longer names and labels contain it.
+# A resource name, within Kubernetes' limit of 253 characters.
 ObjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$")]
+# A hospital or policy name. It is limited to 63 characters because it becomes part of labels and of other names.
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$")]
 Digest = Annotated[str, StringConstraints(pattern=r"^sha256:[0-9a-f]{64}$")]
 
 
 class Part(Schema):
-    """A piece of a resource: camelCase outside, unknown fields are errors, values do not change."""
+    """An immutable pydantic model with camelCase JSON keys that rejects unknown fields."""
 
     model_config = ConfigDict(
         alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True, allow_inf_nan=False
@@ -33,7 +35,7 @@ class Part(Schema):
 
 
 class Metadata(Part):
-    """An object's metadata. `uid`, `resource_version` and `generation` come from Kubernetes."""
+    """Resource metadata. Kubernetes sets `uid`, `resource_version` and `generation`."""
 
     name: ObjectName
     creation_timestamp: datetime | None = None
@@ -43,7 +45,7 @@ class Metadata(Part):
 
 
 class Resource(Part):
-    """The fields that every object has. Its `kind` is the class's `kind_name`."""
+    """Base class of all resources. The class attribute `kind_name` is the Kubernetes `kind`."""
 
     kind_name: ClassVar[str]
     plural: ClassVar[str]
@@ -57,56 +59,64 @@ class Resource(Part):
     def name(self) -> str:
         return self.metadata.name
 
-    def condition(self, kind: str) -> Condition:
-        """The condition of this type. One that the object does not have says nothing."""
-        return next((each for each in self.status.conditions if each.type == kind), ABSENT)
+    def condition(self, condition_type: str) -> Condition:
+        """Return the condition of this type, or `ABSENT_CONDITION`, whose reason and message are empty."""
+        matches = (condition for condition in self.status.conditions if condition.type == condition_type)
+        return next(matches, ABSENT_CONDITION)
 
-    def with_status(self, said: Said = MappingProxyType({}), now: datetime = LONG_AGO, **changes: Any) -> Self:
-        """This object with another status; itself, if the status has all that already.
+    def with_status(self, updates: Said = MappingProxyType({}), now: datetime = LONG_AGO, **changes: Any) -> Self:
+        """Return a copy with an updated status, or this very object if nothing changes.
 
         Args:
-            said: conditions to replace, add or remove. Each keeps the time at which its status last changed.
-            changes: other fields of the status.
+            updates: Conditions to add, replace or remove.
+            now: The new `last_transition_time` of conditions whose status changes.
+            changes: New values of other status fields.
         """
-        found = {condition.type: condition for condition in self.status.conditions}
-        for kind, new in said.items():
-            if new is None:
-                found.pop(kind, None)
+        conditions = {condition.type: condition for condition in self.status.conditions}
+        for condition_type, update in updates.items():
+            if update is None:
+                conditions.pop(condition_type, None)
                 continue
-            before, (status, reason, message) = self.condition(kind), new
-            since = before.last_transition_time if kind in found and before.status == status else now
-            found[kind] = Condition(
-                type=kind, status=status, reason=reason, message=message,
-                observed_generation=self.metadata.generation, last_transition_time=since,
-            )  # fmt: skip
-        status = self.status.model_copy(update={**changes, "conditions": tuple(found.values())})
+            condition_status, reason, message = update
+            previous = self.condition(condition_type)
+            is_unchanged = condition_type in conditions and previous.status == condition_status
+            conditions[condition_type] = Condition(
+                type=condition_type,
+                status=condition_status,
+                reason=reason,
+                message=message,
+                observed_generation=self.metadata.generation,
+                last_transition_time=previous.last_transition_time if is_unchanged else now,
+            )
+        status = self.status.model_copy(update={**changes, "conditions": tuple(conditions.values())})
         return self if status == self.status else self.model_copy(update={"status": status})
 
     def dump(self) -> dict[str, Any]:
-        """The object as JSON data, with `kind`."""
+        """Serialise to JSON data, including `kind`."""
         return {"kind": self.kind_name, **self.model_dump(mode="json", by_alias=True, exclude_none=True)}
 
     @classmethod
     def parse(cls, content: dict[str, Any], *, unknown: Literal["forbid", "ignore"] = "forbid") -> Self:
-        """The object of JSON data, with or without `kind`; only camelCase names are fields.
+        """Parse JSON data with camelCase keys. The key `kind` is optional.
 
         Args:
-            unknown: "forbid" makes fields that this program does not know an error, "ignore" drops them.
+            unknown: Whether unknown fields are an error ("forbid") or are dropped ("ignore").
+
         Raises:
-            pydantic.ValidationError: a forbidden field, or a wrong value.
+            pydantic.ValidationError: A field is forbidden or has an invalid value.
         """
         fields = {key: value for key, value in content.items() if key != "kind"}
         return cls.model_validate(fields, extra=unknown, by_alias=True, by_name=False)
 
 
-def field_paths(part: type[Schema], begin: str = "") -> Iterator[str]:
-    """The dotted names of all fields, as they are outside: `spec`, `spec.trigger`, `spec.trigger.minHospitals`."""
-    for name, field in part.model_fields.items():
-        path = f"{begin}{field.alias or name}"
+def field_paths(model: type[Schema], prefix: str = "") -> Iterator[str]:
+    """Yield the dotted JSON path of every field: `spec`, `spec.trigger`, `spec.trigger.minHospitals`, and so on."""
+    for name, field in model.model_fields.items():
+        path = f"{prefix}{field.alias or name}"
         yield path
-        for inner in (field.annotation, *get_args(field.annotation)):  # of tuple[Toleration, ...], too
-            if isinstance(inner, type) and issubclass(inner, Schema):
-                yield from field_paths(inner, f"{path}.")
+        for nested in (field.annotation, *get_args(field.annotation)):  # get_args unwraps tuple[Toleration, ...]
+            if isinstance(nested, type) and issubclass(nested, Schema):
+                yield from field_paths(nested, f"{path}.")
 
 
 ConditionStatus = Literal["True", "False", "Unknown"]
@@ -115,37 +125,40 @@ ConditionStatus = Literal["True", "False", "Unknown"]
 class Condition(Part):
     """A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/, "Conditions")."""
 
-    type: str = Field(description="What the condition is about, such as Ready.")
-    status: ConditionStatus = Field(description="Whether it holds.")
-    reason: str = Field(description="Why, as one word for programs.")
-    message: str = Field(default="", description="Why, as a sentence for people, with what to do next.")
-    observed_generation: int | None = Field(default=None, description="The metadata.generation that this was said of.")
+    type: str = Field(description="Type of the condition, such as Ready.")
+    status: ConditionStatus = Field(description="Whether the condition holds.")
+    reason: str = Field(description="Machine-readable reason, in CamelCase.")
+    message: str = Field(default="", description="Human-readable explanation, including what to do next.")
+    observed_generation: int | None = Field(
+        default=None, description="The metadata.generation that the condition is based on."
+    )
     last_transition_time: datetime = Field(description="When the status last changed.")
 
 
-ABSENT = Condition(type="", status="Unknown", reason="", last_transition_time=LONG_AGO)
+ABSENT_CONDITION = Condition(type="", status="Unknown", reason="", last_transition_time=LONG_AGO)
 
-Said = Mapping[str, tuple[ConditionStatus, str, str] | None]  # by type: status, reason, message; None for no condition
+Said = Mapping[str, tuple[ConditionStatus, str, str] | None]
+"""(status, reason, message) by condition type. None removes the condition."""
 
 
-def ready(reason: str, message: str = "") -> Said:
-    """The conditions of an object that is as its spec says."""
+def ready_conditions(reason: str, message: str = "") -> Said:
+    """Return the conditions of a resource that matches its spec."""
     return {"Ready": ("True", reason, message), "Stalled": None}
 
 
-def not_ready(reason: str, message: str = "", *, stalled: bool = False) -> Said:
-    """The conditions of an object that is not, or not yet, as its spec says.
+def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = False) -> Said:
+    """Return the conditions of a resource that does not match its spec.
 
     Args:
-        stalled: waiting does not help. The object has ended, or a person must change something. Helm and Flux stop
-            waiting, and report a failure.
+        stalled: Whether waiting is pointless, because the resource is in a terminal state or needs manual action. Helm
+            and Flux then stop waiting and report a failure.
     """
     return {"Ready": ("False", reason, message), "Stalled": ("True", reason, message) if stalled else None}
 
 
 class Artifact(Part):
     digest: Digest = Field(description="SHA-256 of the content, as sha256:<hex>.")
-    size: int = Field(gt=0, description="Bytes.")
+    size: int = Field(gt=0, description="Size in bytes.")
 
 
 def utc_now() -> datetime:

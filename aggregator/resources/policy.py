@@ -1,4 +1,4 @@
-"""MergePolicy: when and how the vectors of a base model are merged."""
+"""The MergePolicy resource: when and how the data vectors of a base model are merged."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ Seconds = Annotated[float, Field(ge=0, le=10 * 365 * 86400)]
 
 
 class PolicyMetadata(Metadata):
-    name: PolicyName  # a version's name is this one, a hyphen and ten digits, and has to fit a label
+    name: PolicyName  # Version names append a hyphen and 10 hex digits, and must fit into a label (63 characters).
 
 
 Parameters = dict[str, float]
 
-# A field that policies had at commit 609bb02. It is kept, so that they stay valid, and `MergePolicy.ignored` names it.
-IGNORED = "Ignored: policies had it before."
-Ignored = Annotated[dict[str, Any] | None, Field(description=IGNORED)]
+# Fields that policies had at commit 609bb02. They are still accepted so that old policies stay valid, and the policy's
+# status lists those that are set.
+IGNORED_DESCRIPTION = "Deprecated and ignored."
+IgnoredField = Annotated[dict[str, Any] | None, Field(description=IGNORED_DESCRIPTION)]
 AUTO = "auto"
 NO_PURPOSE = (
-    "its reports cannot say what the model is for: state it in spec.about.purpose, such as "
+    "its reports cannot say what the model is for: state the intended use in spec.about.purpose, such as "
     '"helps dermatologists to find melanomas among photographs of moles"'
 )
 
@@ -34,43 +35,42 @@ NO_PURPOSE = (
 class MethodChoice(Part):
     name: str = Field(
         default=AUTO,
-        description="Merge method; `datavector merge --methods` lists them. auto is the one that the base model says.",
+        description="Merge method; `datavector merge --methods` lists them. auto selects the base model's default.",
     )
-    parameters: Parameters = Field(default={}, description="The method's numbers by name, such as scale.")
-    candidates: tuple[dict[str, Any], ...] | None = Field(default=None, description=IGNORED)
+    parameters: Parameters = Field(default={}, description="Numeric parameters of the method, such as scale.")
+    candidates: tuple[dict[str, Any], ...] | None = Field(default=None, description=IGNORED_DESCRIPTION)
 
-    def resolved(self, usual: str) -> dict[str, Any]:
-        """Name and parameters of the method that is carried out; `usual` is the one that the base model says."""
+    def resolve(self, default_method: str) -> dict[str, Any]:
+        """Return the method's name and parameters, with `auto` replaced by the base model's `default_method`."""
         if self.name == AUTO:
-            return {"name": usual, "parameters": {}}
+            return {"name": default_method, "parameters": {}}
         return {"name": self.name, "parameters": self.parameters}
 
     def check(self) -> None:
-        """Raises ConfigError if the method or one of its parameters is unknown."""
+        """Raise ConfigError if the method or one of its parameters is unknown."""
         if self.name != AUTO:
             choose(self.name, self.parameters)
 
 
 class Trigger(Part):
-    min_hospitals: int = Field(default=2, ge=1, description="Fewer hospitals than this make no version.")
+    min_hospitals: int = Field(default=2, ge=1, description="Minimum number of hospitals in a version.")
     together: int | None = Field(
         default=None,
         ge=1,
-        description="New vectors enter a version only with those of so many hospitals, and leave with them, so that "
-        "nobody can compute a single hospital's from several versions; at most minHospitals. 2 if absent, 1 where "
-        "minHospitals is 1. 1: each hospital at once, for sites that trust all readers.",
+        description="Minimum cohort size. Vectors enter and leave versions only in groups from this many hospitals, so "
+        "that no single hospital's vector can be computed by comparing versions. At most minHospitals. Defaults to 2, "
+        "or to 1 if minHospitals is 1. Set it to 1 only if you trust everyone who gets the model.",
     )
     quiet_period_seconds: Seconds = Field(
-        default=60, description="A version is made when nothing arrived for this long."
+        default=60, description="A version is built once no upload has arrived for this long."
     )
     max_wait_seconds: Seconds = Field(
         default=3600,
-        description="A version is made no later than this after there were enough hospitals; at least "
-        "quietPeriodSeconds.",
+        description="Maximum delay of a version after enough hospitals have uploaded. At least quietPeriodSeconds.",
     )
 
     @model_validator(mode="after")
-    def _ordered(self) -> Self:
+    def _check_bounds(self) -> Self:
         if self.max_wait_seconds < self.quiet_period_seconds:
             raise ValueError("maxWaitSeconds is shorter than quietPeriodSeconds")
         if self.together and self.together > self.min_hospitals:
@@ -79,7 +79,7 @@ class Trigger(Part):
 
     @property
     def fewest_together(self) -> int:
-        """The number of hospitals whose vectors enter a version together, at least."""
+        """The minimum cohort size: `together`, or its default."""
         return self.together or min(2, self.min_hospitals)
 
 
@@ -88,46 +88,48 @@ class GenerationSettings(Part):
         default=1,
         ge=0,
         le=100,
-        description="How often hospitals that come by may train on from a merged network. 0: only from the base model. "
-        "It counts with DINOv2 base models.",
+        description="Maximum number of generations, that is, of asynchronous rounds in which hospitals retrain from a "
+        "merged model. 0: hospitals train from the base model only. Applies to DINOv2 base models.",
     )
     min_hospitals: int | None = Field(
         default=None,
         ge=1,
-        description="Hospitals that must have taught a network before others train on from it; trigger.minHospitals if "
-        "absent.",
+        description="Minimum number of hospitals in a merged model's latest generation before hospitals retrain from "
+        "it. Defaults to trigger.minHospitals.",
     )
 
 
-class Demand(Part):
+class GateCriterion(Part):
     label: str = Field(min_length=1, description="Class of the base model, such as melanoma.")
     measure: Literal["sensitivity", "specificity", "auroc"] = Field(
-        description="The first two are those at the screening threshold of the version that is served."
+        description="Metric. Sensitivity and specificity are measured at the served version's screening threshold."
     )
-    least: float | None = Field(default=None, ge=0, le=1, description="The least that a version must reach.")
+    least: float | None = Field(default=None, ge=0, le=1, description="Minimum value of the metric.")
     most_below: float | None = Field(
         default=None,
         ge=0,
         le=1,
-        description="How far it may be below the served version, at hospitals that tried both.",
+        description="Maximum drop of the metric below the served version's, at the hospitals that evaluated both.",
     )
 
 
 class ReleaseGate(Part):
-    demands: tuple[Demand, ...] = Field(
+    demands: tuple[GateCriterion, ...] = Field(
         default=(),
         max_length=32,
-        description="Figures that a version must reach; without any, a person must approve it.",
+        description="Criteria that a version must meet. If empty, every version needs manual approval.",
     )
-    min_hospitals: int = Field(default=2, ge=1, description="Hospitals that must have tried it before it is judged.")
+    min_hospitals: int = Field(
+        default=2, ge=1, description="Hospitals that must have evaluated a version before the criteria are checked."
+    )
     approved: Name | None = Field(
-        default=None, description="ModelVersion that a person has approved. It is served, whatever its figures are."
+        default=None, description="Manually approved ModelVersion. It is served regardless of the criteria."
     )
-    approved_by: str = Field(default="", max_length=200, description="Who has approved it.")
+    approved_by: str = Field(default="", max_length=200, description="Name of the approver.")
 
 
 def _number_as_text(value: object) -> object:
-    """Accept `cpu: 2` for `cpu: "2"`, as a Pod does."""
+    """Accept `cpu: 2` for `cpu: "2"`, as a Pod spec does."""
     return str(value) if type(value) in (int, float) else value
 
 
@@ -136,38 +138,36 @@ Quantities = Annotated[dict[str, Quantity], Field(max_length=16)]
 
 
 class Resources(Part):
-    requests: Quantities = Field(default={}, description="What is kept free for the container, such as cpu: 500m.")
-    limits: Quantities = Field(default={}, description="The most that the container may use, such as memory: 4Gi.")
+    requests: Quantities = Field(default={}, description="Resource requests of the container, such as cpu: 500m.")
+    limits: Quantities = Field(default={}, description="Resource limits of the container, such as memory: 4Gi.")
 
 
 class Toleration(Part):
-    key: str | None = Field(default=None, description="Taint that is tolerated; every taint where absent.")
+    key: str | None = Field(default=None, description="Taint key to tolerate. If absent, all taints match.")
     operator: Literal["Equal", "Exists"] = Field("Equal", description="How the taint's value is compared.")
-    value: str | None = Field(default=None, description="The taint's value, for Equal.")
+    value: str | None = Field(default=None, description="Taint value to match, for the operator Equal.")
     effect: Literal["NoSchedule", "PreferNoSchedule", "NoExecute"] | None = Field(
-        default=None, description="Effect that is tolerated; every effect where absent."
+        default=None, description="Taint effect to tolerate. If absent, all effects match."
     )
-    toleration_seconds: int | None = Field(default=None, ge=0, description="For how long NoExecute is tolerated.")
+    toleration_seconds: int | None = Field(default=None, ge=0, description="How long a NoExecute taint is tolerated.")
 
 
 class JobSettings(Part):
     image: str | None = Field(
-        default=None, min_length=1, description="Image of merge Jobs; the operator's default if absent."
+        default=None, min_length=1, description="Container image of merge Jobs. Defaults to the operator's setting."
     )
     image_pull_secrets: tuple[Name, ...] = Field(default=(), description="Names of Secrets for a private registry.")
     resources: Resources | None = Field(
         default=None,
-        description="Resources of a Job's container. Each value has its own default. Requests: cpu 500m, "
+        description="Resources of the Job's container. Each value has its own default. Requests: cpu 500m, "
         "ephemeral-storage 256Mi, and memory of 7 times the base model's weights, at least 1Gi. The memory limit is "
         "twice the request, at least 4Gi.",
     )
-    node_selector: dict[str, str] = Field(default={}, description="Labels that a Job's node must have.")
-    tolerations: tuple[Toleration, ...] = Field(
-        default=(), max_length=32, description="Taints that a Job's Pod tolerates."
-    )
-    priority_class_name: str | None = Field(default=None, description="PriorityClass of a Job's Pod.")
-    parallelism: int | None = Field(default=None, description=IGNORED)
-    backoff_limit: int = Field(default=3, ge=0, le=20, description="Failed Pods of a Job after which it has failed.")
+    node_selector: dict[str, str] = Field(default={}, description="Node selector of the Job's Pod.")
+    tolerations: tuple[Toleration, ...] = Field(default=(), max_length=32, description="Tolerations of the Job's Pod.")
+    priority_class_name: str | None = Field(default=None, description="PriorityClass of the Job's Pod.")
+    parallelism: int | None = Field(default=None, description=IGNORED_DESCRIPTION)
+    backoff_limit: int = Field(default=3, ge=0, le=20, description="Number of retries before the Job is marked failed.")
     ttl_seconds_after_finished: int = Field(
         default=86400, ge=60, le=10 * 365 * 86400, description="How long a finished Job and its logs are kept."
     )
@@ -175,30 +175,33 @@ class JobSettings(Part):
 
 class PolicySpec(Part):
     base_model_ref: str = Field(min_length=1, description="Name or sha256: digest of a base model in the store.")
-    method: MethodChoice = Field(default=MethodChoice(), description="How vectors become one.")
-    trigger: Trigger = Field(default=Trigger(), description="When arrivals become a version.")
+    method: MethodChoice = Field(default=MethodChoice(), description="How the vectors are merged.")
+    trigger: Trigger = Field(default=Trigger(), description="When uploads are merged into a new version.")
     generations: GenerationSettings = Field(
-        default=GenerationSettings(), description="How hospitals that come by train on."
+        default=GenerationSettings(), description="Whether and when hospitals retrain from a merged model."
     )
     gate: ReleaseGate | None = Field(
         default=None,
-        description="What a Ready version must pass before clients get it. If absent, it only needs thresholds, where "
-        "the served one has some.",
+        description="Release gate that a Ready version must pass before it is served. Even without a gate, a version "
+        "is held back while it lacks decision thresholds or a final head, if the served version has them.",
     )
-    about: About = Field(default=About(), description="What only people know of the model; printed in its reports.")
-    job: JobSettings = Field(default=JobSettings(), description="How Jobs run; of no meaning without Kubernetes.")
-    history_limit: int = Field(default=5, ge=1, description="Ready versions that are kept.")
+    about: About = Field(default=About(), description="Model card fields, such as the intended use; shown in reports.")
+    job: JobSettings = Field(default=JobSettings(), description="Settings of merge Jobs. Ignored outside Kubernetes.")
+    history_limit: int = Field(default=5, ge=1, description="Number of Ready versions to keep.")
     retention_days: float = Field(
-        default=30, ge=0, le=3650, description="How long the objects of ended versions and erased vectors are kept."
+        default=30,
+        ge=0,
+        le=3650,
+        description="How long the resources of erased vectors and of Superseded, Failed or Revoked versions are kept.",
     )
-    suspend: bool = Field(default=False, description="true: no new version is started.")
-    calibration: Ignored = None
-    evaluation: Ignored = None
-    head: Ignored = None
-    export: Ignored = None
+    suspend: bool = Field(default=False, description="If true, no new version is started.")
+    calibration: IgnoredField = None
+    evaluation: IgnoredField = None
+    head: IgnoredField = None
+    export: IgnoredField = None
 
     def check(self) -> None:
-        """Raises ConfigError if the method is unknown, or cannot do what the rest of the policy asks."""
+        """Raise ConfigError if the merge method is unknown, or is incompatible with the rest of the policy."""
         self.method.check()
         if self.method.name == "krum" and (self.trigger.together or 1) > 1:
             raise ConfigError(
@@ -209,29 +212,30 @@ class PolicySpec(Part):
 
 class PolicyStatus(Part):
     observed_generation: int | None = Field(
-        default=None, description="The metadata.generation that this status is about."
+        default=None, description="The metadata.generation that this status is based on."
     )
-    latest_version: str | None = Field(default=None, description="The version that became Ready last.")
-    served_version: str | None = Field(default=None, description="The version that clients get.")
-    waiting_for: str = Field(default="", description="What the policy waits for, as a sentence.")
+    latest_version: str | None = Field(default=None, description="The version that became Ready most recently.")
+    served_version: str | None = Field(default=None, description="The version that is served to clients.")
+    waiting_for: str = Field(default="", description="Human-readable summary of what the policy is waiting for.")
     alone: tuple[Name, ...] = Field(
-        default=(), description="Hospitals whose new vector waits for those of others, to enter a version with them."
+        default=(), description="Hospitals whose new vector is waiting for a cohort; see spec.trigger.together."
     )
     parted: tuple[Name, ...] = Field(
-        default=(), description="Hospitals that are asked for a new vector, as the old one would give others away."
+        default=(),
+        description="Hospitals that are asked to retrain, because releasing their old vectors would reveal the vector "
+        "of a hospital that left their cohort.",
     )
     conditions: tuple[Condition, ...] = Field(
         default=(),
-        description="Ready: whether the policy is carried out. Stalled: it must be changed first. ModelAvailable: "
-        "whether clients get a version. Company: whether versions give no single hospital away. StoreHasRoom: "
-        "whether the store takes another vector. Described: whether it says what the model is for. Guarded: whether "
-        "the deny list is understood. ConsentConfirmed: whether every hospital has confirmed its consent since a "
-        "restore.",
+        description="Ready: the policy is being reconciled. Stalled: its spec must be corrected. ModelAvailable: a "
+        "version is served. Company: cohorts prevent versions from revealing a single hospital's vector. StoreHasRoom: "
+        "the store has room for another vector. Described: the intended use is stated. Guarded: the deny list is "
+        "valid. ConsentConfirmed: every hospital has confirmed its consent since the last restore.",
     )
 
 
 class MergePolicy(Resource):
-    """When and how the vectors of a base model are merged."""
+    """When and how the data vectors of a base model are merged."""
 
     kind_name: ClassVar[str] = "MergePolicy"
     plural: ClassVar[str] = "mergepolicies"
@@ -241,20 +245,26 @@ class MergePolicy(Resource):
 
     @property
     def described(self) -> bool:
-        """True if it says what the model is for."""
+        """Whether the policy states the model's intended use."""
         return "purpose" in self.spec.about.stated()
 
     @property
-    def approved(self) -> str | None:
-        """The version that clients get whatever its figures are, since a person has approved it."""
+    def approved_version(self) -> str | None:
+        """The name of the manually approved version, which is served regardless of the gate's criteria."""
         return self.spec.gate.approved if self.spec.gate else None
 
     @property
     def ignored(self) -> str:
-        """The fields of this policy that nothing reads any more, as a sentence; empty if it has none."""
+        """A notice that lists the fields which are set but have no effect; empty if there are none."""
         spec = self.spec
-        fields = {name: getattr(spec, name) for name in ("calibration", "evaluation", "head", "export")}
-        fields["method.parameters"] = spec.method.parameters if spec.method.name == AUTO else None
-        fields |= {"method.candidates": spec.method.candidates, "job.parallelism": spec.job.parallelism}
-        given = [f"spec.{name}" for name, value in fields.items() if value]
-        return f"ignored, and can be removed: {', '.join(given)}" if given else ""
+        values = {
+            "calibration": spec.calibration,
+            "evaluation": spec.evaluation,
+            "head": spec.head,
+            "export": spec.export,
+            "method.parameters": spec.method.parameters if spec.method.name == AUTO else None,
+            "method.candidates": spec.method.candidates,
+            "job.parallelism": spec.job.parallelism,
+        }
+        paths = [f"spec.{name}" for name, value in values.items() if value]
+        return f"ignored, and can be removed: {', '.join(paths)}" if paths else ""

@@ -1,4 +1,4 @@
-"""DataVector: what one hospital's fine-tuning changed, and whether it may be used."""
+"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from pydantic import Field
 
 from aggregator.resources.common import LONG_AGO, Artifact, Condition, Digest, Name, ObjectName, Part, Resource
 
-MOST_IMAGES = 10**9  # that a hospital may say it used
-MOST_CLASSES = 10_000
+MOST_IMAGES = 10**9  # upper bound of the training set size that a hospital may report
+MAX_CLASSES = 10_000
 
-
-QUARANTINED = "Quarantined"
+QUARANTINED = "Quarantined"  # a condition type, and a reason of the Ready condition
 
 
 class Consent(StrEnum):
@@ -25,49 +24,50 @@ class Consent(StrEnum):
 
 
 class VectorSpec(Part):
-    hospital: Name = Field(description="Who sent it: the name in the certificate.")
-    base_model_ref: Digest = Field(description="Digest of the base model that it was trained from.")
-    sequence: int = Field(ge=1, description="Number of the hospital's vector; the highest counts.")
+    hospital: Name = Field(description="Hospital that uploaded the vector, as named in its certificate.")
+    base_model_ref: Digest = Field(description="Digest of the base model that was fine-tuned.")
+    sequence: int = Field(ge=1, description="Sequence number among the hospital's vectors; the highest is used.")
     artifact: Artifact = Field(description="The vector's file in the store.")
-    sample_count: int = Field(ge=1, le=MOST_IMAGES, description="Training images.")
+    sample_count: int = Field(ge=1, le=MOST_IMAGES, description="Number of training images.")
     class_counts: tuple[int, ...] = Field(
         default=(),
-        max_length=MOST_CLASSES,
-        description="Training images of each class, in the base model's order; 0 for fewer than the hospital tells.",
+        max_length=MAX_CLASSES,
+        description="Training images per class, in the base model's order; 0 where a small count is suppressed.",
     )
     generation: int = Field(
         default=0,
         ge=0,
-        description="0 if it was trained from the base model, 1 from a merged network of such vectors, and so on.",
+        description="0 if trained from the base model, 1 if retrained from a merged model of generation 0, and so on.",
     )
     start: ObjectName | None = Field(
-        default=None, description="ModelVersion whose network it was trained from; absent for the base model."
+        default=None, description="ModelVersion that the vector was retrained from; absent for the base model."
     )
     accepted: bool = Field(
-        default=False, description="true: a person has looked at it, and it is merged though it is out of line."
+        default=False, description="Set to true after a manual review to merge the vector although it is quarantined."
     )
-    released: bool | None = Field(default=None, description="What accepted was called before; it counts as well.")
+    released: bool | None = Field(default=None, description="Deprecated alias of accepted.")
     consent: Consent = Field(
-        default=Consent.GRANTED, description="Withdrawn takes the vector out of every model; there is no way back."
+        default=Consent.GRANTED,
+        description="Withdrawn revokes every version that contains the vector. It cannot be undone.",
     )
 
 
 class VectorStatus(Part):
     stored_at: datetime | None = Field(
-        default=None, description="Since when it may be merged: its file is here, and fits."
+        default=None, description="When the file was stored with the expected size, which makes the vector mergeable."
     )
-    withdrawn_at: datetime | None = Field(default=None, description="When its consent was withdrawn.")
-    erased_at: datetime | None = Field(default=None, description="When its file was erased from the store.")
-    merged_in: tuple[str, ...] | None = Field(default=None, description="Ready versions that contain it.")
+    withdrawn_at: datetime | None = Field(default=None, description="When consent was withdrawn.")
+    erased_at: datetime | None = Field(default=None, description="When the file was erased from the store.")
+    merged_in: tuple[str, ...] | None = Field(default=None, description="Ready versions that contain the vector.")
     conditions: tuple[Condition, ...] = Field(
         default=(),
-        description="Ready: whether it may be merged. Stalled: it has ended, or waits for a person. "
-        "Quarantined: it was out of line. Erased: its file is gone.",
+        description="Ready: the vector can be merged. Stalled: it is in a terminal state or needs manual action. "
+        "Quarantined: it was flagged as an outlier. Erased: its file is deleted.",
     )
 
 
 class DataVector(Resource):
-    """What one hospital's fine-tuning changed, and whether it may be used."""
+    """One hospital's weight delta from fine-tuning, and the consent to use it."""
 
     kind_name: ClassVar[str] = "DataVector"
     plural: ClassVar[str] = "datavectors"
@@ -80,53 +80,56 @@ class DataVector(Resource):
 
     @property
     def file(self) -> tuple[str, str]:
-        """Hospital and SHA-256, by which the store names the vector's file."""
+        """(hospital, SHA-256): the key of the vector's file in the store."""
         return self.spec.hospital, self.spec.artifact.digest.removeprefix("sha256:")
 
     @property
     def place(self) -> tuple[str, str, int]:
-        """Hospital, policy and generation: a newer vector replaces an older one with the same place.
+        """(hospital, policy, generation): a newer vector replaces an older one in the same slot.
 
-        The policy is that of the merged network from which the vector was trained; empty for the base model.
+        The policy is that of the version which the vector was retrained from, or empty for the base model.
         """
         policy = (self.spec.start or "").rpartition("-")[0]
         return self.spec.hospital, policy, self.spec.generation
 
     @property
     def accepted(self) -> bool:
-        """True if a person has accepted the vector: it is merged though it is out of line."""
+        """Whether the vector was accepted manually, so that it is merged even if it is an outlier."""
         return self.spec.accepted or bool(self.spec.released)
 
     @property
     def quarantine(self) -> str:
-        """The reason why the vector is not merged before a person accepts it; empty if it is not quarantined."""
+        """Why the vector is quarantined; empty if it never was, or has been accepted."""
         return "" if self.accepted else self.condition(QUARANTINED).message
 
     @property
-    def usable(self) -> bool:
-        """True if the vector can be merged, unless a newer one has taken its place."""
+    def is_usable(self) -> bool:
+        """Whether the vector can be merged, regardless of whether a newer one has replaced it."""
         status = self.status
         return self.granted and bool(status.stored_at) and not status.erased_at and not self.quarantine
 
     @property
     def arrived_at(self) -> datetime:
-        """The time when the vector was stored, or else when its object was created; 1970 if neither is known."""
+        """When the file was stored. Falls back to the resource's creation time, then to the Unix epoch."""
         return self.status.stored_at or self.metadata.creation_timestamp or LONG_AGO
 
 
 def vector_name(hospital: str, base_digest: str, sha256: str) -> str:
-    """The name of a vector. The same vector of the same hospital always has the same name.
+    """Return the deterministic resource name of a vector.
 
     Args:
-        base_digest: as sha256:<hex>.
-        sha256: of the vector's file, 64 hexadecimal digits.
+        base_digest: Digest of the base model, as sha256:<hex>.
+        sha256: Hash of the vector's file, as 64 hex digits.
     """
-    return f"{hospital}-{hashlib.sha256(f'{base_digest}{sha256}'.encode()).hexdigest()[:10]}"
+    suffix = hashlib.sha256(f"{base_digest}{sha256}".encode()).hexdigest()[:10]
+    return f"{hospital}-{suffix}"
 
 
 def last_sequence(vectors: Iterable[DataVector], hospital: str, base_digest: str) -> int:
-    """The highest sequence of a hospital's vectors of a base model; 0 if there are none."""
-    specs = [vector.spec for vector in vectors]
-    return max(
-        (spec.sequence for spec in specs if (spec.hospital, spec.base_model_ref) == (hospital, base_digest)), default=0
+    """Return the highest sequence number among a hospital's vectors for a base model, or 0 if there are none."""
+    sequences = (
+        vector.spec.sequence
+        for vector in vectors
+        if vector.spec.hospital == hospital and vector.spec.base_model_ref == base_digest
     )
+    return max(sequences, default=0)

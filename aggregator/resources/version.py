@@ -1,4 +1,4 @@
-"""ModelVersion: one merged model, which vectors are in it, and how far it has come."""
+"""The ModelVersion resource: one merged model, its inputs and its lifecycle."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from aggregator.resources.common import (
     ObjectName,
     Part,
     Resource,
-    not_ready,
-    ready,
+    not_ready_conditions,
+    ready_conditions,
 )
 from aggregator.resources.policy import MethodChoice
 
 
 class Phase(StrEnum):
-    """The state of a version."""
+    """The lifecycle phase of a version."""
 
     PENDING = "Pending"
     READY = "Ready"
@@ -35,106 +35,129 @@ class Phase(StrEnum):
     REVOKED = "Revoked"
 
 
-SERVED = "Served"  # condition of a version; absent where nothing ever kept it from clients
-ENDED = (Phase.SUPERSEDED, Phase.FAILED, Phase.REVOKED)
-JOB_FAILED, POD_FAILED = TRIED = "JobFailed", "PodFailed"  # reasons of a Pending version whose last try failed
+TERMINAL_PHASES = (Phase.SUPERSEDED, Phase.FAILED, Phase.REVOKED)
+
+SERVED = "Served"  # condition type; absent from a version that was never held back from clients
+APPROVED = "Approved"  # reason of the Served condition after a manual approval
+
+# Reasons of the Ready condition of a Pending version whose last attempt failed.
+JOB_FAILED = "JobFailed"
+POD_FAILED = "PodFailed"
+RETRY_REASONS = (JOB_FAILED, POD_FAILED)
 
 
 class VersionInput(Part):
     data_vector: ObjectName = Field(description="Name of the DataVector.")
-    hospital: Name = Field(description="Who sent it.")
-    digest: Digest = Field(description="Digest of its file.")
-    sample_count: int = Field(description="Training images.")
-    told_count: int = Field(default=0, description="Those of them in classes that the hospital tells of.")
+    hospital: Name = Field(description="Hospital that uploaded the vector.")
+    digest: Digest = Field(description="Digest of the vector's file.")
+    sample_count: int = Field(description="Number of training images.")
+    told_count: int = Field(default=0, description="Training images in the classes whose counts are not suppressed.")
     generation: int = Field(default=0, description="Generation of the vector.")
-    held: bool = Field(default=False, description="true: it is in the network that the version starts from.")
+    held: bool = Field(
+        default=False, description="True if the vector is inherited from a model that this version builds on."
+    )
 
 
 class VersionVisit(Part):
-    hospital: Name = Field(description="Who came by.")
-    digest: Digest = Field(description="Digest of the sums that it left.")
+    hospital: Name = Field(description="Hospital that uploaded the feature statistics.")
+    digest: Digest = Field(description="Digest of the feature statistics.")
 
 
 class VersionGuest(VersionVisit):
-    held: bool = Field(default=False, description="true: its sums are in a network that the version goes on from.")
+    held: bool = Field(
+        default=False, description="True if the statistics are inherited from a model that this version builds on."
+    )
 
 
 class VersionSpec(Part):
-    policy_ref: Name = Field(description="Name of the MergePolicy that asked for it.")
+    policy_ref: Name = Field(description="Name of the MergePolicy that created the version.")
     base_model_ref: Digest = Field(description="Digest of the base model.")
-    method: MethodChoice = Field(description="How the vectors become one.")
-    generation: int = Field(default=0, description="Of the newest vectors in it.")
+    method: MethodChoice = Field(description="How the vectors are merged.")
+    generation: int = Field(default=0, description="Generation of the newest vectors in the version.")
     start: ObjectName | None = Field(
-        default=None, description="ModelVersion to whose network the vectors are added; absent for the base model."
+        default=None, description="ModelVersion to whose weights the vectors are added; absent for the base model."
     )
     inputs: tuple[VersionInput, ...] = Field(min_length=1, description="All vectors in the version, sorted by digest.")
-    body: str = Field(default="", description="Digest of the above, which fixes the network but for its last layer.")
-    visits: tuple[VersionVisit, ...] = Field(
-        default=(), description="Whose sums of that network's features make the last layer; sorted by hospital."
+    body: str = Field(
+        default="",
+        description="Digest that identifies the merged backbone. Versions with the same body differ only in the head.",
     )
-    guests: tuple[VersionGuest, ...] = Field(default=(), description="Guests whose sums count there, too.")
-    inputs_hash: str = Field(description="SHA-256 of all that goes into the version.")
+    visits: tuple[VersionVisit, ...] = Field(
+        default=(), description="Feature statistics from which the head is fitted, sorted by hospital."
+    )
+    guests: tuple[VersionGuest, ...] = Field(
+        default=(), description="Differentially private feature statistics of guests (DP-only participants)."
+    )
+    inputs_hash: str = Field(description="SHA-256 of all inputs of the version.")
     class_counts: dict[str, tuple[int, ...]] | None = Field(
         default=None,
-        description="Training images of each class by hospital, as in their vectors; only where images have several "
-        "labels.",
+        description="Training images per class, by hospital, as reported with the vectors. Multi-label models only.",
     )
 
 
 class Score(Part):
-    images: int = Field(description="Held-out images.")
-    accuracy: float = Field(description="Share of them that was recognised.")
-    margin: float = Field(description="Half the width of its 95 % interval.")
+    images: int = Field(description="Number of held-out images.")
+    accuracy: float = Field(description="Fraction of them that is classified correctly.")
+    margin: float = Field(description="Half-width of the 95% confidence interval of the accuracy.")
     balanced_accuracy: float = Field(
-        description="Mean over the classes of the share that was recognised; of fewer than two classes, the accuracy."
+        description="Mean of the per-class recalls. Equals the accuracy if fewer than two classes occur."
     )
-    balanced_margin: float = Field(description="Half the width of its 95 % interval.")
-    classes: int | None = Field(default=None, description="Classes of which there are patients; absent if unknown.")
+    balanced_margin: float = Field(description="Half-width of the 95% confidence interval of the balanced accuracy.")
+    classes: int | None = Field(default=None, description="Number of classes that have patients; absent if unknown.")
 
 
 class HospitalScore(Score):
-    external: bool = Field(description="Whether it was the first contact: nothing of this hospital is in the model.")
+    external: bool = Field(description="True for external validation: the hospital contributed nothing to the model.")
 
 
 class Evaluation(Part):
-    """The scores of a version, by the place of the images."""
+    """The scores of a version, by the source of the held-out images."""
 
-    site: Score | None = Field(default=None, description="On the aggregation site's own images.")
-    hospitals: dict[str, HospitalScore] = Field(default={}, description="On the images of hospitals that came by.")
-    all: Score | None = Field(default=None, description="On those of all these hospitals together.")
+    site: Score | None = Field(default=None, description="Score on the aggregator's reference set.")
+    hospitals: dict[str, HospitalScore] = Field(
+        default={}, description="Score at each hospital that evaluated the version."
+    )
+    all: Score | None = Field(default=None, description="Score pooled over these hospitals.")
 
 
 class HeadReport(Part):
-    """The origin of a version's last layer."""
+    """How a version's classification head was obtained."""
 
     kind: Literal["merged", "site", "hospitals"] = Field(
-        description="merged of the hospitals' own, solved from the site's images, or from hospitals' sums."
+        description="merged: merged from the hospitals' heads. site: fitted on the aggregator's reference set. "
+        "hospitals: fitted on the hospitals' feature statistics."
     )
     hospitals: dict[str, float] = Field(
-        default_factory=dict, description="The share of each hospital in the sums; the rest are the site's images."
+        default_factory=dict,
+        description="Each hospital's share of the pooled feature statistics. The reference set has the share that "
+        "hospitals and guests leave.",
     )
-    guests: dict[str, float] = Field(default_factory=dict, description="The share of each guest, likewise.")
-    images: int = Field(default=0, description="Images of hospitals that were summed, without those of guests.")
-    note: str = Field(default="", description="What else there is to know, as a sentence.")
+    guests: dict[str, float] = Field(
+        default_factory=dict, description="Each guest's share of the pooled feature statistics."
+    )
+    images: int = Field(default=0, description="Images behind the hospitals' feature statistics, excluding guests.")
+    note: str = Field(default="", description="Human-readable remarks, such as which statistics were excluded.")
 
 
 class VersionStatus(Part):
-    phase: Phase = Field(default=Phase.PENDING, description="Where the version stands.")
-    attempts: int = Field(default=0, description="Tries of the Job that failed for a reason of its inputs.")
-    retry_at: datetime | None = Field(default=None, description="When the Job is tried again.")
-    message: str = Field(default="", description="Why it stands there, as a sentence.")
-    head: HeadReport | None = Field(default=None, description="Where the last layer comes from.")
-    evaluation: Evaluation | None = Field(default=None, description="What it reaches, by place.")
+    phase: Phase = Field(default=Phase.PENDING, description="Lifecycle phase of the version.")
+    attempts: int = Field(default=0, description="Failed attempts of the merge Job, not counting transient failures.")
+    retry_at: datetime | None = Field(default=None, description="When the merge Job is retried.")
+    message: str = Field(default="", description="Human-readable details about the phase.")
+    head: HeadReport | None = Field(default=None, description="How the classification head was obtained.")
+    evaluation: Evaluation | None = Field(default=None, description="Scores on held-out images.")
     weights_sha256: str = Field(default="", description="SHA-256 of the merged weights.")
-    release_digest: str = Field(default="", description="Digest of the release's model and labels, which never change.")
-    ready_at: datetime | None = Field(default=None, description="When it became Ready.")
+    release_digest: str = Field(default="", description="Digest of the release's immutable files: model and labels.")
+    ready_at: datetime | None = Field(default=None, description="When the version became Ready.")
     conditions: tuple[Condition, ...] = Field(
-        default=(), description="Ready; Served, if anything kept it from clients; Revoked; Stalled once it has ended."
+        default=(),
+        description="Ready: the release is built. Served: it has passed the release gate; absent if it was never held "
+        "back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed or Revoked.",
     )
 
 
 class ModelVersion(Resource):
-    """One merged model: which vectors are in it, and how far it has come."""
+    """One merged model, its inputs and its lifecycle."""
 
     kind_name: ClassVar[str] = "ModelVersion"
     plural: ClassVar[str] = "modelversions"
@@ -144,106 +167,115 @@ class ModelVersion(Resource):
     @classmethod
     def parse(cls, content: dict[str, Any], *, unknown: Literal["forbid", "ignore"] = "forbid") -> Self:
         if not content.get("spec", {}).get("body"):
-            return super().parse(_read_609bb02(content), unknown="ignore")
+            return super().parse(_upgrade_legacy_version(content), unknown="ignore")
         return super().parse(content, unknown=unknown)
 
     @property
     def served(self) -> bool:
-        """True for a Ready version that nothing keeps from clients any more, or ever did."""
+        """Whether the version is Ready and not held back from clients."""
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
 
     @property
     def hospitals(self) -> tuple[str, ...]:
+        """The hospitals with a vector in the version, sorted."""
         return tuple(sorted({entry.hospital for entry in self.spec.inputs}))
 
     @property
     def taught_by(self) -> frozenset[str]:
-        """The hospitals that have taught its newest generation."""
-        newest = (entry for entry in self.spec.inputs if entry.generation == self.spec.generation)
-        return frozenset(entry.hospital for entry in newest)
+        """The hospitals that contributed a vector to the version's latest generation."""
+        latest = (entry for entry in self.spec.inputs if entry.generation == self.spec.generation)
+        return frozenset(entry.hospital for entry in latest)
 
     @property
     def added(self) -> dict[str, str]:
-        """The hospitals of the vectors that it adds to the network from which it starts, by vector."""
+        """The vectors that the version adds to its start model, as hospital by vector name."""
         return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.held}
 
     @property
     def sources(self) -> tuple[VersionInput | VersionGuest, ...]:
-        """All that hospitals sent for it, and can take back."""
+        """The inputs whose withdrawal revokes the version: vectors, and guests' statistics."""
         return (*self.spec.inputs, *self.spec.guests)
 
     @property
     def vectors(self) -> frozenset[str]:
+        """The names of all vectors in the version, added or inherited."""
         return frozenset(entry.data_vector for entry in self.spec.inputs)
 
     def with_phase(self, phase: Phase, *, now: datetime, message: str = "", **changes: Any) -> ModelVersion:
-        """This version in another phase, with the conditions of that phase."""
-        said = (
-            ready("Ready", message) if phase is Phase.READY else not_ready(phase.value, message, stalled=phase in ENDED)
-        )
+        """Return a copy in another phase, with that phase's conditions and further `changes` of the status."""
+        if phase is Phase.READY:
+            conditions = dict(ready_conditions("Ready", message))
+        else:
+            conditions = dict(not_ready_conditions(phase.value, message, stalled=phase in TERMINAL_PHASES))
+            conditions[SERVED] = None
         if phase is Phase.REVOKED:
-            said = {**said, "Revoked": ("True", phase.value, message)}
-        if phase is not Phase.READY:
-            said = {**said, SERVED: None}
+            conditions["Revoked"] = ("True", phase.value, message)
         changes = {"phase": phase, "message": message, "attempts": 0, "retry_at": None, **changes}
-        return self.with_status(said, now, **changes)
+        return self.with_status(conditions, now, **changes)
 
     def with_message(self, reason: str, message: str, *, now: datetime, **changes: Any) -> ModelVersion:
-        """This version in its present phase, with the reason why it goes no further."""
-        return self.with_status(not_ready(reason, message), now, message=message, **changes)
+        """Return a copy in the same phase whose status says why the version makes no progress."""
+        return self.with_status(not_ready_conditions(reason, message), now, message=message, **changes)
 
-    def at_gate(self, why: str, *, now: datetime, by: str = "") -> ModelVersion:
-        """This Ready version with the reason why it is not served, or "" if it is.
+    def at_gate(self, hold_reason: str, *, now: datetime, by: str = "") -> ModelVersion:
+        """Return a copy of this Ready version with the release gate's decision in its Served condition.
 
         Args:
-            by: the person who has approved it; "" if its figures did.
+            hold_reason: Why the version is held back; empty to serve it.
+            by: The approver's name; empty if the version met the gate's criteria.
         """
-        if why:
-            return self.with_status({SERVED: ("False", "AtGate", why)}, now)
-        return self.with_status({SERVED: ("True", "Approved", f"by {by}") if by else ("True", "GatePassed", "")}, now)
+        if hold_reason:
+            return self.with_status({SERVED: ("False", "AtGate", hold_reason)}, now)
+        if by:
+            return self.with_status({SERVED: ("True", APPROVED, f"by {by}")}, now)
+        return self.with_status({SERVED: ("True", "GatePassed", "")}, now)
 
 
 def newest_served(versions: Iterable[ModelVersion]) -> ModelVersion | None:
-    """The version that clients get."""
+    """Return the version that clients get: the newest Ready one that is not held back."""
     return newest_ready(version for version in versions if version.served)
 
 
 def served_by_policy(versions: Iterable[ModelVersion]) -> dict[str, ModelVersion]:
-    """The version that clients get of each policy that has one."""
+    """Return the served version of each policy that has one, by policy name."""
     by_policy = defaultdict[str, list[ModelVersion]](list)
     for version in versions:
         by_policy[version.spec.policy_ref].append(version)
-    return {policy: served for policy, each in by_policy.items() if (served := newest_served(each))}
+    served = {policy: newest_served(candidates) for policy, candidates in by_policy.items()}
+    return {policy: version for policy, version in served.items() if version}
 
 
 def newest_ready(versions: Iterable[ModelVersion]) -> ModelVersion | None:
-    """The version that became Ready last."""
+    """Return the version that became Ready most recently."""
     ready = [version for version in versions if version.status.phase is Phase.READY]
     return max(ready, key=lambda version: (version.status.ready_at or LONG_AGO, version.name), default=None)
 
 
-def _read_609bb02(content: dict[str, Any]) -> dict[str, Any]:
-    """Today's form of a ModelVersion that was written beside releases of datavector-release/2.
+def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:
+    """Convert a ModelVersion of commit 609bb02 (release format datavector-release/2) to the current schema.
 
-    Its release stays as it is: hospitals are not asked to visit it. A version that was not finished is overtaken by the
-    one that its vectors make now.
+    Its release stays unchanged, and hospitals are not asked to evaluate it. An unfinished version is superseded by the
+    version that the current code builds from the same vectors.
     """
-    spec, status = content.get("spec", {}), content.get("status", {})
-    phase = {"Rejected": Phase.FAILED}.get(status.get("phase"), status.get("phase"))
-    kept = {key: status[key] for key in ("message", "weightsSha256", "readyAt") if key in status}
-    if phase not in (Phase.READY, *ENDED):
-        phase, kept["message"] = Phase.PENDING, "an older DataVector has begun it"
-    conditions = [each for each in status.get("conditions", ()) if each["type"] in ("Ready", "Revoked")]
-    return {
-        **content,
-        "spec": {**spec, "body": spec.get("inputsHash")},
-        "status": {**kept, "phase": phase, "conditions": conditions},
-    }
+    spec = content.get("spec", {})
+    legacy_status = content.get("status", {})
+    status = {key: legacy_status[key] for key in ("message", "weightsSha256", "readyAt") if key in legacy_status}
+    phase = legacy_status.get("phase")
+    if phase == "Rejected":
+        phase = Phase.FAILED
+    if phase not in (Phase.READY, *TERMINAL_PHASES):
+        phase = Phase.PENDING
+        status["message"] = "started by an older DataVector"
+    status["phase"] = phase
+    status["conditions"] = [
+        condition for condition in legacy_status.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")
+    ]
+    return {**content, "spec": {**spec, "body": spec.get("inputsHash")}, "status": status}
 
 
 @dataclass(frozen=True)
 class Visit:
-    """The digest and the time of a hospital's sums."""
+    """The digest and upload time of the feature statistics from one hospital's evaluation visit."""
 
     digest: str
     at: datetime

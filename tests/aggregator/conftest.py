@@ -1,4 +1,4 @@
-"""A store with hospitals' vectors in it, and an operator in a namespace of its own that works on it."""
+"""Fixtures: a store, simulated uploads, and an operator that reconciles its own Kubernetes namespace."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ Deliver = Callable[..., DataVector]
 
 @pytest.fixture
 def deliver(tmp_path: Path) -> Deliver:
-    """Puts a hospital's vector into a store, as the receiver does: `deliver(store, base, "north")`.
+    """Return a function that stores a hospital's vector as the receiver does: `deliver(store, base, "north")`.
 
-    The same hospital always delivers the same small random changes of the base's weights, and `far` in its statistics.
+    The vector is a small perturbation, seeded by hospital and sequence. `far` is added to its BatchNorm statistics.
     """
 
-    def put(
+    def store_vector(
         store: Store, base: BaseModel, hospital: str, *, sequence: int = 1, images: int = 100, far: float = 0
     ) -> DataVector:
-        random = np.random.default_rng([sequence, *hospital.encode()])
+        rng = np.random.default_rng([sequence, *hospital.encode()])
         with base.open() as weights:
-            tuned = {spec.name: _nudged(weights.read(spec.name), random) for spec in base.layout.tensors}
+            tuned = {spec.name: _perturb(weights.read(spec.name), rng) for spec in base.layout.tensors}
         tuned |= {name: values + np.float32(far) for name, values in tuned.items() if is_statistic(name)}
-        path = tmp_path / "tau"
+        path = tmp_path / "vector"
         sha256 = write_vector(path, base, tuned)
         blob = store.blob(hospital, sha256)
         blob.parent.mkdir(parents=True, exist_ok=True)
-        shutil.move(path, blob)  # maybe to another disk
+        shutil.move(path, blob)  # the store may be on another file system
         return DataVector(
             metadata=Metadata(name=f"{hospital}-{sha256[:10]}"),
             spec=VectorSpec(
@@ -54,11 +54,11 @@ def deliver(tmp_path: Path) -> Deliver:
             status=VectorStatus(stored_at=utc_now()),
         )
 
-    return put
+    return store_vector
 
 
-def _nudged(values: np.ndarray, random: np.random.Generator) -> np.ndarray:
-    return values * (1 + np.float32(0.01) * random.random(values.shape, dtype=np.float32))
+def _perturb(values: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    return values * (1 + np.float32(0.01) * rng.random(values.shape, dtype=np.float32))
 
 
 @pytest.fixture
@@ -68,9 +68,9 @@ def space(cluster: Cluster, crds: Any, namespace: str) -> Namespace:
 
 @pytest.fixture
 def store(tmp_path: Path, small_base: BaseModel) -> Store:
-    made = Store(tmp_path / "store")
-    made.import_base(small_base.path)
-    return made
+    new_store = Store(tmp_path / "store")
+    new_store.import_base(small_base.path)
+    return new_store
 
 
 @pytest.fixture
@@ -90,10 +90,10 @@ def start_operator(space: Namespace, store: Store, tmp_path: Path) -> Iterator[C
 
 @pytest.fixture
 def arrive(space, store, deliver):
-    """Stores hospitals' vectors and makes their objects: `arrive(base, "north", "south")`."""
+    """Return a function that stores vectors and creates their resources: `arrive(base, "north", "south")`."""
 
-    def put(base: BaseModel, *hospitals: str, sequence: int = 1) -> None:
+    def upload(base: BaseModel, *hospitals: str, sequence: int = 1) -> None:
         for hospital in hospitals:
             record(space, deliver(store, base, hospital, sequence=sequence))
 
-    return put
+    return upload

@@ -1,4 +1,4 @@
-"""The embedded reconciliation in tests."""
+"""Runs the embedded reconciler in tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from aggregator.store.files import Store
 
 
 class Running:
-    """A running reconciliation; `until` waits for what it is expected to bring about."""
+    """A running reconciler. `until` waits for a condition; `waiting` has each policy's `status.waitingFor`."""
 
     def __init__(self, store: Store, registry: SqliteRegistry) -> None:
         self.waiting: dict[str, str] = {}
@@ -55,7 +55,7 @@ async def reconciling(store: Store, registry: SqliteRegistry) -> AsyncIterator[R
 
 
 def wait_for_merge(store: Store) -> None:
-    """Returns when a Job has begun to write weights, or when it is done."""
+    """Block until a merge job has started to write weights, or has finished."""
     while not any(store.root.glob("versions/*/*weights.safetensors*")) and not any(
         store.root.glob("versions/*/report.json")
     ):

@@ -1,4 +1,4 @@
-"""Small builders of the aggregator's objects; times are seconds since a fixed start."""
+"""Factories for the aggregator's resources. Times are given in seconds since START."""
 
 from __future__ import annotations
 
@@ -91,8 +91,10 @@ def vector(
     start: ModelVersion | None = None,
     generation: int | None = None,
 ) -> DataVector:
-    """Named `hospital-sequence` unless its content is given; trained from the base model, or from a version."""
+    """Return a stored vector. `content` determines its name and digest, and defaults to `hospital-sequence`."""
     content = content or f"{hospital}-{sequence}"
+    if generation is None:
+        generation = start.spec.generation + 1 if start else 0
     return DataVector(
         metadata=Metadata(name=content),
         spec=VectorSpec(
@@ -104,7 +106,7 @@ def vector(
             class_counts=(images // 2, images - images // 2),
             consent="Withdrawn" if withdrawn else "Granted",
             start=start.name if start else None,
-            generation=generation if generation is not None else start.spec.generation + 1 if start else 0,
+            generation=generation,
         ),
         status=VectorStatus(
             stored_at=START + timedelta(seconds=at), withdrawn_at=START + timedelta(seconds=at) if withdrawn else None
@@ -113,46 +115,45 @@ def vector(
 
 
 def visit(hospital: str, *, at: float = 0) -> Visit:
-    """The sums that a hospital left then."""
+    """Return the record of feature statistics that a hospital uploaded at the given time."""
     return Visit("sha256:" + hashlib.sha256(hospital.encode()).hexdigest(), START + timedelta(seconds=at))
 
 
 def version(
-    of: MergePolicy,
+    merge_policy: MergePolicy,
     *vectors: DataVector,
     phase: Phase = Phase.PENDING,
     at: float = 0,
     visits: Mapping[str, Visit] | None = None,
     **changes: Any,
 ) -> ModelVersion:
-    """The version that `of` makes of the newest granted ones of `vectors`, in a phase that it entered then.
+    """Return the version that a policy builds from the newest consented `vectors`, in `phase` since the time `at`.
 
-    It has all of them, whether or not they may be in a release together.
+    The cohort rule is ignored.
 
     Args:
-        visits: to the network of these vectors, by hospital.
+        visits: Feature statistics for the merged backbone, by hospital.
     """
-    trigger = of.spec.trigger.model_copy(update={"together": 1})
-    of = of.model_copy(update={"spec": of.spec.model_copy(update={"trigger": trigger})})
-    world = World(of, BASE, vectors)
-    made, time = world.wanted, START + timedelta(seconds=at)
+    trigger = merge_policy.spec.trigger.model_copy(update={"together": 1})
+    merge_policy = merge_policy.model_copy(update={"spec": merge_policy.spec.model_copy(update={"trigger": trigger})})
+    desired = World(merge_policy, BASE, vectors).wanted
+    time = START + timedelta(seconds=at)
     if visits:
-        world = World(of, BASE, vectors, visits={made.spec.body: visits})
-        made = world.wanted
+        desired = World(merge_policy, BASE, vectors, visits={desired.spec.body: visits}).wanted
     if phase is Phase.READY:
         changes.setdefault("ready_at", time)
-    return made.with_phase(phase, now=time, **changes)
+    return desired.with_phase(phase, now=time, **changes)
 
 
 def evaluation(**hospitals: bool) -> Evaluation:
-    """What a version reaches at the site and at hospitals; for each of them, whether that was the first contact."""
-    told = {name: {**SCORE, "external": external} for name, external in hospitals.items()}
-    return Evaluation.model_validate({"site": SCORE, "hospitals": told, "all": SCORE if told else None})
+    """Return scores for the reference set and for `hospitals`. Each value says whether the validation is external."""
+    scores = {name: {**SCORE, "external": external} for name, external in hospitals.items()}
+    return Evaluation.model_validate({"site": SCORE, "hospitals": scores, "all": SCORE if scores else None})
 
 
 def withdraw(
     vectors: Iterable[DataVector], versions: Iterable[ModelVersion], hospital: str, now: datetime
 ) -> tuple[list[DataVector], list[ModelVersion]]:
-    """What a hospital's withdrawal makes of its vectors, and of the versions that contain one."""
+    """Return a hospital's vectors as withdrawn, and the versions that this revokes."""
     withdrawn = [taken_back(vector, now) for vector in vectors if vector.spec.hospital == hospital]
     return withdrawn, revocations({vector.spec.artifact.digest for vector in withdrawn}, versions, now)

@@ -231,7 +231,7 @@ def test_the_sums_of_a_hospital_with_swapped_labels_are_left_out_with_a_sentence
     come_by(store, taught_base, first, *HOSPITALS, liar="south")
     report = make(store, prepare(store, taught_base).name)
     assert set(report["head"]["hospitals"]) == {"east", "north"}
-    note = r"the sums of south are left out: its images of \w+ look like the site's of \w+"
+    note = r"the sums of south are left out: its images of \w+ look like the reference images of \w+"
     assert re.fullmatch(note, report["head"]["note"])
 
 

@@ -1,31 +1,36 @@
-"""Samples of worlds, and what is planned in them, in short."""
+"""Sample policy states, and helpers that summarise the planner's actions."""
 
 from __future__ import annotations
 
 from datetime import datetime
 
-from aggregator.control.actions import CreateVersion, Save
-from aggregator.control.policy_planner import plan
+from aggregator.control.actions import Action, CreateVersion, SaveStatus
+from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import Vectors, World
-from aggregator.control.retention import sweep
+from aggregator.control.retention import plan_erasure
 from aggregator.resources.vector import DataVector, VectorStatus
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.release.evaluation import evaluate_site
 from tests.aggregator.samples import BASE, SITE_HEAD, at, policy, vector, version, visit
 
-NORTH, SOUTH, EAST = vector("north", at=0), vector("south", at=10), vector("east", at=500)
-MADE = {"weights_sha256": "w", "head": SITE_HEAD.model_dump(), "evaluation": evaluate_site(None), "outliers": {}}
+NORTH = vector("north", at=0)
+SOUTH = vector("south", at=10)
+EAST = vector("east", at=500)
+JOB_REPORT = {"weights_sha256": "w", "head": SITE_HEAD.model_dump(), "evaluation": evaluate_site(None), "outliers": {}}
 
 
-def created(world: World, now: datetime) -> list[tuple[str, ...]]:
-    return [tuple(sorted(action.version.vectors)) for action in plan(world, now) if isinstance(action, CreateVersion)]
+def created_vector_sets(state: World, now: datetime) -> list[tuple[str, ...]]:
+    """Return the sorted vector names of each version that the planner creates."""
+    creations = [action for action in plan_policy(state, now) if isinstance(action, CreateVersion)]
+    return [tuple(sorted(action.version.vectors)) for action in creations]
 
 
-def phases(actions: list) -> dict[str, Phase]:
+def saved_phases(actions: list[Action]) -> dict[str, Phase]:
+    """Return the new phase of each version that the actions save."""
     return {
         action.resource.name: action.resource.status.phase
         for action in actions
-        if isinstance(action, Save) and isinstance(action.resource, ModelVersion)
+        if isinstance(action, SaveStatus) and isinstance(action.resource, ModelVersion)
     }
 
 
@@ -33,34 +38,32 @@ def finished(version: ModelVersion, now: datetime) -> ModelVersion:
     return version.with_phase(Phase.READY, now=now, ready_at=now)
 
 
-def swept(*worlds: World, now: datetime, on_disk: frozenset[str] = frozenset()) -> list:
-    """What is erased, where these are the worlds of all policies."""
-    versions = [version for world in worlds for version in world.versions]
-    vectors = list({vector.name: vector for world in worlds for vector in world.vectors}.values())
-    running = {name for world in worlds for name in world.running}
-    visited = {body for world in worlds for body in world.visits}
-    erasing = sweep(
-        versions,
-        [Vectors(vectors)],
-        running=running,
+def erasure_actions(*states: World, now: datetime, on_disk: frozenset[str] = frozenset()) -> list[Action]:
+    """Return the actions that stop jobs and erase files, given the states of all policies."""
+    vectors = {vector.name: vector for state in states for vector in state.vectors}
+    actions = plan_erasure(
+        [version for state in states for version in state.versions],
+        [Vectors(vectors.values())],
+        running={name for state in states for name in state.running},
         on_disk=on_disk,
-        visited=visited,
-        policies=[world.policy.name for world in worlds],
+        bodies_with_statistics={body for state in states for body in state.visits},
+        policies=[state.policy.name for state in states],
         now=now,
     )
-    return list(erasing.values())
+    return list(actions.values())
 
 
-def visited(*hospitals: str, apart: float = 100) -> World:
-    """A Ready version of north, south and east, by which these hospitals came one after the other."""
+def state_after_visits(*hospitals: str, apart: float = 100) -> World:
+    """Return a state with a Ready version of north, south and east, which `hospitals` visited `apart` seconds apart."""
+    merge_policy = policy(quiet=60, max_wait=250)
     vectors = (NORTH, SOUTH, EAST)
-    first = version(policy(quiet=60, max_wait=250), *vectors, phase=Phase.READY, at=600)
-    visits = {each: visit(each, at=1000 + apart * number) for number, each in enumerate(hospitals)}
-    return World(policy(quiet=60, max_wait=250), BASE, vectors, (first,), visits={first.spec.body: visits})
+    first = version(merge_policy, *vectors, phase=Phase.READY, at=600)
+    visits = {hospital: visit(hospital, at=1000 + apart * index) for index, hospital in enumerate(hospitals)}
+    return World(merge_policy, BASE, vectors, (first,), visits={first.spec.body: visits})
 
 
-def unstored(vector: DataVector) -> DataVector:
-    """A vector of which only the object is there."""
+def without_file(vector: DataVector) -> DataVector:
+    """Return a copy of the vector whose file has not been stored."""
     return vector.model_copy(update={"status": VectorStatus()})
 
 

@@ -1,4 +1,4 @@
-"""An aggregation site in memory, which lives through histories of arrivals, withdrawals, jobs, visits and crashes."""
+"""An in-memory aggregator for property tests. It replays uploads, withdrawals, jobs, visits and crashes."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from aggregator.control.actions import (
     Action,
     CreateVersion,
     EraseBlob,
+    EraseFeatureStatistics,
     EraseVersion,
-    EraseVisits,
-    Evaluate,
+    RecordEvaluations,
     RunJob,
-    Save,
+    SaveStatus,
     StopJob,
     WakeAt,
 )
 from aggregator.control.job_runner import Failure
-from aggregator.control.policy_planner import job_failed, plan
+from aggregator.control.policy_planner import apply_job_failure, plan_policy
 from aggregator.control.policy_state import Vectors, World
-from aggregator.control.retention import sweep
-from aggregator.control.status import policy_state
+from aggregator.control.retention import plan_erasure
+from aggregator.control.status import with_policy_status
 from aggregator.receiver.training_requests import Trainings
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -37,174 +37,189 @@ POLICIES = (
     policy("other", min_hospitals=1, quiet=0, max_wait=100, method="mean", history=1),
 )
 HOSPITALS = ("north", "south", "east")
-IN_PART = replace(BASE, trained=("weight",))  # a base model that hospitals train on from
-ROUNDS = 30  # of planning, until nothing but waiting may be left
+RETRAINABLE_BASE = replace(BASE, trained=("weight",))  # a base model that supports generations
+MAX_PLANNING_PASSES = 30
 
 
 class Aggregator:
-    """Carries actions out as the real ones do: in order, each as a whole, forgetting its jobs in a crash."""
+    """Runs the real planner, and executes its actions in memory: in order and atomically. A crash loses all jobs.
+
+    Args:
+        crashes: For each successive plan, the number of actions after which the aggregator crashes.
+    """
 
     def __init__(self, crashes: Iterable[int] = (), policies: Sequence[MergePolicy] = POLICIES) -> None:
         self.policies = policies
-        self.trainings = Trainings()
+        self.training_requests = Trainings()
         self.released: dict[str, dict[str, str]] = {}
         self.now = START
         self.vectors: dict[str, DataVector] = {}
         self.versions: dict[str, ModelVersion] = {}
         self.reports: dict[str, dict[str, Any]] = {}
         self.visits: dict[str, dict[str, Visit]] = {}
-        self.evaluations: dict[str, frozenset[str]] = {}
+        self.evaluators: dict[str, frozenset[str]] = {}
         self.running: set[str] = set()
         self.on_disk: set[str] = set()
-        self.served: dict[str, str] = {}  # by policy
+        self.served: dict[str, str] = {}  # version name by policy
         self.blobs: set[str] = set()
         self._crashes: Iterator[int] = iter(crashes)
 
-    # --- What happens to it
+    # --- External events
 
-    def happen(self, event: tuple[str, object]) -> None:
+    def handle(self, event: tuple[str, object]) -> None:
         match event:
             case ("arrive", str(hospital)):
-                self._arrive(hospital)
+                self._upload(hospital)
             case ("withdraw", str(hospital)):
                 vectors, versions = withdraw(self.vectors.values(), self.versions.values(), hospital, self.now)
-                self.vectors |= {each.name: each for each in vectors}
-                self.versions |= {each.name: each for each in versions}
-            case ("come by", str(hospital)):
-                self._come_by(hospital)
-            case ("teach", str(hospital)):
-                self._teach(hospital)
-            case ("finish", int(number)):
-                self._end_job(number)
-            case ("fail", int(number)):
-                self._end_job(number, "no luck")
-            case ("fall over", int(number)):
-                self._end_job(number, "killed", passing=True)
-            case ("pass", int(seconds)):
+                self.vectors |= {withdrawn.name: withdrawn for withdrawn in vectors}
+                self.versions |= {revoked.name: revoked for revoked in versions}
+            case ("visit", str(hospital)):
+                self._visit(hospital)
+            case ("retrain", str(hospital)):
+                self._retrain(hospital)
+            case ("finish", int(index)):
+                self._end_job(index)
+            case ("fail", int(index)):
+                self._end_job(index, "no luck")
+            case ("kill", int(index)):
+                self._end_job(index, "killed", is_transient=True)
+            case ("advance", int(seconds)):
                 self.now += timedelta(seconds=seconds)
+            case _:
+                raise ValueError(f"unknown event: {event}")
 
-    def _arrive(self, hospital: str) -> None:
-        sequence = 1 + sum(each.spec.hospital == hospital for each in self.vectors.values())
-        seconds = (self.now - START).total_seconds()
-        self.vectors[f"{hospital}-{sequence}"] = vector(hospital, sequence, at=seconds)
-        self.blobs.add(f"{hospital}-{sequence}")
+    @property
+    def _elapsed_seconds(self) -> float:
+        return (self.now - START).total_seconds()
 
-    def _come_by(self, hospital: str) -> None:
-        """Counts for each policy's newest version, and sums where the hospital is in it."""
-        for shown in filter(None, (newest_ready(self.world(each).versions) for each in self.policies)):
-            self.evaluations[shown.name] = self.evaluations.get(shown.name, frozenset()) | {hospital}
-            if hospital in shown.hospitals:
-                seconds = (self.now - START).total_seconds()
-                self.visits[shown.spec.body].setdefault(hospital, visit(hospital, at=seconds))
+    def _upload(self, hospital: str, start: ModelVersion | None = None, generation: int | None = None) -> None:
+        sequence = 1 + sum(existing.spec.hospital == hospital for existing in self.vectors.values())
+        uploaded = vector(hospital, sequence, at=self._elapsed_seconds, start=start, generation=generation)
+        self.vectors[uploaded.name] = uploaded
+        self.blobs.add(uploaded.name)
 
-    def _teach(self, hospital: str) -> None:
-        """Trains as each policy asks."""
-        for each in self.policies:
-            told = policy_state(self.world(each), self.now)
-            vectors, versions = self.vectors.values(), self.versions.values()
-            if wish := self.trainings.wish(hospital, told, IN_PART, vectors, versions, has_news=False):
-                sequence = 1 + sum(each.spec.hospital == hospital for each in self.vectors.values())
-                seconds = (self.now - START).total_seconds()
-                taught = vector(hospital, sequence, at=seconds, start=wish.network, generation=wish.generation)
-                self.vectors[taught.name] = taught
-                self.blobs.add(taught.name)
+    def _visit(self, hospital: str) -> None:
+        """Evaluate each policy's newest version, and upload feature statistics if the hospital is part of it."""
+        for merge_policy in self.policies:
+            version = newest_ready(self.policy_state(merge_policy).versions)
+            if version is None:
+                continue
+            self.evaluators[version.name] = self.evaluators.get(version.name, frozenset()) | {hospital}
+            if hospital in version.hospitals:
+                self.visits[version.spec.body].setdefault(hospital, visit(hospital, at=self._elapsed_seconds))
 
-    def _end_job(self, number: int, failure: str = "", *, passing: bool = False) -> None:
+    def _retrain(self, hospital: str) -> None:
+        """Upload a new vector for each policy that requests one."""
+        for merge_policy in self.policies:
+            current = with_policy_status(self.policy_state(merge_policy), self.now)
+            request = self.training_requests.wish(
+                hospital, current, RETRAINABLE_BASE, self.vectors.values(), self.versions.values(), has_news=False
+            )
+            if request:
+                self._upload(hospital, request.network, request.generation)
+
+    def _end_job(self, index: int, error: str = "", *, is_transient: bool = False) -> None:
         if not self.running:
             return
-        name = sorted(self.running)[number % len(self.running)]
+        name = sorted(self.running)[index % len(self.running)]
         self.running.remove(name)
         version = self.versions[name]
-        if failure:
-            self.versions[name] = job_failed(version, Failure(failure, passing=passing, at=self.now))
+        if error:
+            self.versions[name] = apply_job_failure(version, Failure(error, passing=is_transient, at=self.now))
         else:
-            assert added(version) <= self.blobs, "a job lost its input"
-            self.visits.setdefault(version.spec.body, {})  # with the directions for sums
+            assert version.added.keys() <= self.blobs, "a job lost its input"
+            self.visits.setdefault(version.spec.body, {})  # the job stores the projection there
             self.reports[name] = {
-                "weights_sha256": made_of(version),
+                "weights_sha256": fingerprint(version),
                 "head": SITE_HEAD.model_dump(),
                 "evaluation": evaluate_site(None),
                 "outliers": {},
             }
 
-    # --- What it does
+    # --- Reconciliation
 
     def settle(self) -> timedelta | None:
-        """Plans and carries out until nothing is left but waiting, crashing on the way.
+        """Plan and execute until only waiting is left, crashing as configured.
 
         Returns:
-            How long to wait; None for ever.
+            The time until the next planned wake-up, or None if there is none.
         """
-        for _ in range(ROUNDS):
+        for _ in range(MAX_PLANNING_PASSES):
             actions = self._plan()
-            todo = [action for action in actions if not isinstance(action, WakeAt)]
-            if not todo:
-                self._check()
-                waits = [action.time - self.now for action in actions if isinstance(action, WakeAt)]
-                return min(waits, default=None)
-            crash_after = next(self._crashes, len(todo))
-            for action in todo[:crash_after]:
-                self._carry_out(action)
-            if crash_after < len(todo):
+            work = [action for action in actions if not isinstance(action, WakeAt)]
+            if not work:
+                self._check_invariants()
+                delays = [action.time - self.now for action in actions if isinstance(action, WakeAt)]
+                return min(delays, default=None)
+            crash_after = next(self._crashes, len(work))
+            for action in work[:crash_after]:
+                self._execute(action)
+            if crash_after < len(work):
                 self.running.clear()
-        raise AssertionError(f"not settled: {todo}")
+        raise AssertionError(f"not settled: {work}")
 
     def _plan(self) -> list[Action]:
-        worlds = [self.world(each) for each in self.policies]
-        vectors = [Vectors(self.vectors.values())]
-        erasing = sweep(
+        erasures = plan_erasure(
             self.versions.values(),
-            vectors,
+            [Vectors(self.vectors.values())],
             running=self.running,
             on_disk=self.on_disk,
-            visited=self.visits,
-            policies=[each.name for each in self.policies],
+            bodies_with_statistics=self.visits,
+            policies=[merge_policy.name for merge_policy in self.policies],
             now=self.now,
         )
-        return [*erasing.values()] + [action for world in worlds for action in plan(world, self.now)]
+        actions = [*erasures.values()]
+        for merge_policy in self.policies:
+            actions += plan_policy(self.policy_state(merge_policy), self.now)
+        return actions
 
-    def world(self, of: MergePolicy) -> World:
+    def policy_state(self, merge_policy: MergePolicy) -> World:
+        versions = self.versions.values()
         return World(
-            policy=of,
-            base=IN_PART,
+            policy=merge_policy,
+            base=RETRAINABLE_BASE,
             vectors=tuple(self.vectors.values()),
-            versions=tuple(each for each in self.versions.values() if each.spec.policy_ref == of.name),
+            versions=tuple(version for version in versions if version.spec.policy_ref == merge_policy.name),
             released=dict(self.released),
-            beside=tuple(
-                each
-                for each in self.versions.values()
-                if each.status.phase is Phase.PENDING and each.spec.policy_ref < of.name
+            preceding_versions=tuple(
+                version
+                for version in versions
+                if version.status.phase is Phase.PENDING and version.spec.policy_ref < merge_policy.name
             ),
             reports=self.reports,
             visits=self.visits,
-            evaluations=self.evaluations,
-            alarming=frozenset(self.alarming),
+            evaluators=self.evaluators,
+            versions_with_thresholds=frozenset(self.versions_with_thresholds),
             running=frozenset(self.running),
         )
 
     @property
-    def alarming(self) -> set[str]:
-        """The versions that hospitals have tried."""
-        return {each.name for each in self.versions.values() if (told := each.status.evaluation) and told.hospitals}
+    def versions_with_thresholds(self) -> set[str]:
+        """The versions that a hospital has evaluated, which stand for those with decision thresholds."""
+        evaluations = {name: version.status.evaluation for name, version in self.versions.items()}
+        return {name for name, scores in evaluations.items() if scores and scores.hospitals}
 
-    def _carry_out(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
         match action:
             case CreateVersion(version):
                 self.versions.setdefault(version.name, version)
-            case Save(ModelVersion() as version):
+            case SaveStatus(ModelVersion() as version):
                 assert self.versions[version.name].status.phase is not Phase.REVOKED
                 self.versions[version.name] = version
                 if version.status.phase is Phase.READY:
                     self.released[version.spec.body] = version.added
-            case Evaluate(name):
+            case RecordEvaluations(name):
                 version = self.versions[name]
-                status = {"evaluation": evaluation(**dict.fromkeys(self.evaluations[name], True))}
+                status = {"evaluation": evaluation(**dict.fromkeys(self.evaluators[name], True))}
                 self.versions[name] = version.model_copy(update={"status": version.status.model_copy(update=status)})
             case RunJob(name):
                 version = self.versions[name]
                 assert name not in self.running
-                assert added(version) <= self.blobs
-                assert {each.hospital for each in version.spec.visits} <= self.visits.get(version.spec.body, {}).keys()
+                assert version.added.keys() <= self.blobs
+                assert {entry.hospital for entry in version.spec.visits} <= self.visits.get(
+                    version.spec.body, {}
+                ).keys()
                 self.running.add(name)
                 self.on_disk.add(name)
             case StopJob(name):
@@ -212,56 +227,49 @@ class Aggregator:
             case EraseVersion(name):
                 assert name not in self.running
                 self.on_disk.discard(name)
-                self.evaluations.pop(name, None)
+                self.evaluators.pop(name, None)
                 self.reports.pop(name, None)
-            case EraseVisits(body):
+            case EraseFeatureStatistics(body):
                 del self.visits[body]
             case EraseBlob(erased):
                 assert erased.granted is self.vectors[erased.name].granted
                 self.blobs.discard(erased.name)
                 self.vectors[erased.name] = erased
 
-    # --- What must always hold
-
-    def _check(self) -> None:
-        withdrawn = {name for name, each in self.vectors.items() if not each.granted}
-        live, ready = set[str](), set[str]()
+    def _check_invariants(self) -> None:
+        withdrawn = {name for name, data_vector in self.vectors.items() if not data_vector.granted}
+        pending: set[str] = set()
+        ready: set[str] = set()
         for version in self.versions.values():
             phase = version.status.phase
             assert (phase is Phase.REVOKED) == bool(version.vectors & withdrawn)
             if phase is Phase.PENDING:
-                live.add(version.name)
-                assert added(version) <= self.blobs
+                pending.add(version.name)
+                assert version.added.keys() <= self.blobs
             if phase is Phase.READY:
                 ready.add(version.name)
-                assert version.status.weights_sha256 == made_of(version)
-        made = [(each.spec.policy_ref, made_of(each)) for each in self.versions.values()]
-        assert len(set(made)) == len(made), "two versions of the same"
-        assert self.running <= live
-        assert ready <= self.on_disk <= live | ready
-        assert self.visits.keys() <= {self.versions[name].spec.body for name in live | ready}
+                assert version.status.weights_sha256 == fingerprint(version)
+        fingerprints = [(version.spec.policy_ref, fingerprint(version)) for version in self.versions.values()]
+        assert len(set(fingerprints)) == len(fingerprints), "two versions have the same inputs"
+        assert self.running <= pending
+        assert ready <= self.on_disk <= pending | ready
+        assert self.visits.keys() <= {self.versions[name].spec.body for name in pending | ready}
         assert not withdrawn & self.blobs, "a withdrawn blob is still there"
-        for each in self.policies:
-            before, now = self.served.get(each.name, ""), newest_served(self.world(each).versions)
-            if before in ready & self.alarming:
-                assert now, "clients keep a model"
-                assert now.name in self.alarming, "clients keep their alarms"
-            self.served[each.name] = now.name if now else ""
+        for merge_policy in self.policies:
+            previously_served = self.served.get(merge_policy.name, "")
+            served = newest_served(self.policy_state(merge_policy).versions)
+            if previously_served in ready & self.versions_with_thresholds:
+                assert served, "clients keep a model"
+                assert served.name in self.versions_with_thresholds, "clients keep their alarms"
+            self.served[merge_policy.name] = served.name if served else ""
 
-    def ready(self, of: MergePolicy) -> list[ModelVersion]:
-        """Oldest first."""
-        own = [each for each in self.world(of).versions if each.status.phase is Phase.READY]
-        return sorted(own, key=lambda each: each.status.ready_at or START)
-
-
-def made_of(version: ModelVersion) -> str:
-    """What goes into a version, in place of a digest of what comes out."""
-    came_by = sorted(each.hospital for each in version.spec.visits)
-    return (
-        f"{version.spec.method.name} {version.spec.start} {sorted(version.added)} {sorted(version.vectors)} {came_by}"
-    )
+    def ready_versions(self, merge_policy: MergePolicy) -> list[ModelVersion]:
+        """Return a policy's Ready versions, oldest first."""
+        return sorted(self.policy_state(merge_policy).ready, key=lambda version: version.status.ready_at or START)
 
 
-def added(version: ModelVersion) -> set[str]:
-    """The vectors that a version adds to the network from which it starts."""
-    return {entry.data_vector for entry in version.spec.inputs if not entry.held}
+def fingerprint(version: ModelVersion) -> str:
+    """Describe a version's inputs. The result stands in for the hash of its weights."""
+    spec = version.spec
+    visitors = sorted(entry.hospital for entry in spec.visits)
+    return f"{spec.method.name} {spec.start} {sorted(version.added)} {sorted(version.vectors)} {visitors}"

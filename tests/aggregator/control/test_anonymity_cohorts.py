@@ -8,7 +8,7 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
-from aggregator.control.anonymity_cohorts import given_away, in_company
+from aggregator.control.anonymity_cohorts import revealed_hospitals, select_releasable
 from aggregator.resources.version import ModelVersion, newest_ready
 from tests.aggregator.control.simulation import Aggregator
 from tests.aggregator.samples import policy
@@ -50,22 +50,22 @@ def vectors(names: str) -> dict[str, str]:
 )
 def test_vectors_enter_and_leave_releases_in_company(released, wanted, served, added):
     before = [vectors(each) for each in released]
-    assert in_company(vectors(wanted), vectors(served), before, 2) == vectors(added).keys()
+    assert select_releasable(vectors(wanted), vectors(served), before, 2) == vectors(added).keys()
 
 
 def test_a_company_may_be_larger():
-    assert in_company(vectors("a b c d e"), {}, [vectors("a b c")], 3) == vectors("a b c").keys()
-    assert in_company(vectors("a b c d e f"), {}, [vectors("a b c")], 3) == vectors("a b c d e f").keys()
+    assert select_releasable(vectors("a b c d e"), {}, [vectors("a b c")], 3) == vectors("a b c").keys()
+    assert select_releasable(vectors("a b c d e f"), {}, [vectors("a b c")], 3) == vectors("a b c d e f").keys()
 
 
 def test_what_older_releases_gave_away_stays_in_models_and_nobody_else_is_given_away():
     nested = [vectors("a b"), vectors("a b c"), vectors("a b c d")]
-    assert given_away(nested) == {"c", "d"}
-    assert in_company(vectors("a b c d"), {}, nested, 2) == vectors("a b c d").keys()
-    assert in_company(vectors("a b d"), {}, nested, 2) == vectors("a b d").keys(), "c was given away before"
+    assert revealed_hospitals(nested) == {"c", "d"}
+    assert select_releasable(vectors("a b c d"), {}, nested, 2) == vectors("a b c d").keys()
+    assert select_releasable(vectors("a b d"), {}, nested, 2) == vectors("a b d").keys(), "c was given away before"
     replaced = [vectors("a b"), vectors("a2 b"), vectors("a2 b c d")]
-    assert given_away(replaced) == {"a"}, "by how much its vectors differ"
-    assert in_company(vectors("a2 c d"), {}, replaced, 2) == vectors("c d").keys(), "else b could be computed"
+    assert revealed_hospitals(replaced) == {"a"}, "by how much its vectors differ"
+    assert select_releasable(vectors("a2 c d"), {}, replaced, 2) == vectors("c d").keys(), "else b could be computed"
 
 
 # --- Whole histories ------------------------------------------------------------------------------------------
@@ -92,13 +92,13 @@ class History:
                 inside.remove(hospital)
             else:
                 new = hospital not in inside or random.random() < 0.05
-                self._happen("arrive" if new else "teach", hospital)
+                self._happen("arrive" if new else "retrain", hospital)
                 inside.add(hospital)
                 waits = {name: count + (name != hospital) for name, count in waits.items()}
-            waits = {name: waits.get(name, 0) for name in self.site.world(rules).alone}
+            waits = {name: waits.get(name, 0) for name in self.site.policy_state(rules).hospitals_awaiting_cohort}
             self.longest = max([self.longest, *waits.values()])
         for hospital in 2 * sorted(inside):
-            self._happen("teach", hospital)
+            self._happen("retrain", hospital)
         newest = newest_ready(self.site.versions.values())
         self.missing = inside - {*(newest.hospitals if newest else ())} if len(inside) > 1 else set()
         computable = _basis([*self._released.values()])
@@ -166,24 +166,24 @@ def test_whatever_was_released_before_or_beside_nobody_else_is_given_away_and_ev
         hospital = f"h{random.integers(5)}"
         leaves = hospital in inside and random.random() < 0.1
         new = hospital not in inside or random.random() < 0.15
-        live(site, "withdraw" if leaves else "arrive" if new else "teach", hospital)
+        live(site, "withdraw" if leaves else "arrive" if new else "retrain", hospital)
         (inside.discard if leaves else inside.add)(hospital)
     assert gone(site) <= known
 
 
 def gone(site: Aggregator) -> set[str]:
-    return given_away([*site.released.values()])
+    return revealed_hospitals([*site.released.values()])
 
 
 def live(site: Aggregator, what: str, hospital: str) -> None:
     """Something happens, and all that follows from it within an hour."""
-    site.happen((what, hospital))
+    site.handle((what, hospital))
     site.now += timedelta(hours=1)
     site.settle()
     for _ in range(50):
         if not site.running:
             return
-        site.happen(("finish", 0))
+        site.handle(("finish", 0))
         site.settle()
     raise AssertionError("versions without end")
 

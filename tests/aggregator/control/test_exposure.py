@@ -34,4 +34,4 @@ def test_a_change_to_an_exposing_method_is_warned_of_once(
     ready = policy.condition("Ready")
     logged = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert (ready.status, method in ready.message) == ("True", is_exposing)
-    assert logged == [f"{policy.name}: {ready.message}"] * is_exposing
+    assert logged == [f"{policy.name}: {ready.message.removeprefix('warning: ')}"] * is_exposing

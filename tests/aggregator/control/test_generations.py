@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from aggregator.control.debounce import due
-from aggregator.control.policy_planner import plan
+from aggregator.control.debounce import merge_due_at
+from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import World
 from aggregator.resources.version import Phase
-from tests.aggregator.control.planning import MADE, NORTH, SOUTH, phases
+from tests.aggregator.control.planning import JOB_REPORT, NORTH, SOUTH, saved_phases
 from tests.aggregator.samples import BASE, at, evaluation, policy, vector, version
 
 SINGLE = policy(quiet=0, together=1)
@@ -25,9 +25,9 @@ def test_a_generation_that_one_vector_spoils_is_not_served_unless_a_person_accep
     world = World(SINGLE, IN_PART, (NORTH, SOUTH, taught), (FIRST,))
     next_one = world.wanted
     assert next_one.spec.generation == 1
-    report = {**MADE, "outliers": {TAUGHT.name: "with it the model fails"}}
-    done = plan(replace(world, versions=(FIRST, next_one), reports={next_one.name: report}), at(200))
-    assert [*phases(done).values()] == [Phase.READY if accepted else Phase.SUPERSEDED]
+    report = {**JOB_REPORT, "outliers": {TAUGHT.name: "with it the model fails"}}
+    done = plan_policy(replace(world, versions=(FIRST, next_one), reports={next_one.name: report}), at(200))
+    assert [*saved_phases(done).values()] == [Phase.READY if accepted else Phase.SUPERSEDED]
     if not accepted:
         quarantined, ended = done
         assert quarantined.resource.quarantine == "with it the model fails"
@@ -41,4 +41,4 @@ def test_what_was_trained_for_another_policy_makes_nobody_wait_shorter():
     newer = vector("north", 3, at=1000)
     alone = World(other, IN_PART, (NORTH, SOUTH, newer), (mine,))
     beside = World(other, IN_PART, (NORTH, SOUTH, TAUGHT, newer), (mine,))
-    assert due(beside, at(1001)) == due(alone, at(1001)) == at(1060)
+    assert merge_due_at(beside, at(1001)) == merge_due_at(alone, at(1001)) == at(1060)

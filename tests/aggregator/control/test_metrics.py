@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 
 from aggregator.control.metrics import ReconcileMetrics
 from aggregator.control.policy_state import World
-from aggregator.control.status import policy_state
+from aggregator.control.status import with_policy_status
 from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH
 from tests.aggregator.control.test_release_gate import gated
@@ -18,7 +18,7 @@ from tests.aggregator.samples import BASE, at, policy, version
 def test_a_policy_that_chose_to_keep_no_company_needs_nobody():
     registry = CollectorRegistry()
     open_hearted = World(policy(together=1), BASE, (NORTH, SOUTH))
-    ReconcileMetrics(registry).waiting([open_hearted], [policy_state(open_hearted, at(9))], at(9))
+    ReconcileMetrics(registry).update_policy_gauges([open_hearted], [with_policy_status(open_hearted, at(9))], at(9))
     assert not [sample for each in registry.collect() if "policy_trouble" in each.name for sample in each.samples]
 
 
@@ -27,8 +27,8 @@ def test_a_policy_tells_since_when_it_has_waited_for_a_model():
     metrics = ReconcileMetrics(registry)
 
     def since(world: World, seconds: float) -> tuple[World, float | None]:
-        said = policy_state(world, at(seconds))
-        metrics.waiting([world], [said], at(seconds))
+        said = with_policy_status(world, at(seconds))
+        metrics.update_policy_gauges([world], [said], at(seconds))
         name = "datavector_policy_waiting_since_timestamp_seconds"
         return replace(world, policy=said), registry.get_sample_value(name, {"policy": "brain"})
 
@@ -43,7 +43,7 @@ def test_a_vector_that_waits_for_company_waits():
     registry = CollectorRegistry()
     first = version(policy(), NORTH, SOUTH, phase=Phase.READY)
     world = World(policy(), BASE, (NORTH, SOUTH, EAST), (first,), released={"first": first.added})
-    ReconcileMetrics(registry).waiting([world], [policy_state(world, at(900))], at(900))
+    ReconcileMetrics(registry).update_policy_gauges([world], [with_policy_status(world, at(900))], at(900))
     assert registry.get_sample_value("datavector_queue_age_seconds", {"policy": "brain"}) == 400  # EAST came at 500
 
 
@@ -53,7 +53,7 @@ def test_a_suspended_policy_tells_whether_its_clients_have_a_model():
 
     def served(*versions: ModelVersion) -> float | None:
         world = World(policy(suspend=True), BASE, (NORTH, SOUTH), versions)
-        metrics.waiting([world], [policy_state(world, at(9))], at(9))
+        metrics.update_policy_gauges([world], [with_policy_status(world, at(9))], at(9))
         return registry.get_sample_value("datavector_policy_served", {"policy": "brain"})
 
     assert served(ready) == 1
@@ -65,9 +65,11 @@ def test_a_version_at_the_gate_waits_for_a_person_or_for_figures():
     metrics = ReconcileMetrics(registry)
 
     def waiting(**gate: object) -> dict[str, float]:
-        made = version(gated(**gate), NORTH, SOUTH, phase=Phase.READY).at_gate("nobody has tried it yet", now=at(8))
+        made = version(gated(**gate), NORTH, SOUTH, phase=Phase.READY).at_gate(
+            "no hospital has evaluated it yet", now=at(8)
+        )
         world = World(gated(**gate), BASE, (NORTH, SOUTH), (made,))
-        metrics.waiting([world], [policy_state(world, at(9))], at(9))
+        metrics.update_policy_gauges([world], [with_policy_status(world, at(9))], at(9))
         found = (each for each in registry.collect() if each.name == "datavector_versions_at_gate")
         return {sample.labels["waits_for"]: sample.value for each in found for sample in each.samples}
 

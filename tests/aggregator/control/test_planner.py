@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from aggregator.control.actions import CreateVersion, Fail, Save
-from aggregator.control.planner import OBJECTS, STORE, decide
+from aggregator.control.actions import CreateVersion, Fail, SaveStatus
+from aggregator.control.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
 from aggregator.control.policy_state import World
 from aggregator.control.revocation import taken_back
 from aggregator.control.snapshot import Snapshot, look
@@ -24,13 +24,13 @@ def test_nothing_else_is_done_before_it_was_tried_to_revoke_each_version_with_a_
     revoked = [version(rules, NORTH, each, phase=Phase.REVOKED) for each in (SOUTH, EAST)]
     world = World(rules, BASE, (SOUTH, EAST), tuple(revoked))
     seen = Snapshot(policies=[rules], versions=revoked, revoked=revoked, worlds={rules.name: world})
-    first, second = decide(seen, at(1000)).items()
-    assert [first[1], second[1]] == [[Save(each)] for each in revoked]
-    assert decide(seen, at(1000), failed={first[0]}) == dict([second])
+    first, second = plan_round(seen, at(1000)).items()
+    assert [first[1], second[1]] == [[SaveStatus(each)] for each in revoked]
+    assert plan_round(seen, at(1000), failed_scopes={first[0]}) == dict([second])
     tried = {first[0], second[0]}
-    (create,) = decide(seen, at(1000), failed=tried)[rules.name]
+    (create,) = plan_round(seen, at(1000), failed_scopes=tried)[rules.name]
     assert isinstance(create, CreateVersion)
-    assert decide(seen, at(1000), failed={*tried, STORE}) == {}
+    assert plan_round(seen, at(1000), failed_scopes={*tried, STORE_SCOPE}) == {}
 
 
 def test_a_report_that_cannot_be_understood_stops_no_other_policy():
@@ -40,7 +40,7 @@ def test_a_report_that_cannot_be_understood_stops_no_other_policy():
         "one": World(one, BASE, (NORTH, SOUTH), (pending,), reports={pending.name: {"head": {"colour": "red"}}}),
         "other": World(other, BASE, (NORTH, SOUTH)),
     }
-    found = decide(Snapshot(policies=[one, other], versions=[pending], worlds=worlds), at(1000))
+    found = plan_round(Snapshot(policies=[one, other], versions=[pending], worlds=worlds), at(1000))
     assert isinstance(found["one"][0], Fail)
     assert isinstance(found["other"][0], CreateVersion)
 
@@ -48,14 +48,14 @@ def test_a_report_that_cannot_be_understood_stops_no_other_policy():
 def test_what_objects_say_is_written_before_anything_is_planned_from_it():
     world = World(policy(), BASE, (NORTH, SOUTH))
     seen = Snapshot(policies=[world.policy], vectors=[NORTH, SOUTH], worlds={"brain": world}, bases={BASE.digest: BASE})
-    assert decide(seen, at(1000)).keys() == {OBJECTS}
+    assert plan_round(seen, at(1000)).keys() == {STATUS_SCOPE}
 
 
 def test_an_object_does_not_say_withdrawn_before_that_is_on_the_volume():
     taken = taken_back(NORTH, at(1000))
-    seen = Snapshot(vectors=[taken], unrecorded=[taken], bases={BASE.digest: BASE})
-    assert OBJECTS not in decide(seen, at(1000))
-    (save,) = decide(replace(seen, unrecorded=[]), at(1000))[OBJECTS]
+    seen = Snapshot(vectors=[taken], unrecorded_withdrawals=[taken], bases={BASE.digest: BASE})
+    assert STATUS_SCOPE not in plan_round(seen, at(1000))
+    (save,) = plan_round(replace(seen, unrecorded=[]), at(1000))[STATUS_SCOPE]
     assert save.resource.status.withdrawn_at == at(1000)
 
 

@@ -6,14 +6,23 @@ from dataclasses import replace
 from typing import Any
 
 from aggregator.cluster.metrics import OperatorMetrics
-from aggregator.control.actions import Evaluate, RunJob, WakeAt
+from aggregator.control.actions import RecordEvaluations, RunJob, WakeAt
 from aggregator.control.job_runner import ATTEMPTS, Failure
-from aggregator.control.policy_planner import abandon, job_failed, plan
+from aggregator.control.policy_planner import abandon_versions, apply_job_failure, plan_policy
 from aggregator.control.policy_state import Vectors, World
 from aggregator.control.status import explain
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
-from tests.aggregator.control.planning import EAST, MADE, NORTH, SOUTH, created, finished, phases, visited
+from tests.aggregator.control.planning import (
+    EAST,
+    JOB_REPORT,
+    NORTH,
+    SOUTH,
+    created_vector_sets,
+    finished,
+    saved_phases,
+    state_after_visits,
+)
 from tests.aggregator.samples import BASE, SITE_HEAD, at, evaluation, policy, vector, version, visit
 
 REASON = "its norm is 100 times the median"
@@ -22,69 +31,69 @@ REASON = "its norm is 100 times the median"
 def test_each_later_arrival_makes_the_next_version_after_its_own_quiet_period():
     rules = policy(quiet=60)
     world = World(rules, BASE, (NORTH, SOUTH, EAST), (version(rules, NORTH, SOUTH, phase=Phase.READY),))
-    assert plan(world, at(501)) == [WakeAt(at(560))]
-    assert created(world, at(560)) == [("east-1", "north-1", "south-1")]
+    assert plan_policy(world, at(501)) == [WakeAt(at(560))]
+    assert created_vector_sets(world, at(560)) == [("east-1", "north-1", "south-1")]
 
 
 def test_a_suspended_policy_starts_nothing_but_finishes_what_it_began():
     rules = policy(quiet=0, suspend=True)
     started = version(rules, NORTH, SOUTH)
     world = World(rules, BASE, (NORTH, SOUTH, EAST), (started,))
-    assert plan(world, at(1e6)) == [RunJob(started.name)]
-    assert explain(world, at(1e6)).sentence == "suspended: set suspend to false to go on"
+    assert plan_policy(world, at(1e6)) == [RunJob(started.name)]
+    assert explain(world, at(1e6)).sentence == "suspended: set suspend to false to resume"
 
 
 def test_one_job_makes_a_new_version_ready():
     pending = version(policy(), NORTH, SOUTH)
     world = World(policy(), BASE, (NORTH, SOUTH), (pending,))
-    assert plan(world, at(1)) == [RunJob(pending.name)]
-    (save,) = plan(replace(world, reports={pending.name: MADE}), at(4))
+    assert plan_policy(world, at(1)) == [RunJob(pending.name)]
+    (save,) = plan_policy(replace(world, reports={pending.name: JOB_REPORT}), at(4))
     status = save.resource.status
     assert (status.phase, status.ready_at, status.weights_sha256, status.head) == (Phase.READY, at(4), "w", SITE_HEAD)
-    assert plan(replace(world, versions=(save.resource,)), at(5)) == []
+    assert plan_policy(replace(world, versions=(save.resource,)), at(5)) == []
 
 
 def test_a_running_job_is_left_alone():
     pending = version(policy(), NORTH, SOUTH)
     world = World(policy(), BASE, (NORTH, SOUTH), (pending,), running=frozenset({pending.name}))
-    assert plan(world, at(1)) == []
+    assert plan_policy(world, at(1)) == []
 
 
 def test_a_failed_job_is_tried_again_when_its_time_has_come_and_at_last_given_up():
     pending = version(policy(), NORTH, SOUTH)
     world = World(policy(), BASE, (NORTH, SOUTH), (pending,))
     for attempt in range(1, ATTEMPTS):
-        failed = job_failed(world.versions[0], Failure("not finite", passing=False, at=at(0)))
+        failed = apply_job_failure(world.versions[0], Failure("not finite", passing=False, at=at(0)))
         world = replace(world, versions=(failed,))
-        assert plan(world, at(2**attempt - 1)) == [WakeAt(at(2**attempt))]
-        assert plan(world, at(2**attempt)) == [RunJob(pending.name)]
-        assert explain(world, at(0)).sentence == f"{pending.name} is Pending; the last try failed: not finite"
-    failed = job_failed(world.versions[0], Failure("not finite", passing=False, at=at(0)))
+        assert plan_policy(world, at(2**attempt - 1)) == [WakeAt(at(2**attempt))]
+        assert plan_policy(world, at(2**attempt)) == [RunJob(pending.name)]
+        assert explain(world, at(0)).sentence == f"{pending.name} is Pending; the last attempt failed: not finite"
+    failed = apply_job_failure(world.versions[0], Failure("not finite", passing=False, at=at(0)))
     assert (failed.status.phase, failed.status.message) == (Phase.FAILED, "not finite")
     given_up = replace(world, versions=(failed,))
-    assert plan(given_up, at(1e6)) == [], "the same inputs are not tried again"
+    assert plan_policy(given_up, at(1e6)) == [], "the same inputs are not tried again"
     assert explain(given_up, at(1e6)).sentence == f"{pending.name} failed: not finite"
 
 
 def test_a_failure_that_may_pass_is_tried_again_without_end():
     pending = version(policy(), NORTH, SOUTH)
     for _ in range(10 * ATTEMPTS):
-        pending = job_failed(pending, Failure("disk full", passing=True, at=at(0)))
+        pending = apply_job_failure(pending, Failure("disk full", passing=True, at=at(0)))
     world = World(policy(), BASE, (NORTH, SOUTH), (pending,))
-    assert plan(world, at(29)) == [WakeAt(at(30))]
-    assert plan(world, at(30)) == [RunJob(pending.name)]
+    assert plan_policy(world, at(29)) == [WakeAt(at(30))]
+    assert plan_policy(world, at(30)) == [RunJob(pending.name)]
 
 
 def test_a_version_of_the_base_model_that_the_policy_had_before_gives_way():
     old = version(policy(), NORTH, SOUTH)
     other = replace(BASE, digest="sha256:" + "c" * 64)
     world = World(policy(base=other.digest), other, (NORTH, SOUTH), (old,))
-    assert phases(plan(world, at(1))) == {old.name: Phase.SUPERSEDED}
+    assert saved_phases(plan_policy(world, at(1))) == {old.name: Phase.SUPERSEDED}
 
 
 def test_the_next_arrival_is_merged_after_a_failure():
     failed = version(policy(), NORTH, SOUTH, phase=Phase.FAILED)
-    assert created(World(policy(), BASE, (NORTH, SOUTH, EAST), (failed,)), at(560)) == [
+    assert created_vector_sets(World(policy(), BASE, (NORTH, SOUTH, EAST), (failed,)), at(560)) == [
         ("east-1", "north-1", "south-1")
     ]
 
@@ -92,10 +101,10 @@ def test_the_next_arrival_is_merged_after_a_failure():
 def test_a_version_that_is_being_made_is_finished_though_another_vector_has_come():
     old, new = version(policy(), NORTH, SOUTH), version(policy(), NORTH, SOUTH, EAST)
     world = World(policy(), BASE, (NORTH, SOUTH, EAST), (old,), running=frozenset({old.name}))
-    assert plan(world, at(560)) == []
-    done = replace(world, running=frozenset(), reports={old.name: MADE})
-    assert phases(plan(done, at(560))) == {old.name: Phase.READY}
-    (create,) = plan(replace(world, running=frozenset(), versions=(finished(old, at(560)),)), at(561))
+    assert plan_policy(world, at(560)) == []
+    done = replace(world, running=frozenset(), reports={old.name: JOB_REPORT})
+    assert saved_phases(plan_policy(done, at(560))) == {old.name: Phase.READY}
+    (create,) = plan_policy(replace(world, running=frozenset(), versions=(finished(old, at(560)),)), at(561))
     assert create.version.name == new.name
 
 
@@ -103,8 +112,8 @@ def test_a_version_whose_job_comes_to_nothing_gives_way_to_a_newer_one():
     old, new = version(policy(), NORTH, SOUTH, message="no node takes it"), version(policy(), NORTH, SOUTH, EAST)
     stuck = {old.name: ("Unschedulable", "no node takes it")}
     world = World(policy(), BASE, (NORTH, SOUTH, EAST), (old,), running=frozenset(stuck), troubles=stuck)
-    actions = plan(world, at(560))
-    assert phases(actions) == {old.name: Phase.SUPERSEDED}
+    actions = plan_policy(world, at(560))
+    assert saved_phases(actions) == {old.name: Phase.SUPERSEDED}
     assert actions[-1].version.name == new.name
 
 
@@ -113,7 +122,7 @@ def test_a_superseded_version_that_is_wanted_again_is_made_as_if_it_had_never_be
         Phase.READY, now=at(20), release_digest="sha256:1", ready_at=at(20)
     )
     old = ready.with_phase(Phase.SUPERSEDED, now=at(30))
-    (save,) = plan(World(policy(), BASE, (NORTH, SOUTH), (old,)), at(100))
+    (save,) = plan_policy(World(policy(), BASE, (NORTH, SOUTH), (old,)), at(100))
     assert save.resource.status.phase is Phase.PENDING
     assert (save.resource.status.release_digest, save.resource.status.ready_at) == ("", None)
 
@@ -122,67 +131,70 @@ def test_no_more_ready_versions_stay_than_the_history_limit_says():
     rules = policy(history=2)
     ready = [version(rules, vector("north", number), SOUTH, phase=Phase.READY, at=number) for number in (1, 2, 3, 4)]
     newest = (vector("north", 4), SOUTH)
-    assert set(phases(plan(World(rules, BASE, newest, tuple(ready)), at(9)))) == {ready[0].name, ready[1].name}
+    assert set(saved_phases(plan_policy(World(rules, BASE, newest, tuple(ready)), at(9)))) == {
+        ready[0].name,
+        ready[1].name,
+    }
 
 
 def test_a_policy_that_is_changed_back_serves_its_earlier_version_again():
     sums, means = policy(method="sum"), policy(method="mean")
     first = version(sums, NORTH, SOUTH, phase=Phase.READY, at=20)
     second = version(means, NORTH, SOUTH, phase=Phase.READY, at=30)
-    (save,) = plan(World(sums, BASE, (NORTH, SOUTH), (first, second)), at(40))
+    (save,) = plan_policy(World(sums, BASE, (NORTH, SOUTH), (first, second)), at(40))
     assert (save.resource.name, save.resource.status.ready_at) == (first.name, at(40))
-    assert plan(World(sums, BASE, (NORTH, SOUTH), (save.resource, second)), at(40)) == []
+    assert plan_policy(World(sums, BASE, (NORTH, SOUTH), (save.resource, second)), at(40)) == []
 
 
 def test_a_changed_policy_does_not_wait_for_quiet():
     means = policy(method="mean", quiet=60)
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, at=20)
-    assert created(World(means, BASE, (NORTH, SOUTH), (ready,)), at(21)) == [("north-1", "south-1")]
+    assert created_vector_sets(World(means, BASE, (NORTH, SOUTH), (ready,)), at(21)) == [("north-1", "south-1")]
 
 
 def test_an_unfinished_version_whose_policy_is_gone_is_ended():
     pending, ready = version(policy("gone"), NORTH, SOUTH), version(policy("gone"), NORTH, EAST, phase=Phase.READY)
-    assert phases(abandon((pending, ready), at(1))) == {pending.name: Phase.SUPERSEDED}
+    assert saved_phases(abandon_versions((pending, ready), at(1))) == {pending.name: Phase.SUPERSEDED}
 
 
 def test_the_sums_of_one_hospital_make_nothing_and_those_of_two_the_next_version_after_quiet():
-    assert plan(visited("north"), at(1e6)) == []
-    world = visited("north", "south")
-    assert plan(world, at(1159)) == [WakeAt(at(1160))]
-    (create,) = plan(world, at(1160))
+    assert plan_policy(state_after_visits("north"), at(1e6)) == []
+    world = state_after_visits("north", "south")
+    assert plan_policy(world, at(1159)) == [WakeAt(at(1160))]
+    (create,) = plan_policy(world, at(1160))
     (first,), second = world.versions, create.version
     assert (second.spec.inputs, second.spec.body) == (first.spec.inputs, first.spec.body)
     assert [each.hospital for each in second.spec.visits] == ["north", "south"]
-    assert plan(replace(world, versions=(first, finished(second, at(1160)))), at(1161)) == []
+    assert plan_policy(replace(world, versions=(first, finished(second, at(1160)))), at(1161)) == []
 
 
 def test_a_late_visit_waits_for_quiet_though_the_others_are_merged_long_since():
-    world = visited("north", "south")
-    (create,) = plan(world, at(1160))
+    world = state_after_visits("north", "south")
+    (create,) = plan_policy(world, at(1160))
     (first,) = world.versions
     sums = {**world.visits[first.spec.body], "east": visit("east", at=9000)}
     later = replace(world, versions=(first, finished(create.version, at(1160))), visits={first.spec.body: sums})
-    assert plan(later, at(9001)) == [WakeAt(at(9060))]
+    assert plan_policy(later, at(9001)) == [WakeAt(at(9060))]
 
 
 def test_hospitals_that_keep_coming_by_do_not_put_off_the_next_version_for_longer_than_the_maximum_wait():
-    assert plan(visited("north", "south", "east", apart=120), at(1249)) == [WakeAt(at(1250))]
+    assert plan_policy(state_after_visits("north", "south", "east", apart=120), at(1249)) == [WakeAt(at(1250))]
 
 
 def test_what_a_hospital_tells_of_a_ready_version_is_written_into_it_once():
-    world = visited()
+    world = state_after_visits()
     (first,) = world.versions
     told = replace(world, evaluations={first.name: frozenset({"west"})})
-    assert plan(told, at(1000)) == [Evaluate(first.name)]
+    assert plan_policy(told, at(1000)) == [RecordEvaluations(first.name)]
     status = first.status.model_copy(update={"evaluation": evaluation(west=True)})
-    assert plan(replace(told, versions=(first.model_copy(update={"status": status}),)), at(1000)) == []
+    assert plan_policy(replace(told, versions=(first.model_copy(update={"status": status}),)), at(1000)) == []
 
 
 def merged(*vectors: DataVector) -> list[Any]:
     """What is planned when a Job has found east out of line."""
     pending = version(policy(), *vectors)
-    report = {**MADE, "outliers": {"east-1": REASON}}
-    return plan(World(policy(), BASE, vectors, (pending,), reports={pending.name: report}), at(1))
+    report = {**JOB_REPORT, "outliers": {"east-1": REASON}}
+    return plan_policy(World(policy(), BASE, vectors, (pending,), reports={pending.name: report}), at(1))
 
 
 def test_a_version_that_cannot_be_made_of_accepted_vectors_has_failed():
@@ -190,8 +202,8 @@ def test_a_version_that_cannot_be_made_of_accepted_vectors_has_failed():
     accepted = EAST.model_copy(update={"spec": EAST.spec.model_copy(update={"accepted": True})})
     report = {"outliers": {"east-1": REASON}, "failure": "the network answers nonsense"}
     for vectors, phase in (((NORTH, EAST), Phase.SUPERSEDED), ((NORTH, accepted), Phase.FAILED)):
-        actions = plan(World(policy(), BASE, vectors, (pending,), reports={pending.name: report}), at(1))
-        assert phases(actions)[pending.name] is phase
+        actions = plan_policy(World(policy(), BASE, vectors, (pending,), reports={pending.name: report}), at(1))
+        assert saved_phases(actions)[pending.name] is phase
 
 
 def quarantined() -> DataVector:
@@ -205,7 +217,7 @@ def test_a_vector_out_of_line_is_quarantined_with_the_figure_and_the_others_are_
     assert given_up.status.phase is Phase.SUPERSEDED
     assert "east-1" in given_up.status.message
     world = World(policy(), BASE, (NORTH, SOUTH, kept), (given_up,))
-    assert created(world, at(1)) == [("north-1", "south-1")]
+    assert created_vector_sets(world, at(1)) == [("north-1", "south-1")]
     assert f"east-1 is quarantined: {REASON}" in explain(replace(world, policy=policy(min_hospitals=3)), at(1)).sentence
 
 
@@ -213,15 +225,17 @@ def test_a_person_releases_it():
     waiting = quarantined()
     accepted = waiting.model_copy(update={"spec": waiting.spec.model_copy(update={"accepted": True})})
     assert accepted.quarantine == ""
-    assert created(World(policy(), BASE, (NORTH, SOUTH, accepted)), at(1e6)) == [("east-1", "north-1", "south-1")]
-    assert list(phases(merged(NORTH, SOUTH, accepted)).values()) == [Phase.READY]
+    assert created_vector_sets(World(policy(), BASE, (NORTH, SOUTH, accepted)), at(1e6)) == [
+        ("east-1", "north-1", "south-1")
+    ]
+    assert list(saved_phases(merged(NORTH, SOUTH, accepted)).values()) == [Phase.READY]
 
 
 def test_an_older_vector_does_not_take_a_quarantined_ones_place():
     waiting = quarantined()
     newer = waiting.model_copy(update={"spec": waiting.spec.model_copy(update={"sequence": 2})})
     world = World(policy(), BASE, (NORTH, SOUTH, vector("east", content="east-0"), newer))
-    assert {each.spec.hospital for each in world.added} == {"north", "south"}
+    assert {each.spec.hospital for each in world.vectors_to_add} == {"north", "south"}
 
 
 def test_the_operator_counts_the_vectors_that_wait_for_a_person():

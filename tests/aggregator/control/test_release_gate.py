@@ -8,16 +8,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from aggregator.control.policy_planner import plan
+from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import World
 from aggregator.control.status import explain
-from aggregator.resources.policy import Demand, MergePolicy, ReleaseGate
+from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import full_fine_tuning
 from datavector.evaluation.patient_counts import Counts, count_answers
 from datavector.labels import Classes
-from tests.aggregator.control.planning import EAST, MADE, NORTH, SOUTH
+from tests.aggregator.control.planning import EAST, JOB_REPORT, NORTH, SOUTH
 from tests.aggregator.samples import BASE, at, evaluation, policy, version, visit
 
 CLASSES = Classes(("nevus", "melanoma"))
@@ -42,15 +42,19 @@ def tried(missed: int, *, patients: int = 40) -> Counts:
 def world_of(rules: MergePolicy, trials: dict[str, dict[str, Counts]] | None = None) -> World:
     """An older version that clients have, and a newer one."""
     old = version(rules, NORTH, SOUTH, phase=Phase.READY, at=100)
-    new = version(rules, NORTH, SOUTH, EAST, phase=Phase.READY, at=600).at_gate("nobody has tried it yet", now=at(600))
+    new = version(rules, NORTH, SOUTH, EAST, phase=Phase.READY, at=600).at_gate(
+        "no hospital has evaluated it yet", now=at(600)
+    )
     named = {old.name: (trials or {}).get("old", {}), new.name: (trials or {}).get("new", {})}
-    return World(rules, KNOWING, (NORTH, SOUTH, EAST), (old, new), trials=named)
+    return World(rules, KNOWING, (NORTH, SOUTH, EAST), (old, new), evaluation_results=named)
 
 
 def judged(world: World) -> tuple[World, ModelVersion]:
     """The world after all that the plan does, and its newest version."""
     for _ in range(5):
-        saves = {each.resource.name: each.resource for each in plan(world, at(1000)) if hasattr(each, "resource")}
+        saves = {
+            each.resource.name: each.resource for each in plan_policy(world, at(1000)) if hasattr(each, "resource")
+        }
         if not saves:
             break
         world = replace(world, versions=tuple(saves.get(each.name, each) for each in world.versions))
@@ -72,7 +76,7 @@ def test_a_version_waits_for_hospitals_then_for_its_figures():
     assert not new.served
     assert newest_served(world.versions) is world.versions[0], "the history limit is 1, and clients have the older one"
     assert (
-        f"not served: 1 of 2 hospitals have tried it; clients get {world.versions[0].name}"
+        f"not served: 1 of 2 hospitals have evaluated it; clients get {world.versions[0].name}"
         in explain(world, at(1)).sentence
     )
 
@@ -96,7 +100,7 @@ def test_patients_of_whom_only_one_version_was_asked_do_not_compare_them():
 def test_all_who_tried_a_version_count_for_the_least_that_is_demanded():
     rules = gated(demands=[{"label": "melanoma", "measure": "sensitivity", "least": 0.85}])
     few = {"old": {"north": tried(0)}, "new": {"north": tried(0), "south": tried(20)}}
-    assert "0.750, and 0.85 is demanded" in explain(judged(world_of(rules, few))[0], at(1)).sentence
+    assert "0.750, but 0.85 is required" in explain(judged(world_of(rules, few))[0], at(1)).sentence
     good = {"old": {"north": tried(0, patients=4)}, "new": {"north": tried(0, patients=4), "south": tried(0)}}
     assert judged(world_of(rules, good))[1].served
 
@@ -107,14 +111,14 @@ def test_a_version_is_not_compared_with_one_that_nobody_else_has_tried():
     world, new = judged(world_of(rules, trials))
     assert not new.served
     assert (
-        "only 0 patients with melanoma and 0 without it (of each 10 are needed) have tried both"
+        "with the served version on only 0 patients with melanoma and 0 without it (10 of each are needed)"
         in explain(world, at(1)).sentence
     )
 
 
 def test_a_person_serves_a_version_whatever_its_figures_are():
     world, new = judged(world_of(gated()))
-    assert "it waits for a person to approve it" in explain(world, at(1)).sentence
+    assert "it waits for manual approval" in explain(world, at(1)).sentence
     approved = gated(approved=new.name, approvedBy="the head of dermatology", demands=[
         {"label": "melanoma", "measure": "auroc", "least": 1},
     ])  # fmt: skip
@@ -126,8 +130,8 @@ def test_a_person_serves_a_version_whatever_its_figures_are():
 def test_a_gate_that_no_version_can_pass_says_why():
     trials = {"new": {"north": tried(9), "south": tried(9)}}
     for demand, why in {
-        Demand(label="melanom", measure="auroc", least=0.9): "names 'melanom', which is no class",
-        Demand(label="melanoma", measure="auroc", least=1): "its auroc for melanoma is 0.8",
+        GateCriterion(label="melanom", measure="auroc", least=0.9): "names 'melanom', which is not a class",
+        GateCriterion(label="melanoma", measure="auroc", least=1): "its auroc for melanoma is 0.8",
     }.items():
         world, new = judged(world_of(gated(demands=[demand.model_dump(by_alias=True)]), trials))
         assert not new.served
@@ -135,7 +139,7 @@ def test_a_gate_that_no_version_can_pass_says_why():
     few = {"new": {"north": tried(0, patients=3), "south": tried(0, patients=3)}}
     rules = gated(demands=[{"label": "melanoma", "measure": "specificity", "least": 0.5}])
     assert (
-        "only 6 patients with melanoma and 6 without it (of each 10 are needed) have tried it"
+        "evaluated on only 6 patients with melanoma and 6 without it (10 of each are needed)"
         in explain(judged(world_of(rules, few))[0], at(1)).sentence
     )
 
@@ -144,7 +148,7 @@ def follow(rules: MergePolicy, **changes: Any) -> World:
     """The moment in which a newer version is finished. Clients have an older one, with thresholds."""
     old = version(rules, NORTH, SOUTH, phase=Phase.READY, at=100)
     new = version(rules, NORTH, SOUTH, EAST, at=600)
-    world = World(rules, KNOWING, (NORTH, SOUTH, EAST), (old, new), reports={new.name: MADE})
+    world = World(rules, KNOWING, (NORTH, SOUTH, EAST), (old, new), reports={new.name: JOB_REPORT})
     return replace(world, **{"alarming": frozenset({old.name}), **changes})
 
 
@@ -153,12 +157,12 @@ def test_a_version_that_would_end_alarms_waits_until_a_trial_gives_it_thresholds
     old = world.versions[0]
     assert newest_served(world.versions) is old
     assert explain(world, at(1)).sentence == (
-        f"{new.name} is Ready, and not served: it waits for a hospital to try it, as it has no thresholds until then, "
+        f"{new.name} is Ready, and not served: it waits for a hospital to evaluate it, as it has no thresholds until then, "
         f"and clients would get no alarms; clients get {old.name}"
     )
     few = new.model_copy(update={"status": new.status.model_copy(update={"evaluation": evaluation(west=True)})})
     world, new = judged(replace(world, versions=(old, few)))
-    assert "it waits for trials on more patients (1 hospital tried it)" in explain(world, at(1)).sentence
+    assert "it waits for evaluations on more patients (1 hospital evaluated it)" in explain(world, at(1)).sentence
     assert judged(replace(world, alarming=frozenset({old.name, new.name})))[1].served
 
 
@@ -184,7 +188,7 @@ def test_a_person_serves_a_version_without_thresholds():
 def test_a_policy_that_is_changed_back_does_not_end_alarms():
     first = version(policy(method="sum"), NORTH, SOUTH, phase=Phase.READY, at=20)
     second = version(policy(method="mean"), NORTH, SOUTH, phase=Phase.READY, at=30)
-    world = World(policy(), KNOWING, (NORTH, SOUTH), (first, second), alarming=frozenset({second.name}))
+    world = World(policy(), KNOWING, (NORTH, SOUTH), (first, second), versions_with_thresholds=frozenset({second.name}))
     assert newest_served(judged(world)[0].versions) is second
 
 
@@ -201,7 +205,7 @@ def after_a_head_from_statistics(
         base,
         (NORTH, SOUTH, EAST),
         (old, new),
-        reports={new.name: MADE | {"head": {"kind": head}}},
+        reports={new.name: JOB_REPORT | {"head": {"kind": head}}},
         visits=visits,
     )
 
@@ -253,7 +257,10 @@ def test_versions_that_were_restored_without_their_status_are_ready_again_and_th
     world = world_of(gated())
     old, new = (each.model_copy(update={"status": VersionStatus()}) for each in world.versions)
     restored = replace(
-        world, policy=gated(approved=old.name), versions=(old, new), reports={old.name: MADE, new.name: MADE}
+        world,
+        policy=gated(approved=old.name),
+        versions=(old, new),
+        reports={old.name: JOB_REPORT, new.name: JOB_REPORT},
     )
     after, _ = judged(restored)
     assert {each.status.phase for each in after.versions} == {Phase.READY}

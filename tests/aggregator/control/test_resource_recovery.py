@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.resource_recovery import lost
+from aggregator.control.resource_recovery import resources_to_restore
 from aggregator.control.snapshot import Snapshot
-from aggregator.control.status import vector_state
+from aggregator.control.status import with_vector_status
 from aggregator.resources.policy import MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import View
 from tests.aggregator.samples import BASE, at, policy, vector, version
 
 RULES = policy()
-NORTH, SOUTH = (vector_state(vector(name), BASE, 1000, None, at(0)) for name in ("north", "south"))
+NORTH, SOUTH = (with_vector_status(vector(name), BASE, 1000, None, at(0)) for name in ("north", "south"))
 
 
 def ready(rules: MergePolicy, *vectors: Any, seconds: float = 0) -> ModelVersion:
@@ -32,7 +32,7 @@ def back(*left: Any, on_disk: bool = True, kept: View = KEPT) -> list[str]:
     vectors = [each for each in left if not isinstance(each, (MergePolicy, ModelVersion))]
     names = {OLDER.name, SERVED.name} if on_disk else ()
     seen = Snapshot(policies=kinds[MergePolicy], versions=kinds[ModelVersion], vectors=vectors, on_disk=names)
-    return [each.name for each in lost(kept, seen)]
+    return [each.name for each in resources_to_restore(kept, seen)]
 
 
 def test_all_objects_come_back_and_all_of_a_kind():
@@ -59,7 +59,7 @@ def test_what_somebody_deleted_stays_deleted():
 def test_what_people_are_asked_to_delete_stays_deleted_even_all_at_once():
     failed = [version(RULES, *of).with_phase(Phase.FAILED, now=at(3)) for of in ([NORTH], [NORTH, SOUTH])]
     assert back(RULES, NORTH, SOUTH, kept=KEPT.model_copy(update={"versions": tuple(failed)})) == []
-    without_file = [vector_state(each, BASE, None, None, at(3)) for each in KEPT.vectors]
+    without_file = [with_vector_status(each, BASE, None, None, at(3)) for each in KEPT.vectors]
     assert back(RULES, OLDER, SERVED, kept=KEPT.model_copy(update={"vectors": tuple(without_file)})) == []
 
 

@@ -18,12 +18,12 @@ EVENTS = st.lists(
     st.one_of(
         st.tuples(st.just("arrive"), HOSPITAL),
         st.tuples(st.just("withdraw"), HOSPITAL),
-        st.tuples(st.just("come by"), HOSPITAL),
-        st.tuples(st.just("teach"), HOSPITAL),
+        st.tuples(st.just("visit"), HOSPITAL),
+        st.tuples(st.just("retrain"), HOSPITAL),
         st.tuples(st.just("finish"), st.integers(0, 3)),
         st.tuples(st.just("fail"), st.integers(0, 3)),
-        st.tuples(st.just("fall over"), st.integers(0, 3)),
-        st.tuples(st.just("pass"), st.sampled_from((1, 30, 61, 201, 600, -60, -7200))),
+        st.tuples(st.just("kill"), st.integers(0, 3)),
+        st.tuples(st.just("advance"), st.sampled_from((1, 30, 61, 201, 600, -60, -7200))),
     ),
     max_size=25,
 )
@@ -32,7 +32,7 @@ EVENTS = st.lists(
 def live_through(events: list[tuple[str, object]], crashes: Iterable[int] = ()) -> Aggregator:
     aggregator = Aggregator(crashes)
     for event in events:
-        aggregator.happen(event)
+        aggregator.handle(event)
         aggregator.settle()
     return aggregator
 
@@ -41,7 +41,7 @@ def let_everything_succeed(aggregator: Aggregator) -> None:
     for _ in range(100):
         wait = aggregator.settle()
         if aggregator.running:
-            aggregator.happen(("finish", 0))
+            aggregator.handle(("finish", 0))
         elif wait is None:
             return
         else:
@@ -54,8 +54,8 @@ def test_whatever_happened_each_policy_ends_with_its_newest_inputs_ready(events)
     aggregator = live_through(events)
     let_everything_succeed(aggregator)
     for each in POLICIES:
-        world = aggregator.world(each)
-        ready = aggregator.ready(each)
+        world = aggregator.policy_state(each)
+        ready = aggregator.ready_versions(each)
         if len(world.hospitals) < each.spec.trigger.min_hospitals:
             assert ready == []
             continue
@@ -87,17 +87,21 @@ def test_after_a_withdrawal_the_rest_becomes_what_it_is_without_that_hospital(ev
     for aggregator in (left, never):
         let_everything_succeed(aggregator)
     for each in POLICIES:
-        newest = [[version.name for version in aggregator.ready(each)][-1:] for aggregator in (left, never)]
+        newest = [[version.name for version in aggregator.ready_versions(each)][-1:] for aggregator in (left, never)]
         assert newest[0] == newest[1]
 
 
 def test_clients_keep_the_model_with_alarms_until_a_hospital_has_tried_the_next_one():
     aggregator, served = Aggregator(), []
-    for event in (("arrive", "north"), ("arrive", "south"), ("come by", "north")) * 2:
-        aggregator.happen(event)
+    for event in (("arrive", "north"), ("arrive", "south"), ("visit", "north")) * 2:
+        aggregator.handle(event)
         let_everything_succeed(aggregator)
         served.append(dict(aggregator.served))
-    first, held, newest = served[2], served[4], {each.name: aggregator.ready(each)[-1].name for each in POLICIES}
+    first, held, newest = (
+        served[2],
+        served[4],
+        {each.name: aggregator.ready_versions(each)[-1].name for each in POLICIES},
+    )
     assert held == first
     assert served[5] == newest
     assert not set(first.values()) & set(newest.values())
@@ -106,12 +110,12 @@ def test_clients_keep_the_model_with_alarms_until_a_hospital_has_tried_the_next_
 def test_a_hospital_that_sends_every_minute_keeps_no_model_from_being_ready():
     aggregator = live_through([("arrive", "south")])
     for _ in range(30):
-        aggregator.happen(("arrive", "north"))
+        aggregator.handle(("arrive", "north"))
         for _ in set(aggregator.running):  # each Job took until the next vector was there
-            aggregator.happen(("finish", 0))
+            aggregator.handle(("finish", 0))
         aggregator.settle()
-        aggregator.happen(("pass", 60))
-    newest = [aggregator.ready(each)[-1].status.ready_at for each in POLICIES]
+        aggregator.handle(("advance", 60))
+    newest = [aggregator.ready_versions(each)[-1].status.ready_at for each in POLICIES]
     assert all(ready_at > at(20 * 60) for ready_at in newest)
 
 
@@ -119,9 +123,9 @@ def test_a_job_that_always_fails_is_given_up_within_its_attempts():
     aggregator = live_through([("arrive", "north")])
     for number in range(3 * ATTEMPTS):
         for _ in set(aggregator.running):
-            aggregator.happen(("fall over" if number % 3 else "fail", 0))
+            aggregator.handle(("kill" if number % 3 else "fail", 0))
         aggregator.settle()
-        aggregator.happen(("pass", 600))
+        aggregator.handle(("advance", 600))
         aggregator.settle()
     found = {(each.status.phase, each.status.message) for each in aggregator.versions.values()}
     assert found == {(Phase.FAILED, "no luck")}

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.policy_planner import evaluation_of
+from aggregator.control.policy_planner import parse_evaluation
 from aggregator.control.policy_state import World
 from aggregator.control.reconciler import Reconciler
-from aggregator.control.status import guarded, policy_fault, policy_state, quarantined
-from aggregator.control.status_overview import explain_age, summarise
+from aggregator.control.status import guarded, mark_quarantined, policy_fault, with_policy_status
+from aggregator.control.status_overview import build_overview, explain_staleness
 from aggregator.embedded.jobs import ChildJobs
 from aggregator.embedded.registry import REGISTRY, SqliteRegistry
 from aggregator.receiver.access_log import LastSeen
@@ -30,7 +30,7 @@ from tests.aggregator.samples import BASE, SCORE, at, evaluation, policy, vector
 FIRST = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False, west=True))
 THREE = NORTH, SOUTH, EAST
 HELD_BACK = version(policy(), *THREE, phase=Phase.READY, at=9).at_gate("nobody has tried it", now=at(9))
-ODD = quarantined(EAST, "its norm is 100 times the median", at(9))
+ODD = mark_quarantined(EAST, "its norm is 100 times the median", at(9))
 
 
 def later(**changes: Any) -> World:
@@ -49,25 +49,29 @@ def after_a_failed_try() -> World:
 
 REASONS = {
     "no hospital has sent anything new": (later(), "good", f"{FIRST.name} is Ready."),
-    "the next one will be made soon": (later(vectors=THREE), "good", "3 hospitals; merging"),
-    "the site waits for hospitals": (later(policy=policy(min_hospitals=3)), "warn", "2 of 3 hospitals; waiting"),
-    "the next one is being made": (after_east(Phase.PENDING), "good", "is Pending."),
-    "the next one could not be made yet": (after_a_failed_try(), "warn", "the last try failed: no memory left."),
-    "making the next one has failed": (after_east(Phase.FAILED, "NaN in a vector"), "bad", "failed: NaN in a vector."),
+    "the next one will be built soon": (later(vectors=THREE), "good", "3 hospitals; merging"),
+    "the aggregator waits for hospitals": (later(policy=policy(min_hospitals=3)), "warn", "2 of 3 hospitals; waiting"),
+    "the next one is being built": (after_east(Phase.PENDING), "good", "is Pending."),
+    "the next one could not be built yet": (after_a_failed_try(), "warn", "the last attempt failed: no memory left."),
+    "building the next one has failed": (
+        after_east(Phase.FAILED, "NaN in a vector"),
+        "bad",
+        "failed: NaN in a vector.",
+    ),
     "the next one is held back": (
         later(vectors=THREE, versions=(FIRST, HELD_BACK)),
         "warn",
-        f"{HELD_BACK.name} is finished, but nobody gets it yet: nobody has tried it.",
+        f"{HELD_BACK.name} is built, but not served yet: nobody has tried it.",
     ),
-    "what a hospital has sent waits for a person": (later(vectors=(NORTH, SOUTH, ODD)), "warn", "100 times the median"),
-    "it would give a hospital away": (
+    "a quarantined vector needs review": (later(vectors=(NORTH, SOUTH, ODD)), "warn", "100 times the median"),
+    "it would reveal a hospital's vector": (
         later(vectors=THREE, released={"first": FIRST.added}),
         "warn",
-        "waiting for company: east, until 1 other hospital sent something new.",
+        "waiting for a cohort: east, until a new vector arrives from 1 other hospital.",
     ),
     "the store lacks its base model": (later(base=None), "bad", "import it: datavector base import"),
-    "the site has suspended it": (later(policy=policy(suspend=True)), "warn", "Suspended: set suspend to false"),
-    "the site's disk is full": (later(full=True), "bad", "enlarge its volume"),
+    "the policy is suspended": (later(policy=policy(suspend=True)), "warn", "Suspended: set suspend to false"),
+    "the aggregator's disk is full": (later(full=True), "bad", "enlarge its volume"),
     "an error stops it": (later(refused="no such method"), "bad", "No such method."),
 }
 
@@ -75,29 +79,29 @@ REASONS = {
 @pytest.mark.parametrize("why", REASONS)
 def test_a_policy_says_why_it_has_no_newer_model(why: str):
     world, kind, text = REASONS[why]
-    found = explain_age(policy_state(world, at(10)), world, at(10))
+    found = explain_staleness(with_policy_status(world, at(10)), world, at(10))
     assert (found.kind, found.title) == (kind, f"No newer model yet: {why}")
     assert text in found.text
 
 
 def test_a_deny_list_that_needs_a_person_comes_before_the_wait_for_hospitals():
     unclear = guarded("line 3 is unclear", (), hospitals=())
-    found = explain_age(policy_state(later(), at(10), unclear), later(), at(10))
-    assert (found.kind, found.title) == ("bad", "No newer model yet: the site's deny list needs a person")
-    assert found.text.startswith("The deny list needs a person: ")
+    found = explain_staleness(with_policy_status(later(), at(10), unclear), later(), at(10))
+    assert (found.kind, found.title) == ("bad", "No newer model yet: the aggregator's deny list must be fixed")
+    assert found.text.startswith("The deny list must be fixed: ")
 
 
 def test_a_policy_without_a_model_says_so():
     world = World(policy(), BASE, (NORTH,))
-    found = explain_age(policy_state(world, at(10)), world, at(10))
+    found = explain_staleness(with_policy_status(world, at(10)), world, at(10))
     assert found == Reason(
-        "warn", "No model yet: the site waits for hospitals", "1 of 2 hospitals; waiting for one more."
+        "warn", "No model yet: the aggregator waits for hospitals", "1 of 2 hospitals; waiting for one more."
     )
 
 
 def test_a_policy_that_an_error_stops_says_which():
-    stopped = policy_fault(policy_state(later(), at(10)), DiskFull("no space left"), at(11))
-    found = explain_age(stopped, None, at(11))
+    stopped = policy_fault(with_policy_status(later(), at(10)), DiskFull("no space left"), at(11))
+    found = explain_staleness(stopped, None, at(11))
     assert found == Reason(
         "bad",
         "No newer model yet: an error stops it",
@@ -107,26 +111,26 @@ def test_a_policy_that_an_error_stops_says_which():
 
 def test_hospitals_have_their_part_in_the_served_model_or_the_reason_why_there_is_none():
     gone, _ = withdraw([vector("west")], [], "west", at(7))
-    found = summarise(View(policies=(policy(),), vectors=(*THREE, *gone), versions=(FIRST,)), {}, at(10))
+    found = build_overview(View(policies=(policy(),), vectors=(*THREE, *gone), versions=(FIRST,)), {}, at(10))
     assert found.hospitals == [
-        Hospital("east", "", "its newest training, east-1, is in no model that is served"),
-        Hospital("north", "brain: 100 images, 1 training", ""),
-        Hospital("south", "brain: 100 images, 1 training", ""),
-        Hospital("west", "", "1 training withdrawn"),
+        Hospital("east", "", "its newest vector, east-1, is in no model that is served"),
+        Hospital("north", "brain: 100 images, 1 vector", ""),
+        Hospital("south", "brain: 100 images, 1 vector", ""),
+        Hospital("west", "", "1 vector withdrawn"),
     ]
 
 
 def test_guests_have_their_part_too():
     spec = FIRST.spec.model_copy(update={"guests": (VersionGuest(hospital="west", digest="sha256:" + "a" * 64),)})
     with_guest = FIRST.model_copy(update={"spec": spec})
-    found = summarise(View(policies=(policy(),), vectors=(NORTH, SOUTH), versions=(with_guest,)), {}, at(10))
-    assert found.hospitals[-1] == Hospital("west", "brain: sums as a guest", "")
+    found = build_overview(View(policies=(policy(),), vectors=(NORTH, SOUTH), versions=(with_guest,)), {}, at(10))
+    assert found.hospitals[-1] == Hospital("west", "brain: feature statistics as a guest", "")
 
 
 def test_versions_come_newest_first_with_what_they_reach():
     old = version(policy(), NORTH, phase=Phase.SUPERSEDED, message="a newer one is there")
     view = View(policies=(policy(),), versions=(old, FIRST, HELD_BACK))
-    newest, first, last = summarise(view, {}, at(10)).versions
+    newest, first, last = build_overview(view, {}, at(10)).versions
     assert newest == Version(HELD_BACK.name, "Ready", "2030-01-01 00:00")
     assert (first.name, first.reached) == (FIRST.name, "85.0 % (75 to 95) at 2 hospitals")
     assert (last.phase, last.note) == ("Superseded", "a newer one is there")
@@ -134,9 +138,9 @@ def test_versions_come_newest_first_with_what_they_reach():
 
 def test_where_there_is_one_class_the_accuracy_stands_for_the_balanced_one():
     alone = {**SCORE, "classes": 1, "balancedAccuracy": None, "balancedMargin": None}
-    told = evaluation_of({"site": None, "hospitals": {"north": {**alone, "external": True}}, "all": alone})
+    told = parse_evaluation({"site": None, "hospitals": {"north": {**alone, "external": True}}, "all": alone})
     made = version(policy(), NORTH, phase=Phase.READY, evaluation=told)
-    (shown,) = summarise(View(policies=(policy(),), versions=(made,)), {}, at(10)).versions
+    (shown,) = build_overview(View(policies=(policy(),), versions=(made,)), {}, at(10)).versions
     assert shown.reached == "90.0 % (82 to 98) accuracy at 1 hospital"
 
 
@@ -155,7 +159,7 @@ def test_an_aggregator_writes_its_overview_when_it_starts_and_notes_that_it_is_a
 
 
 def test_a_hospital_that_is_denied_has_no_last_call(tmp_path: Path):
-    summarise(View(), {}, at(0)).write(Store(tmp_path).root)
+    build_overview(View(), {}, at(0)).write(Store(tmp_path).root)
     seen = LastSeen(tmp_path / "seen")
     for hospital in ("north", "south"):
         seen.note(hospital)

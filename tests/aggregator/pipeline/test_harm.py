@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from aggregator.pipeline.screening import find_harmful
+from aggregator.pipeline.screening import find_harmful_vectors
 from datavector.evaluation.patient_counts import Counts, count_answers
 
 CLASSES = ("healthy", "pneumonia", "effusion")
@@ -39,13 +39,13 @@ def test_a_model_is_better_without_those_who_are_blamed(there, new, blamed):
         merged.append(names)
         return answers(*(name for name in there.split() if name not in names))
 
-    found = find_harmful(answers(*there.split()), set(new.split()), without, CLASSES)
+    found = find_harmful_vectors(answers(*there.split()), set(new.split()), without, CLASSES)
     assert found.keys() == blamed
     assert len(merged) <= 1 + len(new.split())
 
 
 def test_the_reason_names_the_mistake_and_says_how_much_it_costs():
-    found = find_harmful(answers("west"), {"west"}, lambda left_out: answers(*{"west"} - left_out), CLASSES)
+    found = find_harmful_vectors(answers("west"), {"west"}, lambda left_out: answers(*{"west"} - left_out), CLASSES)
     assert found == {
         "west": "with it the site's images of healthy are taken for pneumonia, and the model's balanced accuracy there "
         "is 67% instead of 100%"
@@ -55,12 +55,12 @@ def test_the_reason_names_the_mistake_and_says_how_much_it_costs():
 def test_what_chance_explains_blames_nobody():
     worse = LABELS.copy()
     worse[:6] = 0
-    assert find_harmful(count_answers(LABELS, np.eye(3)[worse]), {"north"}, lambda _: answers(), CLASSES) == {}
+    assert find_harmful_vectors(count_answers(LABELS, np.eye(3)[worse]), {"north"}, lambda _: answers(), CLASSES) == {}
 
 
 def test_without_images_of_the_site_nobody_is_blamed():
-    assert find_harmful(None, {"north"}, pytest.fail, CLASSES) == {}
+    assert find_harmful_vectors(None, {"north"}, pytest.fail, CLASSES) == {}
 
 
 def test_a_model_that_is_nearly_always_right_needs_no_merge_to_compare():
-    assert find_harmful(answers(), {"north"}, pytest.fail, CLASSES) == {}
+    assert find_harmful_vectors(answers(), {"north"}, pytest.fail, CLASSES) == {}

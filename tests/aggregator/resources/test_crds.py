@@ -189,11 +189,11 @@ def parse(document: Json) -> Resource:
 
 
 def test_the_chart_is_for_the_versions_that_the_definitions_need():
-    chart = yaml.safe_load((check_crds.FOLDER.parent / "Chart.yaml").read_text())
+    chart = yaml.safe_load((check_crds.CRD_FOLDER.parent / "Chart.yaml").read_text())
     assert (chart["name"], chart["kubeVersion"]) == ("datavector-crds", ">=1.32.0-0")
 
 
-@pytest.mark.parametrize("text", check_crds.files().values(), ids=check_crds.files())
+@pytest.mark.parametrize("text", check_crds.render_files().values(), ids=check_crds.render_files())
 def test_a_definition_is_a_template_and_plain_yaml_at_once(text):
     assert "{{" not in text
     assert yaml.safe_load(text)["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}

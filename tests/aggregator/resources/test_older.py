@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.policy_planner import plan
+from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import World
 from aggregator.control.revocation import revocations
-from aggregator.control.status import policy_state
+from aggregator.control.status import with_policy_status
 from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.vector import DataVector
@@ -70,7 +70,7 @@ def test_an_older_ready_version_stays_ready_until_one_of_the_same_vectors_takes_
     assert (found.status.phase, found.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(found.dump()) == found
     world = World(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
-    (created,) = plan(world, at(1e6))
+    (created,) = plan_policy(world, at(1e6))
     assert created.version.vectors == found.vectors
 
 
@@ -83,7 +83,7 @@ def test_a_withdrawal_revokes_an_older_version():
 def test_an_older_version_that_was_being_made_gives_way(phase):
     found = ModelVersion.parse(old_version(phase))
     world = World(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
-    overtaken, _ = plan(world, at(1e6))
+    overtaken, _ = plan_policy(world, at(1e6))
     assert (overtaken.resource.name, overtaken.resource.status.phase) == (found.name, Phase.SUPERSEDED)
 
 
@@ -122,7 +122,7 @@ def test_a_policy_may_keep_what_it_had_and_says_what_is_ignored(tmp_path):
     (tmp_path / "policy.yaml").write_text(OLDER_POLICY)
     (found,) = load_policies(tmp_path / "policy.yaml")
     found.spec.method.check()
-    said = policy_state(World(found, BASE), START).condition("Ready")
+    said = with_policy_status(World(found, BASE), START).condition("Ready")
     assert said.message == (
         "ignored, and can be removed: spec.calibration, spec.evaluation, spec.head, spec.export, "
         "spec.method.candidates, spec.job.parallelism"
