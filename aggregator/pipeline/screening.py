@@ -77,8 +77,10 @@ def _describe_harm(with_vector: Counts, without_vector: Counts, classes: Sequenc
     increase = _confusion_rates(with_vector) - _confusion_rates(without_vector)
     np.fill_diagonal(increase, 0)
     label, prediction = np.unravel_index(increase.argmax(), increase.shape)
+    label_name = classes[int(label)]
+    predicted_name = classes[int(prediction)]
     return (
-        f"with this vector, reference images of {classes[label]} are classified as {classes[prediction]}, and "
+        f"with this vector, reference images of {label_name} are classified as {predicted_name}, and "
         f"balanced accuracy on the reference set is {balanced_accuracy(with_vector.confusion):.0%} instead of "
         f"{balanced_accuracy(without_vector.confusion):.0%}"
     )

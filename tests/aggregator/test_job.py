@@ -190,7 +190,8 @@ def test_a_vector_that_spoils_the_model_that_there_was_is_named(
     ((name, reason),) = make(store, second.name)["outliers"].items()
     assert name == spoiling.name
     assert re.fullmatch(
-        r"with it the site's images of (a are taken for b|b are taken for a), .* 50% instead of \d+%", reason
+        r"with this vector, reference images of (a are classified as b|b are classified as a), .* 50% instead of \d+%",
+        reason,
     )
     assert not list(store.version(second.name).glob("trial*"))
 
@@ -200,7 +201,7 @@ def test_without_images_of_the_site_the_merged_head_is_released(store, prepare, 
     report = make(store, version.name)
     assert verify_release(store.release(version.name)).ok
     assert (report["head"]["kind"], report["evaluation"]["site"]) == ("merged", None)
-    assert report["head"]["note"] == "the site has no labelled images of several classes"
+    assert report["head"]["note"] == "the aggregator has no reference set with at least two classes"
 
 
 @pytest.mark.parametrize("base", ["taught_base", "small_base"])
@@ -231,7 +232,7 @@ def test_the_sums_of_a_hospital_with_swapped_labels_are_left_out_with_a_sentence
     come_by(store, taught_base, first, *HOSPITALS, liar="south")
     report = make(store, prepare(store, taught_base).name)
     assert set(report["head"]["hospitals"]) == {"east", "north"}
-    note = r"the sums of south are left out: its images of \w+ look like the reference images of \w+"
+    note = r"the feature statistics of south are excluded: its images of \w+ look like the reference images of \w+"
     assert re.fullmatch(note, report["head"]["note"])
 
 
@@ -240,7 +241,7 @@ def test_sums_of_one_class_leave_the_head_as_it_was(store, prepare, small_base):
     make(store, first.name)
     come_by(store, small_base, first, "north", "south", classes=1)
     second = prepare(store, small_base)
-    assert make(store, second.name)["head"]["note"] == "hospitals' sums are of one class only"
+    assert make(store, second.name)["head"]["note"] == "the hospitals' feature statistics cover only one class"
     assert store.weights(second.name).read_bytes() == store.weights(first.name).read_bytes()
 
 

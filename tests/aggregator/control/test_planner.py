@@ -55,7 +55,7 @@ def test_an_object_does_not_say_withdrawn_before_that_is_on_the_volume():
     taken = taken_back(NORTH, at(1000))
     seen = Snapshot(vectors=[taken], unrecorded_withdrawals=[taken], bases={BASE.digest: BASE})
     assert STATUS_SCOPE not in plan_round(seen, at(1000))
-    (save,) = plan_round(replace(seen, unrecorded=[]), at(1000))[STATUS_SCOPE]
+    (save,) = plan_round(replace(seen, unrecorded_withdrawals=[]), at(1000))[STATUS_SCOPE]
     assert save.resource.status.withdrawn_at == at(1000)
 
 

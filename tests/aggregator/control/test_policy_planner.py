@@ -184,7 +184,7 @@ def test_hospitals_that_keep_coming_by_do_not_put_off_the_next_version_for_longe
 def test_what_a_hospital_tells_of_a_ready_version_is_written_into_it_once():
     world = state_after_visits()
     (first,) = world.versions
-    told = replace(world, evaluations={first.name: frozenset({"west"})})
+    told = replace(world, evaluators={first.name: frozenset({"west"})})
     assert plan_policy(told, at(1000)) == [RecordEvaluations(first.name)]
     status = first.status.model_copy(update={"evaluation": evaluation(west=True)})
     assert plan_policy(replace(told, versions=(first.model_copy(update={"status": status}),)), at(1000)) == []

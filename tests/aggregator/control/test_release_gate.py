@@ -149,7 +149,7 @@ def follow(rules: MergePolicy, **changes: Any) -> World:
     old = version(rules, NORTH, SOUTH, phase=Phase.READY, at=100)
     new = version(rules, NORTH, SOUTH, EAST, at=600)
     world = World(rules, KNOWING, (NORTH, SOUTH, EAST), (old, new), reports={new.name: JOB_REPORT})
-    return replace(world, **{"alarming": frozenset({old.name}), **changes})
+    return replace(world, **{"versions_with_thresholds": frozenset({old.name}), **changes})
 
 
 def test_a_version_that_would_end_alarms_waits_until_a_trial_gives_it_thresholds():
@@ -157,18 +157,18 @@ def test_a_version_that_would_end_alarms_waits_until_a_trial_gives_it_thresholds
     old = world.versions[0]
     assert newest_served(world.versions) is old
     assert explain(world, at(1)).sentence == (
-        f"{new.name} is Ready, and not served: it waits for a hospital to evaluate it, as it has no thresholds until then, "
-        f"and clients would get no alarms; clients get {old.name}"
+        f"{new.name} is Ready, and not served: it waits for a hospital to evaluate it, as it has no thresholds "
+        f"until then, and clients would get no alarms; clients get {old.name}"
     )
     few = new.model_copy(update={"status": new.status.model_copy(update={"evaluation": evaluation(west=True)})})
     world, new = judged(replace(world, versions=(old, few)))
     assert "it waits for evaluations on more patients (1 hospital evaluated it)" in explain(world, at(1)).sentence
-    assert judged(replace(world, alarming=frozenset({old.name, new.name})))[1].served
+    assert judged(replace(world, versions_with_thresholds=frozenset({old.name, new.name})))[1].served
 
 
 def test_a_version_is_served_at_once_if_no_alarms_end_with_it():
     for alarming in ((), [each.name for each in follow(policy()).versions]):
-        _, new = judged(follow(policy(), alarming=frozenset(alarming)))
+        _, new = judged(follow(policy(), versions_with_thresholds=frozenset(alarming)))
         assert new.served
         assert not new.condition(SERVED).reason
 

@@ -71,8 +71,8 @@ REASONS = {
     ),
     "the store lacks its base model": (later(base=None), "bad", "import it: datavector base import"),
     "the policy is suspended": (later(policy=policy(suspend=True)), "warn", "Suspended: set suspend to false"),
-    "the aggregator's disk is full": (later(full=True), "bad", "enlarge its volume"),
-    "an error stops it": (later(refused="no such method"), "bad", "No such method."),
+    "the aggregator's disk is full": (later(is_store_full=True), "bad", "enlarge its volume"),
+    "an error stops it": (later(spec_error="no such method"), "bad", "No such method."),
 }
 
 

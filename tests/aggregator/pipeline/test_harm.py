@@ -47,7 +47,8 @@ def test_a_model_is_better_without_those_who_are_blamed(there, new, blamed):
 def test_the_reason_names_the_mistake_and_says_how_much_it_costs():
     found = find_harmful_vectors(answers("west"), {"west"}, lambda left_out: answers(*{"west"} - left_out), CLASSES)
     assert found == {
-        "west": "with it the site's images of healthy are taken for pneumonia, and the model's balanced accuracy there "
+        "west": "with this vector, reference images of healthy are classified as pneumonia, and balanced accuracy "
+        "on the reference set "
         "is 67% instead of 100%"
     }
 

@@ -411,8 +411,8 @@ def test_a_status_is_written_only_as_a_status(place: Place):
 
 def test_explain_describes_the_fields(cluster: Cluster, crds: tuple[str, ...]):
     text = " ".join(cluster.kubectl("explain", "mergepolicy.spec.trigger").split())
-    assert "When arrivals become a version." in text
-    assert "A version is made when nothing arrived for this long." in text
+    assert "When uploads are merged into a new version." in text
+    assert "A version is built once no upload has arrived for this long." in text
 
 
 def test_get_answers_without_the_documentation(furnished: Place):
