@@ -10,30 +10,31 @@ from numpy.typing import NDArray
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, generate_uid
 
-FILES = Path(pydicom.__file__).parent / "data/test_files"  # real ones, which come with the package
+FILES = Path(pydicom.__file__).parent / "data/test_files"  # real files that ship with pydicom
 
 
 def write_dicom(path: Path, pixels: NDArray[np.integer], **elements: object) -> Path:
-    """Writes pixels of 8 or 16 bits: (height, width), (frames, height, width), or (height, width, 3) of 8 bits.
+    """Write 8- or 16-bit pixels of shape (height, width) or (frames, height, width), or 8-bit (height, width, 3).
 
     Args:
-        elements: by keyword, such as PatientID; they override what follows from the pixels.
+        elements: DICOM elements by keyword, such as PatientID. They override those derived from the pixels.
     """
-    bits, colour = 8 * pixels.dtype.itemsize, pixels.shape[-1] == 3
-    frames = len(pixels) if pixels.ndim == 3 and not colour else 1
-    height, width = pixels.shape[:2] if colour else pixels.shape[-2:]
+    bits = 8 * pixels.dtype.itemsize
+    is_colour = pixels.shape[-1] == 3
+    frames = len(pixels) if pixels.ndim == 3 and not is_colour else 1
+    height, width = pixels.shape[:2] if is_colour else pixels.shape[-2:]
     header = Dataset()
     header.file_meta = FileMetaDataset()
     header.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
     header.file_meta.MediaStorageSOPClassUID = header.SOPClassUID = CTImageStorage
     header.file_meta.MediaStorageSOPInstanceUID = header.SOPInstanceUID = generate_uid()
-    given = {
-        "Rows": height, "Columns": width, "NumberOfFrames": frames, "SamplesPerPixel": 3 if colour else 1,
-        "PhotometricInterpretation": "RGB" if colour else "MONOCHROME2", "PlanarConfiguration": 0,
+    attributes = {
+        "Rows": height, "Columns": width, "NumberOfFrames": frames, "SamplesPerPixel": 3 if is_colour else 1,
+        "PhotometricInterpretation": "RGB" if is_colour else "MONOCHROME2", "PlanarConfiguration": 0,
         "BitsAllocated": bits, "BitsStored": bits, "HighBit": bits - 1,
         "PixelRepresentation": int(pixels.dtype.kind == "i"), **elements,
     }  # fmt: skip
-    for name, value in given.items():
+    for name, value in attributes.items():
         setattr(header, name, value)
     header.PixelData = pixels.tobytes()
     path.parent.mkdir(parents=True, exist_ok=True)

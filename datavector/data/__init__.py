@@ -1,6 +1,6 @@
-"""A hospital's files, as `Images` has them: listed, divided, judged, decoded.
+"""Load a hospital's dataset: index its files, assign splits, check and decode the images. Start at `ImageDataset`.
 
-Others import from here, from `decode` and from the page and table of `checks`. Changing images at random belongs to
+Other packages import from here, from `decode`, and from the HTML and CSV reports in `checks`. Data augmentation is in
 `datavector.training`.
 """
 

@@ -1,4 +1,4 @@
-"""A case as the graph of a release takes it: the pictures of one study, reduced."""
+"""Load the images of one study as the input of a released case-level model."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.decode import read_pictures
-from datavector.data.io.resize import reduced, see, unsee
+from datavector.data.decode import read_images
+from datavector.data.io.resize import downscale_values, see, to_graph_input
 from datavector.data.notes import Note
 from datavector.data.records import Picture
 from datavector.errors import UnreadableData
@@ -21,13 +21,13 @@ from datavector.utils.console import format_count
 
 
 class Case(NamedTuple):
-    """The pictures of a case.
+    """The decoded images of a case. The field names are a released interface.
 
     Attributes:
-        images: all pictures, reduced, as the model's graph takes them.
-        seen: the same for people: uint8, shape (pictures, 3, size, size).
-        pictures: the file of each, and its number there.
-        left_out: notes (strings) on pictures that are not among them.
+        images: the input of the ONNX graph: all images, downscaled.
+        seen: the same images for display: uint8, shape (images, 3, size, size).
+        pictures: the file and frame number of each image.
+        left_out: notes (strings) on the images that were skipped.
     """
 
     images: NDArray[Any]
@@ -36,35 +36,36 @@ class Case(NamedTuple):
     left_out: Sequence[Note]
 
 
-def see_case(found: Sequence[Picture], left_out: Sequence[Note], input: Input) -> Case:
-    """Reads the pictures of a case. Only one at a time lies in memory in its full size.
+def load_case(image_refs: Sequence[Picture], notes: Sequence[Note], input: Input) -> Case:
+    """Decode the images of a case, holding only one at a time in memory at full resolution.
 
     Raises:
-        UnreadableData: none can be read.
+        UnreadableData: none of the images can be decoded.
     """
-    seen = list[NDArray[np.uint8]]()
-    pictures = list[Picture]()
+    squares = list[NDArray[np.uint8]]()
+    decoded_refs = list[Picture]()
     errors = list[UnreadableData]()
-    values = list[FloatArray]()  # where the graph takes percentiles of them
-    for picture, image in zip(found, read_pictures(found, input), strict=True):
+    values = list[FloatArray]()  # only for graphs that compute a percentile window themselves
+    for image_ref, image in zip(image_refs, read_images(image_refs, input), strict=True):
         if isinstance(image, UnreadableData):
             errors.append(image)
             continue
         if input.percentiles and not isinstance(image, Image.Image):
-            values.append(reduced(image.copy(), input, values[0].shape if values else None))  # `see` overwrites them
-        seen.append(see(image, input))
-        pictures.append(picture)
-    if not seen:
+            # `to_network_input` overwrites the values.
+            values.append(downscale_values(image.copy(), input, values[0].shape if values else None))
+        squares.append(see(image, input))
+        decoded_refs.append(image_ref)
+    if not squares:
         raise errors[0]
     if errors:
-        left_out = [*left_out, _note_unreadable(errors)]
-    squares = np.stack(seen)
-    return Case(np.stack(values) if values else unsee(squares, input), squares, pictures, left_out)
+        notes = [*notes, _note_unreadable(errors)]
+    batch = np.stack(squares)
+    return Case(np.stack(values) if values else to_graph_input(batch, input), batch, decoded_refs, notes)
 
 
 def _note_unreadable(errors: Sequence[UnreadableData]) -> Note:
     """Create the note on images that could not be decoded. Its detail has the first error."""
-    subject = f"{format_count(len(errors), 'picture')} left out"
+    subject = f"{format_count(len(errors), 'image')} left out"
     error = errors[0]
     cause: list[str | Path] = [error.file, f" {error.problem}"] if error.file else [error.message]
     return Note(f"{subject}.", detail=[f"{subject}, the first because ", *cause, f"; {error.remedy}."])

@@ -1,7 +1,4 @@
-"""A hospital's images, from the files to what a network sees.
-
-Whoever learns from images, judges them or asks about them begins here.
-"""
+"""A hospital's dataset, from files on disk to network input: the entry point for training, evaluation and inference."""
 
 from __future__ import annotations
 
@@ -13,17 +10,25 @@ from typing import TYPE_CHECKING
 
 from datavector.artifacts.base_model import Input
 from datavector.case_pooling import Sizes
-from datavector.data.case_input import Case, see_case
+from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, summarise
-from datavector.data.decode import read_pictures
+from datavector.data.decode import read_images
 from datavector.data.index.case_grouping import find_case
-from datavector.data.index.dicom_headers import forget_headers
+from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
-from datavector.data.index.strict_manifest import read_alone
+from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.io.resize import ENOUGH
+from datavector.data.io.resize import MAX_OVERSAMPLING
 from datavector.data.notes import Note
-from datavector.data.records import Picture, Record, Table, assign_splits, classes_of, count_classes, require_known
+from datavector.data.records import (
+    Picture,
+    Record,
+    Table,
+    assign_splits,
+    classes_of,
+    count_classes,
+    require_known_labels,
+)
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import Progress
@@ -35,17 +40,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Images:
-    """Images, or cases, that are listed and not yet decoded.
+    """An index of images or cases that have not been decoded yet.
 
-        images = Images.read(Path("scans"), Table(classes=base.classes)).divided(validation=0.2, seed=0)
-        training = images.part("train").decoded(base.input)
+        dataset = ImageDataset.read(Path("scans"), ManifestOptions(classes=base.classes))
+        training = dataset.with_splits(validation=0.2, seed=0).subset("train").decode(base.input)
 
     Attributes:
-        records: one for each image or case, sorted.
-        classes: those that labels may have; without any, every label is right.
-        source: the folder or table; None if there is none.
-        notes: sentences about what `read` left out, and which findings are unknown or ignored.
-        left_out: notes on what `find` left out of its case.
+        records: one record per image or case, sorted.
+        classes: the valid labels. If empty, every label is accepted.
+        source: the image folder or manifest, if there is one.
+        notes: messages from `read` about skipped files and about unknown or ignored findings.
+        left_out: notes on the files that `from_case_files` skipped.
     """
 
     records: Sequence[Record]
@@ -55,36 +60,36 @@ class Images:
     left_out: Sequence[Note] = ()
 
     @classmethod
-    def read(cls, source: Path, table: Table) -> Images:
-        """The labelled images of a folder or a table.
+    def read(cls, source: Path, options: Table) -> Images:
+        """Index the labelled images of an image folder or a manifest.
 
         Raises:
-            DataError: there is none, or the list leaves something open.
+            DataError: there are no images, or the manifest is ambiguous.
         """
         notes = list[str]()
-        read = read_alone if table.alone else read_records
-        return cls(read(source, table, notes.append), table.classes, source, notes)
+        read = read_strict_manifest if options.alone else read_records
+        return cls(read(source, options, notes.append), options.classes, source, notes)
 
     @classmethod
     def find(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> Images:
-        """The case that somebody asks about, in files and folders.
+        """Index the files and folders of one unlabelled case, for inference.
 
         Args:
-            classes: those of a model of cases.
-            series: the SeriesDescription of the series to take; by default the one with most pictures.
+            classes: the classes of a case-level model.
+            series: the SeriesDescription of the series to use; by default the series with the most images.
         Raises:
-            DataError: there is no picture, or there are several studies.
+            DataError: there are no images, or they belong to more than one study.
         """
         ((path, frame), *others), notes = find_case(paths, classes.pictures, series)
         return cls([Record(path, (), frame=frame, others=tuple(others))], classes, left_out=notes)
 
     @classmethod
     def find_sent(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> Images:
-        """As `find`, in files that others have sent, of which nothing is remembered."""
+        """Index one case like `from_case_files`, then clear the header cache so that no trace of the upload remains."""
         try:
             return cls.find(paths, classes, series)
         finally:
-            forget_headers()
+            clear_header_cache()
 
     def __len__(self) -> int:
         return len(self.records)
@@ -94,131 +99,134 @@ class Images:
 
     @property
     def pictures(self) -> list[Picture]:
-        """The pictures of all records, in their order. A case may have several."""
-        return [picture for record in self.records for picture in record.pictures]
+        """The images of all records, in order. A case contributes several."""
+        return [image_ref for record in self.records for image_ref in record.pictures]
 
     @property
     def present(self) -> Classes:
-        """The classes that the images have, sorted, whether the base model knows them or not."""
+        """The sorted classes that occur in the labels, including any that the base model lacks."""
         return classes_of(self.records, self.classes)
 
     @property
     def counts(self) -> Counter[str]:
-        """The number of images of each class. One with several labels counts for each that is known."""
+        """The number of records per class. A multi-label record counts once for each of its labels."""
         return count_classes(self.records)
 
     def require_known(self) -> None:
-        """Raises DataError if a label is not among the classes."""
-        require_known(self.records, self.classes)
+        """Raise DataError if a label is not one of `classes`."""
+        require_known_labels(self.records, self.classes)
 
     def summary(self) -> DataSummary:
-        """Their numbers, and what is unusual about their list. No image is opened."""
+        """Count the records and run the checks that need no decoding."""
         return summarise(self.records, self.classes, self.source)
 
     def divided(
         self, *, validation: float, seed: int, test: float = 0, taught: Callable[[Record], bool] = lambda _: False
     ) -> Images:
-        """The same images with a split each, as `datavector.data.records.assign_splits` gives it."""
+        """Return the dataset with a split assigned to every record. See `datavector.data.records.assign_splits`."""
         records = assign_splits(
             self.records, validation=validation, seed=seed, test=test, taught=taught, classes=self.classes
         )
         return replace(self, records=records)
 
     def part(self, *splits: str) -> Images:
-        """The images of some splits: "train" to train on, "val" to choose the best epoch, "test" to try releases."""
+        """Return the records of some splits: "train", "val" (selects the epoch) or "test" (evaluates releases)."""
         return replace(self, records=[record for record in self.records if record.split in splits])
 
     def apart(self) -> Images:
-        """Each picture for itself, whether labels are of pictures or of cases."""
+        """Return an image-level dataset, in which each image of a case is a separate record."""
         if not self.classes.is_case_level:
             return self
-        records = [picture for record in self.records for picture in record.apart()]
+        records = [image_record for record in self.records for image_record in record.apart()]
         return replace(self, records=records, classes=Classes(self.classes, pictures=1))
 
-    # --- What networks see ----------------------------------------------------------------------------------------
+    # --- Decoding -------------------------------------------------------------------------------------------------
 
     def case(self, input: Input) -> Case:
-        """The pictures of the only record, as the graph of a release takes those of a case.
+        """Decode the dataset's only record as the input of a released case-level model.
 
         Raises:
-            UnreadableData: none can be read.
+            UnreadableData: none of its images can be decoded.
         """
         (record,) = self.records
-        return see_case(record.pictures, self.left_out, input)
+        return load_case(record.pictures, self.left_out, input)
 
     def largest_side(self, input: Input) -> int:
-        """The largest side of the pictures that `case` returns."""
-        return ENOUGH * input.size if input.percentiles else input.size
+        """Return the maximum width or height, in pixels, of the images that `load_case` returns."""
+        return MAX_OVERSAMPLING * input.size if input.percentiles else input.size
 
     def most_pixels(self, input: Input) -> int:
-        """The number of pixels of the largest picture; those of a packed volume count together. Nothing is decoded."""
-        most = 0
+        """Return the pixel count of the largest image, without decoding. A compressed volume counts as one image."""
+        largest = 0
 
-        def note(pixels: int) -> None:
-            nonlocal most
-            most = max(most, pixels)
-            raise UnreadableData("this only measures", remedy="")
+        def measure(pixels: int) -> None:
+            nonlocal largest
+            largest = max(largest, pixels)
+            raise UnreadableData("decoding was skipped: only the size is needed", remedy="")
 
-        for _ in read_pictures(self.pictures, input, reserve=note):
+        for _ in read_images(self.pictures, input, reserve=measure):
             pass
-        return most
+        return largest
 
     def decoded(
         self, input: Input, *, cache: Path | None = None, max_corrupt: float = 0.05, progress: Progress | None = None
     ) -> Decoded:
-        """Decodes all images, in their order, on all CPU cores. A case has those pictures that can be read.
+        """Decode all images in order, on all CPU cores. A case keeps those of its images that can be decoded.
 
         Args:
-            input: how the base model sees images.
-            cache: a folder for a file with the pixels, as `datavector.data.decoded_cache.decode_all` has it.
-            max_corrupt: the share of undecodable images that is tolerated.
-            progress: called with the number of images done and of all.
+            input: the base model's input specification.
+            cache: a folder for a memory-mapped file of the decoded pixels; None keeps them in memory.
+            max_corrupt: the fraction of images that may fail to decode.
+            progress: called with the number of finished images and the total.
         """
-        import torch  # takes seconds
+        import torch  # imported lazily, because the import takes seconds
 
         from datavector.data.decoded_cache import decode_all
 
         self.require_known()
-        pictures = self.pictures
-        images, failed = decode_all(pictures, input, cache, progress)
+        image_refs = self.pictures
+        images, failed = decode_all(image_refs, input, cache, progress)
         corrupt = tuple(failure for _, failure in failed)
         self.require_few(corrupt, max_corrupt)
-        records = tuple(_without(self.records, {index for index, _ in failed}))
+        records = tuple(_drop_images(self.records, {index for index, _ in failed}))
         labels = encode_labels([record.labels for record in records], self.classes)
         sizes = tuple(len(record.pictures) for record in records) if self.classes.is_case_level else ()
         return Decoded(images, torch.from_numpy(labels), records, corrupt, sizes)
 
     def require_few(self, corrupt: Sequence[DecodeFailure], max_corrupt: float) -> None:
-        """Raises DataError if more than a share `max_corrupt` of the pictures cannot be decoded."""
+        """Raise DataError if more than the fraction `max_corrupt` of the images failed to decode."""
         count = len(self.pictures)
-        if len(corrupt) > max_corrupt * count:
-            away = 2 * sum(not can_be_read(failure.path) for failure in corrupt) > len(corrupt)
-            raise DataError(
-                f"{len(corrupt)} of {count} images cannot be decoded, more than {max_corrupt:.0%}: {corrupt[0]}"
-                + ("; ..." if corrupt[1:] else ""),
-                remedy="see whether their drive is there, and may be read, then start again"
-                if away
-                else "replace or remove these files, or raise data.max_corrupt",
-            )
+        if len(corrupt) <= max_corrupt * count:
+            return
+        inaccessible_count = sum(not can_be_read(failure.path) for failure in corrupt)
+        if 2 * inaccessible_count > len(corrupt):
+            remedy = "check that their drive is mounted and readable, then start again"
+        else:
+            remedy = "replace or remove these files, or raise data.max_corrupt"
+        ellipsis = "; ..." if len(corrupt) > 1 else ""
+        raise DataError(
+            f"{len(corrupt)} of {count} images cannot be decoded, more than {max_corrupt:.0%}: {corrupt[0]}{ellipsis}",
+            remedy=remedy,
+        )
 
     def room(self, input: Input, cache: Path) -> tuple[int, int]:
-        """The most bytes that decoding each part adds to the folder `cache`, and those that `clean` removes before."""
+        """Return the most bytes that decoding all splits can add to `cache`, and the bytes that `prune_cache` frees."""
         from datavector.data.decoded_cache import cache_size
 
-        needed = sum(cache_size(each, input, cache) for each in self._parts())
-        return needed, sum(file.stat().st_size for file in self._unused(input, cache))
+        needed = sum(cache_size(image_refs, input, cache) for image_refs in self._images_per_split())
+        return needed, sum(file.stat().st_size for file in self._unused_cache_files(input, cache))
 
     def clean(self, input: Input, cache: Path) -> None:
-        """Removes from the folder `cache` all decoded images but those of a part of these."""
-        for file in self._unused(input, cache):
+        """Delete the files in `cache` that belong to no split of this dataset."""
+        for file in self._unused_cache_files(input, cache):
             file.unlink()
 
-    def _unused(self, input: Input, cache: Path) -> Sequence[Path]:
+    def _unused_cache_files(self, input: Input, cache: Path) -> Sequence[Path]:
         from datavector.data.decoded_cache import unused_caches
 
-        return unused_caches(self._parts(), input, cache)
+        return unused_caches(self._images_per_split(), input, cache)
 
-    def _parts(self) -> Sequence[Sequence[Picture]]:
+    def _images_per_split(self) -> Sequence[Sequence[Picture]]:
         return [self.part(split).pictures for split in ("train", "val", "test")]
 
 
@@ -227,13 +235,11 @@ class Decoded:
     """Decoded images with their labels.
 
     Attributes:
-        images: uint8, shape (images, 3, size, size), RGB. Changes to it never reach a cache file.
-        labels: int64, indices into the classes, as `datavector.labels.Labels`: shape (images,), or (images, findings).
-            If labels are of cases, it has a row for each case.
-        records: the record of each image, or of each case, without the pictures that could not be decoded.
-        corrupt: the files that could not be decoded, each with the reason.
-        sizes: the number of images of each case, whose images lie one after the other; empty if each image has its own
-            label.
+        images: uint8, shape (images, 3, size, size), RGB. Writing to the tensor never changes a cache file.
+        labels: int64 class indices, shape (records,); for multi-label data (records, findings).
+        records: one record per image or case, without the images that failed to decode.
+        corrupt: the files that failed to decode, with the reasons.
+        sizes: the number of images in each case, which are stored consecutively; empty for image-level labels.
     """
 
     images: torch.Tensor
@@ -246,13 +252,14 @@ class Decoded:
         return len(self.records)
 
 
-def _without(records: Sequence[Record], missing: Set[int]) -> Iterator[Record]:
-    """The records without the pictures of these numbers. Those that have no other picture are left out."""
+def _drop_images(records: Sequence[Record], missing: Set[int]) -> Iterator[Record]:
+    """Remove the images whose dataset-wide indices are in `missing`, and drop the records that become empty."""
     end = 0
     for record in records:
-        begin, end = end, end + 1 + len(record.others)
+        begin = end
+        end = begin + 1 + len(record.others)
         if missing.isdisjoint(range(begin, end)):
             yield record
-        elif left := [each for at, each in enumerate(record.pictures, begin) if at not in missing]:
-            (path, frame), *others = left
+        elif remaining := [image_ref for index, image_ref in enumerate(record.pictures, begin) if index not in missing]:
+            (path, frame), *others = remaining
             yield replace(record, path=path, frame=frame, others=tuple(others))

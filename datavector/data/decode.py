@@ -1,15 +1,15 @@
-"""Decodes an image file into the pixels that a released graph takes. Inference clients do the same, without torch.
+"""Decode an image file into the input of a released ONNX graph. Inference clients use this too, so it avoids torch.
 
-What happens depends on the file (rows) and on `Input.values` of the base model (columns):
+The result depends on the file (rows) and on the base model's `Input.values` (columns):
 
 | file | colour, grey | measured, with a window | measured, with percentiles |
 |---|---|---|---|
-| 8 bits a channel; colours of 16 bits become 8 | taken as it is | refused: it has no measured values | its greys |
-| greys of 16 bits, 32 bits, floating point | refused: nothing says which value is white | its values | its values |
-| DICOM | through the file's own window | after its modality LUT, such as Hounsfield units | the same |
+| 8 bits per channel (16-bit colour becomes 8) | unchanged | rejected: no measured values | its grey levels |
+| 16-bit, 32-bit or floating-point greyscale | rejected: the white point is unknown | its values | its values |
+| DICOM | the file's VOI window is applied | after the modality LUT, such as Hounsfield units | the same |
 
-Colours become grey (ITU-R 601) if the base model takes greys. Transparent pixels become black. No image is stretched
-between its own darkest and brightest pixel.
+Colour is converted to greyscale (ITU-R 601) for greyscale models. Transparent pixels become black. Images are never
+min-max normalized.
 """
 
 from __future__ import annotations
@@ -28,127 +28,153 @@ from PIL import ExifTags, Image, ImageFile, ImageOps, TiffImagePlugin, Unidentif
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.input_errors import ASK_FOR_MEASURED, Problem, file_error, refuse_file, wrong_frame
+from datavector.data.input_errors import (
+    REQUEST_MEASURED_MODEL,
+    Problem,
+    check_frame_number,
+    file_error,
+    raise_file_problems,
+)
 from datavector.data.io import dicom
-from datavector.data.io.formats import CLIPS, FORMATS, VOLUMES, extension
+from datavector.data.io.formats import FORMATS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.data.io.nifti import count_slices, open_volume, slice_size
-from datavector.data.io.resize import without_gaps
-from datavector.data.io.video import count_frames, frame_size, open_clip
+from datavector.data.io.resize import fill_non_finite
+from datavector.data.io.video import count_frames, frame_size, open_video
 from datavector.data.records import Picture
 from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 
-PILLOW = tuple(each.pillow for each in FORMATS if each.pillow)
-DEEP_GREY = ("I", "F")  # Pillow's modes of more than 8 bits: I, I;16, I;16B, I;16L, I;16N, F
-PHOTOMETRIC, WHITE_IS_ZERO = 262, 0  # the TIFF tag that names what values mean
-COMPRESSION = 259  # the TIFF tag that names the compression
-PAGES = (".tif", ".tiff", ".gif", ".webp")  # extensions of pictures of which a file may have several
-JPEG_2000 = (33003, 33005, 34712)  # values of that tag
-MOST_PIXELS = 90_000_000  # pixels an image may have; decoding so many with 16 bits takes some 900 MB
+PILLOW_FORMATS = tuple(file_format.pillow for file_format in FORMATS if file_format.pillow)
+HIGH_BIT_DEPTH_MODES = ("I", "F")  # Pillow's modes of more than 8 bits: I, I;16, I;16B, I;16L, I;16N, F
+TIFF_PHOTOMETRIC_TAG = 262
+WHITE_IS_ZERO = 0  # a value of the photometric interpretation tag
+TIFF_COMPRESSION_TAG = 259
+TIFF_JPEG_2000_CODES = (33003, 33005, 34712)  # values of the compression tag
+MULTI_PAGE_EXTENSIONS = (".tif", ".tiff", ".gif", ".webp")
+MAX_IMAGE_PIXELS = 90_000_000  # decoding a 16-bit image of this size takes about 900 MB
 
-Reserve = Callable[[int], None]
-"""Called with an image's number of pixels before they are decoded. It may wait until there is enough memory."""
+ReserveMemory = Callable[[int], None]
+"""Called with an image's pixel count before decoding. It may block until enough memory is free."""
 Pixels = Image.Image | FloatArray
-"""An image of 8 bits, of mode RGB or L; or measured values, float32 of shape (height, width)."""
+"""An 8-bit image of mode RGB or L; or measured values, float32 of shape (height, width)."""
 
-warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `_within_bounds` checks the size
+warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `_with_size_limit` checks the size
 
 
 def decode(path: Path, input: Input, frame: int = 0) -> NDArray[Any]:
-    """The pixels of an image, turned upright by its EXIF orientation.
+    """Decode one image and apply its EXIF orientation.
 
     Args:
-        input: how the base model sees images.
-        frame: which picture of the file, from 1; 0 if the file must have only one.
+        input: the base model's input specification.
+        frame: the frame number, starting at 1; 0 requires a single-frame file.
     Returns:
         uint8, shape (height, width, 3), RGB; for measured values float32, shape (height, width).
     Raises:
-        UnreadableData: the file is absent, damaged, not an image, or not of the kind that the base model takes.
+        UnreadableData: the file is missing, damaged, not an image, or incompatible with the base model's input.
     """
     if input.values == "measured":
         return read_values(path, input, frame)
-    return np.array(read_picture(path, input, frame).convert("RGB"))
+    return np.array(read_8bit_image(path, input, frame).convert("RGB"))
 
 
-def read_pictures(
-    pictures: Sequence[Picture], input: Input, *, reserve: Reserve = lambda _: None, enough: int | None = None
+def read_images(
+    image_refs: Sequence[Picture], input: Input, *, reserve: ReserveMemory = lambda _: None, min_side: int | None = None
 ) -> Iterator[Pixels | UnreadableData]:
-    """Yields the pictures of cases in their order. One that cannot be read gives its error, and the others go on.
+    """Yield the decoded images in order. For an image that cannot be decoded, yield the error and continue.
 
-    A file is read once for those of its pictures that follow each other.
+    Consecutive frames of one file are read with a single open.
 
     Args:
-        reserve: is called again for each picture, once the last one is no longer needed.
-        enough: as in `read_picture`.
+        reserve: called for each image, once the previous image is no longer needed.
+        min_side: lets a large JPEG be decoded at reduced resolution, with sides of at least this many pixels.
     """
-    for path, run in groupby(pictures, key=lambda picture: picture[0]):
+    for path, run in groupby(image_refs, key=lambda image_ref: image_ref[0]):
         frames = [frame for _, frame in run]
         with ExitStack() as stack:
             try:
-                with _explained(path):
-                    read = stack.enter_context(_opened(path, input, reserve, enough, several=len(frames) > 1))
+                with _translate_errors(path):
+                    read = stack.enter_context(
+                        _open_frame_reader(path, input, reserve, min_side, is_multi_frame=len(frames) > 1)
+                    )
             except UnreadableData as error:
                 yield from repeat(error, len(frames))
                 continue
             for frame in frames:
                 try:
-                    with _explained(path):
-                        found: Pixels | UnreadableData = read(frame)
+                    with _translate_errors(path):
+                        result: Pixels | UnreadableData = read(frame)
                 except UnreadableData as error:
-                    found = error
-                yield found
+                    result = error
+                yield result
 
 
 @contextmanager
-def _opened(
-    path: Path, input: Input, reserve: Reserve, enough: int | None, *, several: bool
+def _open_frame_reader(
+    path: Path, input: Input, reserve: ReserveMemory, min_side: int | None, *, is_multi_frame: bool
 ) -> Iterator[Callable[[int], Pixels]]:
-    """Yields the function that reads one picture of a file after the other."""
-    measured, kind = input.values == "measured", extension(path.name)
-    if kind in (*VOLUMES, *CLIPS):
-        bounded = _within_bounds(reserve)
-        with nullcontext(open_volume(path, bounded)) if kind in VOLUMES else open_clip(path, bounded) as pixels:
-            yield lambda frame: _seen(path, pixels(frame), input)
-    elif several and dicom.is_dicom(path):
+    """Open a file and yield a function that decodes a frame by its number."""
+    is_measured = input.values == "measured"
+    suffix = extension(path.name)
+    if suffix in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS):
+        bounded = _with_size_limit(reserve)
+        with (
+            nullcontext(open_volume(path, bounded))
+            if suffix in VOLUME_EXTENSIONS
+            else open_video(path, bounded) as read_frame
+        ):
+            yield lambda frame: _convert_frame(path, read_frame(frame), input)
+    elif is_multi_frame and dicom.is_dicom(path):
         header = dicom.read_header(path)
-        if measured:
-            yield lambda frame: dicom.read_values(path, frame, _within_bounds(reserve), header)
+        if is_measured:
+            yield lambda frame: dicom.read_values(path, frame, _with_size_limit(reserve), header)
         else:
-            yield lambda frame: _in_mode(dicom.read_picture(path, frame, _within_bounds(reserve), header), input)
-    elif several:
-        with Image.open(path, formats=PILLOW) as file:
-            turned = file.getexif().get(ExifTags.Base.Orientation, 1) != 1  # which changes the opened file
+            yield lambda frame: _convert_mode(
+                dicom.read_8bit_image(path, frame, _with_size_limit(reserve), header), input
+            )
+    elif is_multi_frame:
+        with Image.open(path, formats=PILLOW_FORMATS) as file:
+            needs_rotation = file.getexif().get(ExifTags.Base.Orientation, 1) != 1  # rotating mutates the open file
 
             def read(frame: int) -> Pixels:
-                image = _open(path, input, frame, reserve) if turned else _load(path, file, input, frame, reserve)
-                return _values(path, image, input) if measured else _picture(path, image, input).copy()
+                image = (
+                    _open_and_load(path, input, frame, reserve)
+                    if needs_rotation
+                    else _load_frame(path, file, input, frame, reserve)
+                )
+                return (
+                    _to_measured_values(path, image, input)
+                    if is_measured
+                    else _to_8bit_image(path, image, input).copy()
+                )
 
             yield read
-    elif measured:
+    elif is_measured:
         yield partial(read_values, path, input, reserve=reserve)
     else:
-        yield partial(read_picture, path, input, reserve=reserve, enough=enough)
+        yield partial(read_8bit_image, path, input, reserve=reserve, min_side=min_side)
 
 
-def _seen(path: Path, found: Pixels, input: Input) -> Pixels:
-    """A slice of a volume, or a frame of a clip, as the base model takes it."""
-    if isinstance(found, Image.Image):
-        return _values(path, found, input) if input.values == "measured" else _in_mode(found, input)
-    refuse_file(path, _too_deep("F", input))
-    return without_gaps(found)
+def _convert_frame(path: Path, pixels: Pixels, input: Input) -> Pixels:
+    """Convert a volume slice or a video frame to the base model's kind of pixel values."""
+    if isinstance(pixels, Image.Image):
+        return _to_measured_values(path, pixels, input) if input.values == "measured" else _convert_mode(pixels, input)
+    raise_file_problems(path, _bit_depth_problem("F", input))
+    return fill_non_finite(pixels)
 
 
-def pictures_in(path: Path) -> int:
-    """The number of pictures in a file that is no DICOM; 1 if it is damaged, as `decode` will say.
+def count_images(path: Path) -> int:
+    """Count the images in a non-DICOM file. A damaged file counts as 1, so that `decode` reports it later.
 
     Raises:
-        UnreadableData: a package is missing that reads such files.
+        UnreadableData: the package that reads this format is not installed.
     """
-    kind = extension(path.name)
+    suffix = extension(path.name)
     try:
-        if kind in PAGES:
-            with Image.open(path, formats=PILLOW) as file:
+        if suffix in MULTI_PAGE_EXTENSIONS:
+            with Image.open(path, formats=PILLOW_FORMATS) as file:
                 return int(getattr(file, "n_frames", 1))
-        return count_slices(path) if kind in VOLUMES else count_frames(path) if kind in CLIPS else 1
+        if suffix in VOLUME_EXTENSIONS:
+            return count_slices(path)
+        return count_frames(path) if suffix in VIDEO_EXTENSIONS else 1
     except Exception as error:
         if isinstance(error.__cause__, ImportError):
             raise
@@ -156,141 +182,147 @@ def pictures_in(path: Path) -> int:
 
 
 def stored_size(path: Path, frame: int = 0) -> tuple[int, int]:
-    """Width and height of a picture, read from its header.
+    """Read an image's width and height from the file header.
 
     Args:
-        frame: which picture of the file, from 1; 0 for the first.
+        frame: the frame number, starting at 1; 0 also means the first frame.
     """
-    kind = extension(path.name)
-    with _explained(path):
-        if kind in (*VOLUMES, *CLIPS):
-            return slice_size(path) if kind in VOLUMES else frame_size(path)
+    suffix = extension(path.name)
+    with _translate_errors(path):
+        if suffix in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS):
+            return slice_size(path) if suffix in VOLUME_EXTENSIONS else frame_size(path)
         if dicom.is_dicom(path):
             return dicom.identify(path).size
-        with Image.open(path, formats=PILLOW) as file:
+        with Image.open(path, formats=PILLOW_FORMATS) as file:
             file.seek(max(frame, 1) - 1)
             return file.size
 
 
-def read_picture(
-    path: Path, input: Input, frame: int = 0, *, reserve: Reserve = lambda _: None, enough: int | None = None
+def read_8bit_image(
+    path: Path, input: Input, frame: int = 0, *, reserve: ReserveMemory = lambda _: None, min_side: int | None = None
 ) -> Image.Image:
-    """An image of 8 bits, of mode RGB or L.
+    """Decode an 8-bit image of mode RGB or L.
 
     Args:
-        enough: a larger JPEG may be decoded at a reduced size, with sides of at least this many pixels.
+        min_side: lets a large JPEG be decoded at reduced resolution, with sides of at least this many pixels.
     Raises:
-        As `decode`.
+        UnreadableData: the file is missing, damaged, not an image, or incompatible with the base model's input.
     """
-    with _explained(path):
+    with _translate_errors(path):
         if dicom.is_dicom(path):
-            return _in_mode(dicom.read_picture(path, frame, _within_bounds(reserve)), input)
-        return _picture(path, _open(path, input, frame, reserve, enough), input)
+            return _convert_mode(dicom.read_8bit_image(path, frame, _with_size_limit(reserve)), input)
+        return _to_8bit_image(path, _open_and_load(path, input, frame, reserve, min_side), input)
 
 
-def read_values(path: Path, input: Input, frame: int = 0, *, reserve: Reserve = lambda _: None) -> FloatArray:
-    """The measured values of an image: float32, shape (height, width). NaN and infinity become the lowest value.
+def read_values(path: Path, input: Input, frame: int = 0, *, reserve: ReserveMemory = lambda _: None) -> FloatArray:
+    """Decode measured values: float32, shape (height, width). NaN and infinity become the lowest finite value.
 
     Raises:
-        As `decode`.
+        UnreadableData: the file is missing, damaged, not an image, or incompatible with the base model's input.
     """
-    with _explained(path):
+    with _translate_errors(path):
         if dicom.is_dicom(path):
-            return dicom.read_values(path, frame, _within_bounds(reserve))
-        return _values(path, _open(path, input, frame, reserve), input)
+            return dicom.read_values(path, frame, _with_size_limit(reserve))
+        return _to_measured_values(path, _open_and_load(path, input, frame, reserve), input)
 
 
-def _picture(path: Path, image: Image.Image, input: Input) -> Image.Image:
-    return _in_mode(_without_transparency(path, image), input)
+def _to_8bit_image(path: Path, image: Image.Image, input: Input) -> Image.Image:
+    return _convert_mode(_remove_transparency(path, image), input)
 
 
-def _in_mode(image: Image.Image, input: Input) -> Image.Image:
+def _convert_mode(image: Image.Image, input: Input) -> Image.Image:
     mode = "L" if input.values == "grey" else "RGB"
     return image if image.mode == mode else image.convert(mode)
 
 
-def _values(path: Path, image: Image.Image, input: Input) -> FloatArray:
-    if image.mode.startswith(DEEP_GREY):
+def _to_measured_values(path: Path, image: Image.Image, input: Input) -> FloatArray:
+    if image.mode.startswith(HIGH_BIT_DEPTH_MODES):
         values = np.array(image, dtype=np.float32)
-        # Pillow inverts negatives of 8 bits alone. Values for a window have a unit, and are not inverted.
-        if image.mode.startswith("I;16") and not input.window and _is_negative(image):
+        # Pillow inverts only 8-bit WhiteIsZero images. Values for a fixed window have a unit, so they are not inverted.
+        if image.mode.startswith("I;16") and not input.window and _is_white_is_zero(image):
             values = 65_535 - values
-        return without_gaps(values)
+        return fill_non_finite(values)
     if input.window:
         raise file_error(
             path,
             DataErrorCode.NO_MEASURED_VALUES,
-            f"has {'greys of 8 bits' if image.mode == 'L' else 'colours'}, which are no measured "
+            f"has {'8-bit grey levels' if image.mode == 'L' else 'colours'}, which are not measured "
             f"values from {input.window[0]:g} to {input.window[1]:g}",
-            remedy="give the original: DICOM, or PNG or TIFF of 16 bits or floating point with these values",
+            remedy="use the original: DICOM, or a 16-bit or floating-point PNG or TIFF with these values",
         )
-    return np.array(_without_transparency(path, image).convert("L"), dtype=np.float32)
+    return np.array(_remove_transparency(path, image).convert("L"), dtype=np.float32)
 
 
-def _open(path: Path, input: Input, frame: int, reserve: Reserve, enough: int | None = None) -> Image.Image:
-    with Image.open(path, formats=PILLOW) as file:
-        return _load(path, file, input, frame, reserve, enough)
-
-
-def _load(
-    path: Path, file: ImageFile.ImageFile, input: Input, frame: int, reserve: Reserve, enough: int | None = None
+def _open_and_load(
+    path: Path, input: Input, frame: int, reserve: ReserveMemory, min_side: int | None = None
 ) -> Image.Image:
-    """Decodes a picture of an opened file, which becomes that picture."""
-    # An MPO file of a camera has one picture, followed by a preview or a depth map.
-    wrong = wrong_frame(1 if file.format == "MPO" else getattr(file, "n_frames", 1), frame)
-    if not wrong and file.tell() != (index := max(frame, 1) - 1):
+    with Image.open(path, formats=PILLOW_FORMATS) as file:
+        return _load_frame(path, file, input, frame, reserve, min_side)
+
+
+def _load_frame(
+    path: Path, file: ImageFile.ImageFile, input: Input, frame: int, reserve: ReserveMemory, min_side: int | None = None
+) -> Image.Image:
+    """Decode one frame of an open file, in place, and return the file object."""
+    # A camera's MPO file has one image, followed by a preview or a depth map.
+    frame_count = 1 if file.format == "MPO" else getattr(file, "n_frames", 1)
+    frame_problem = check_frame_number(frame_count, frame)
+    index = max(frame, 1) - 1
+    if not frame_problem and file.tell() != index:
         file.seek(index)
-    refuse_file(path, wrong, _too_deep(file.mode, input))
-    if enough:
-        file.draft(None, (enough, enough))
-    _within_bounds(reserve)(file.width * file.height)
+    raise_file_problems(path, frame_problem, _bit_depth_problem(file.mode, input))
+    if min_side:
+        file.draft(None, (min_side, min_side))
+    _with_size_limit(reserve)(file.width * file.height)
     ImageOps.exif_transpose(file, in_place=True)
     file.load()
     return file
 
 
-def _is_negative(image: Image.Image) -> bool:
+def _is_white_is_zero(image: Image.Image) -> bool:
     tags = image.tag_v2 if isinstance(image, TiffImagePlugin.TiffImageFile) else {}
-    return tags.get(PHOTOMETRIC) == WHITE_IS_ZERO
+    return tags.get(TIFF_PHOTOMETRIC_TAG) == WHITE_IS_ZERO
 
 
-def _too_deep(mode: str, input: Input) -> Problem | None:
-    if input.values == "measured" or not mode.startswith(DEEP_GREY):
+def _bit_depth_problem(mode: str, input: Input) -> Problem | None:
+    if input.values == "measured" or not mode.startswith(HIGH_BIT_DEPTH_MODES):
         return None
     return Problem(
         f"has values of more than 8 bits, and {input.values} images have 8",
-        f"export it with 8 bits, through the window that people look through, or {ASK_FOR_MEASURED}",
+        f"export it with 8 bits, using the window in which it is normally viewed, or {REQUEST_MEASURED_MODEL}",
         DataErrorCode.TOO_MANY_BITS,
     )
 
 
-def _within_bounds(reserve: Reserve) -> Reserve:
-    def check(pixels: int) -> None:
-        if pixels > MOST_PIXELS:
+def _with_size_limit(reserve: ReserveMemory) -> ReserveMemory:
+    """Wrap `reserve` so that it first rejects empty and oversized images."""
+
+    def check(pixel_count: int) -> None:
+        if pixel_count > MAX_IMAGE_PIXELS:
             raise Image.DecompressionBombError
-        if not pixels:
-            raise ValueError("the picture is empty")
-        reserve(pixels)
+        if not pixel_count:
+            raise ValueError("the image is empty")
+        reserve(pixel_count)
 
     return check
 
 
-def _without_transparency(path: Path, image: Image.Image) -> Image.Image:
-    """The image on black, so that nothing is learned from colours that transparent pixels hide."""
+def _remove_transparency(path: Path, image: Image.Image) -> Image.Image:
+    """Composite the image onto black, so that a model cannot learn from colours hidden by transparent pixels."""
     if not image.has_transparency_data:
         return image
     layer = image.convert("RGBA")
     lowest, highest = layer.getchannel("A").getextrema()
     if highest == 0:
         raise file_error(
-            path, DataErrorCode.TRANSPARENT_IMAGE, "is wholly transparent", remedy="save it again without transparency"
+            path, DataErrorCode.TRANSPARENT_IMAGE, "is fully transparent", remedy="save it again without transparency"
         )
     return image if lowest == 255 else Image.alpha_composite(Image.new("RGBA", layer.size, "black"), layer)
 
 
 @contextmanager
-def _explained(path: Path) -> Iterator[None]:
-    """Turns a decoder's error into UnreadableData. The message never has the file's name or text of a DICOM header."""
+def _translate_errors(path: Path) -> Iterator[None]:
+    """Turn a decoder's exception into UnreadableData. The problem never quotes the file name or a DICOM header."""
     try:
         yield
     except (MemoryError, DataVectorError):
@@ -299,49 +331,52 @@ def _explained(path: Path) -> Iterator[None]:
         raise file_error(
             path,
             DataErrorCode.TOO_MANY_PIXELS,
-            f"has more than {MOST_PIXELS // 1_000_000} million pixels",
-            remedy="save it smaller",
+            f"has more than {MAX_IMAGE_PIXELS // 1_000_000} million pixels",
+            remedy="save it at a lower resolution",
         ) from error
     except Exception as error:  # damaged files make decoders raise nearly anything: OSError, SyntaxError, struct.error
-        reason, remedy = f"{type(error).__name__}: {error}".rstrip(": "), "replace or remove it"
+        reason = f"{type(error).__name__}: {error}".rstrip(": ")
+        remedy = "replace or remove it"
         code = DataErrorCode.DAMAGED_IMAGE
         if isinstance(error, OSError) and error.errno is not None:
             reason = error.strerror or type(error).__name__
-            remedy = "see whether its drive is there, and may be read by this user"
+            remedy = "check that its drive is mounted and readable by this user"
             code = DataErrorCode.READ_FAILED
         elif isinstance(error, UnidentifiedImageError):
-            refuse_file(path, _photograph(path), _compressed(path))
+            raise_file_problems(path, _heif_problem(path), _tiff_compression_problem(path))
             if path.stat().st_size:
-                reason = "no image of a known kind"
+                reason = "unknown image format"
                 code = DataErrorCode.UNKNOWN_FORMAT
             else:
                 reason = "the file is empty"
                 code = DataErrorCode.EMPTY_FILE
-        elif extension(path.name) in (*VOLUMES, *CLIPS) or dicom.is_dicom(path):
+        elif extension(path.name) in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS) or dicom.is_dicom(path):
             reason = type(error).__name__
         raise file_error(path, code, f"cannot be decoded ({reason})", remedy=remedy) from error
 
 
-def _photograph(path: Path) -> Problem | None:
-    """The problem if the file is a HEIC or AVIF photograph, as telephones take them, whatever its name."""
+def _heif_problem(path: Path) -> Problem | None:
+    """Return a problem if the content is a HEIC or AVIF photograph, as phones take them, whatever the file name."""
     with path.open("rb") as file:
-        begin = file.read(32)
-    if begin[4:8] != b"ftyp" or not any(kind in begin for kind in (b"heic", b"avif", b"mif1")):
+        magic = file.read(32)
+    if magic[4:8] != b"ftyp" or not any(kind in magic for kind in (b"heic", b"avif", b"mif1")):
         return None
-    kind = "an AVIF" if b"avif" in begin else "a HEIC"
-    return Problem(f"is {kind} photograph, which is not read", "export it as JPEG", DataErrorCode.UNSUPPORTED_FORMAT)
+    kind = "an AVIF" if b"avif" in magic else "a HEIC"
+    return Problem(
+        f"is {kind} photograph, which is not supported", "export it as JPEG", DataErrorCode.UNSUPPORTED_FORMAT
+    )
 
 
-def _compressed(path: Path) -> Problem | None:
-    """The problem if the file is a TIFF whose compression Pillow does not know."""
+def _tiff_compression_problem(path: Path) -> Problem | None:
+    """Return a problem if the file is a TIFF with a compression that Pillow does not support."""
     with path.open("rb") as file, suppress(Exception):  # the file need not be a TIFF
         header = TiffImagePlugin.ImageFileDirectory_v2(file.read(8))
         file.seek(header.next)
         header.load(file)
-        if (found := header.get(COMPRESSION, 1)) not in TiffImagePlugin.COMPRESSION_INFO:
-            name = "JPEG 2000" if found in JPEG_2000 else f"method {found}"
+        if (compression := header.get(TIFF_COMPRESSION_TAG, 1)) not in TiffImagePlugin.COMPRESSION_INFO:
+            name = "JPEG 2000" if compression in TIFF_JPEG_2000_CODES else f"method {compression}"
             return Problem(
-                f"is a TIFF file compressed with {name}, which is not read",
+                f"is a TIFF file compressed with {name}, which is not supported",
                 "save it uncompressed or with LZW",
                 DataErrorCode.UNSUPPORTED_TIFF_COMPRESSION,
             )

@@ -1,4 +1,8 @@
-"""Decodes images once, to the size that the network sees, and keeps them in memory or in a memory-mapped file."""
+"""Decode images once, at the network's input size, and keep them in memory or in a memory-mapped cache file.
+
+A cache entry consists of `KEY.pixels` and its metadata `KEY.json`. While it is being written, these are `KEY.part` and
+the checkpoint `KEY.begun`, from which an interrupted run resumes.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,9 @@ import torch
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
-from datavector.data.decode import MOST_PIXELS, read_pictures
+from datavector.data.decode import MAX_IMAGE_PIXELS, read_images
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.io.formats import CLIPS, PICTURES, VOLUMES, extension
+from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.data.io.resize import see
 from datavector.data.records import Picture
 from datavector.errors import DataErrorCode, UnreadableData
@@ -30,252 +34,267 @@ from datavector.utils.console import Progress
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write, can_be_read, canonical_json, disk_full_at, sha256_file
 
-DECODED_AT_ONCE = 256  # images in memory at once while a cache is written
+DECODE_BATCH_SIZE = 256  # images in memory at once while a cache is written
 CACHE_FORMAT = "datavector-images/4"
-ENOUGH = 4  # a JPEG is decoded at this many times the network's size or more, even if it is larger
-NOTED_EVERY = 1024  # decoded images, after which a kill loses none of them
-_CACHE = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")
+MIN_JPEG_OVERSAMPLING = 4  # a JPEG is decoded at this many times the network's size or more, even if it is larger
+CHECKPOINT_INTERVAL_IMAGES = 1024  # decoded images, after which progress is saved
+_CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")
 
 
-Corrupt = list[tuple[int, DecodeFailure]]
-"""Indices of pictures that cannot be decoded, with the reasons."""
-Unreadable = list[tuple[int, DecodeFailure, bool]]
-"""The same, and whether the reason may pass."""
+Failures = list[tuple[int, DecodeFailure]]
+"""The indices of the images that failed to decode, with the reasons."""
+StoredFailures = list[tuple[int, DecodeFailure, bool]]
+"""Failures as the cache stores them: index, reason, and whether the cause may be transient."""
 
 
 def decode_all(
-    pictures: Sequence[Picture], input: Input, cache: Path | None, progress: Progress | None
-) -> tuple[torch.Tensor, Corrupt]:
-    """Decodes pictures, in their order, on all CPU cores. Those that cannot be decoded are missing.
+    image_refs: Sequence[Picture], input: Input, cache: Path | None, progress: Progress | None
+) -> tuple[torch.Tensor, Failures]:
+    """Decode images in order, on all CPU cores, skipping those that fail.
 
-    At most MOST_PIXELS pixels are decoded at once, however many cores there are.
+    At most MAX_IMAGE_PIXELS pixels are being decoded at any time, regardless of the number of cores.
 
     Args:
-        cache: a folder for a file with the pixels (3 x size x size bytes an image), which is mapped into memory. The
-            next call with the same pictures uses that file again, or goes on with it if this one is killed. All are
-            decoded anew if the path, length or modification time of any has changed, or if one can be read that the
-            operating system could not read before. Only the owner may read the file. It may be deleted at any time
-            (`unused_caches`).
-        progress: called with the number of pictures done and of all.
+        cache: a folder for a memory-mapped file of the pixels (3 x size x size bytes per image). A later call with the
+            same images reuses the file, or resumes it after an interruption. Everything is decoded again if any file's
+            path, size or modification time has changed, or if a previously inaccessible file has become readable. The
+            file is readable only by its owner, and may be deleted at any time (see `unused_caches`).
+        progress: called with the number of finished images and the total.
     Returns:
-        uint8, shape (images, 3, size, size), RGB. Changes to it never reach the file.
+        The images, and the failures. Images are uint8, shape (images, 3, size, size), RGB; writing to the tensor never
+        changes the cache file.
     """
     if cache is None:
-        return _in_memory(pictures, input, progress)
-    return _mapped(pictures, input, cache, progress)
+        return _decode_in_memory(image_refs, input, progress)
+    return _decode_with_cache(image_refs, input, cache, progress)
 
 
-def cache_size(pictures: Sequence[Picture], input: Input, cache: Path) -> int:
-    """The most bytes that `decode_all` would write into the folder `cache`; 0 if the pixels are there already."""
-    pixels, note = _files(pictures, input, cache)
-    if _recall(pictures, note) is not None:
+def cache_size(image_refs: Sequence[Picture], input: Input, cache: Path) -> int:
+    """Return an upper bound on the bytes that `decode_all` would add to `cache`; 0 if the images are cached."""
+    pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
+    if _load_failures(image_refs, metadata_path) is not None:
         return 0
-    part = pixels.with_suffix(".part")
-    return len(pictures) * 3 * input.size**2 - (part.stat().st_size if part.is_file() else 0)
+    partial_path = pixels_path.with_suffix(".part")
+    return len(image_refs) * 3 * input.size**2 - (partial_path.stat().st_size if partial_path.is_file() else 0)
 
 
 def unused_caches(used: Iterable[Sequence[Picture]], input: Input, cache: Path) -> list[Path]:
-    """Files in the folder `cache` that `decode_all` needs for none of the lists in `used`."""
-    kept = set[Path]()
-    for pictures in used:
-        pixels, note = _files(pictures, input, cache)
-        kept |= {pixels.with_suffix(".part"), note.with_suffix(".begun")}
-        if _recall(pictures, note) is not None:
-            kept |= {pixels, note}
-    return [file for file in sorted(cache.glob("*")) if _CACHE.fullmatch(file.name) and file not in kept]
+    """List the files in `cache` that belong to none of the image lists in `used`."""
+    needed = set[Path]()
+    for image_refs in used:
+        pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
+        needed |= {pixels_path.with_suffix(".part"), metadata_path.with_suffix(".begun")}
+        if _load_failures(image_refs, metadata_path) is not None:
+            needed |= {pixels_path, metadata_path}
+    return [file for file in sorted(cache.glob("*")) if _CACHE_FILE_NAME.fullmatch(file.name) and file not in needed]
 
 
-def _in_memory(pictures: Sequence[Picture], input: Input, progress: Progress | None) -> tuple[torch.Tensor, Corrupt]:
-    images = torch.empty((len(pictures), 3, input.size, input.size), dtype=torch.uint8)
-    corrupt: Corrupt = []
-    for index, image in _decoded(pictures, input, 0, progress):
+def _decode_in_memory(
+    image_refs: Sequence[Picture], input: Input, progress: Progress | None
+) -> tuple[torch.Tensor, Failures]:
+    images = torch.empty((len(image_refs), 3, input.size, input.size), dtype=torch.uint8)
+    failures: Failures = []
+    for index, image in _iter_decoded(image_refs, input, 0, progress):
         if isinstance(image, UnreadableData):
-            corrupt.append((index, DecodeFailure.from_error(pictures[index][0], image)))
+            failures.append((index, DecodeFailure.from_error(image_refs[index][0], image)))
         else:
-            images[index - len(corrupt)] = torch.from_numpy(image)
-    return images[: len(pictures) - len(corrupt)], corrupt
+            images[index - len(failures)] = torch.from_numpy(image)
+    return images[: len(image_refs) - len(failures)], failures
 
 
-def _mapped(
-    pictures: Sequence[Picture], input: Input, cache: Path, progress: Progress | None
-) -> tuple[torch.Tensor, Corrupt]:
-    pixels, note = _files(pictures, input, cache)
-    corrupt = _recall(pictures, note)
-    if corrupt is None or not _is_whole(pixels, note):
-        for damaged in (note, pixels):
+def _decode_with_cache(
+    image_refs: Sequence[Picture], input: Input, cache: Path, progress: Progress | None
+) -> tuple[torch.Tensor, Failures]:
+    pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
+    failures = _load_failures(image_refs, metadata_path)
+    if failures is None or not _is_intact(pixels_path, metadata_path):
+        for damaged in (metadata_path, pixels_path):
             damaged.unlink(missing_ok=True)
-        corrupt = _write_pixels(pictures, input, pixels, note, progress)
+        failures = _write_pixels(image_refs, input, pixels_path, metadata_path, progress)
     elif progress:
-        progress(len(pictures), len(pictures))
-    shape = (len(pictures) - len(corrupt), 3, input.size, input.size)
+        progress(len(image_refs), len(image_refs))
+    shape = (len(image_refs) - len(failures), 3, input.size, input.size)
     if not shape[0]:
-        return torch.empty(shape, dtype=torch.uint8), corrupt
+        return torch.empty(shape, dtype=torch.uint8), failures
     # shared=False maps copy-on-write: pages come from the file and are dropped under memory pressure.
-    flat = torch.from_file(str(pixels), shared=False, size=int(np.prod(shape)), dtype=torch.uint8)
-    return flat.reshape(shape), corrupt
+    flat = torch.from_file(str(pixels_path), shared=False, size=int(np.prod(shape)), dtype=torch.uint8)
+    return flat.reshape(shape), failures
 
 
 def _write_pixels(
-    pictures: Sequence[Picture], input: Input, pixels: Path, note: Path, progress: Progress | None
-) -> Corrupt:
-    """Decodes into the file `pixels`, from where an earlier call ended that was killed, and then writes the note."""
-    part, begun = pixels.with_suffix(".part"), note.with_suffix(".begun")
-    done, unreadable, digest = _begun(pictures, input, part, begun)
-    part.parent.mkdir(parents=True, exist_ok=True)
-    with disk_full_at(part), open(part, "ab", opener=partial(os.open, mode=0o600)) as file:
-        for index, image in _decoded(pictures, input, done, progress):
+    image_refs: Sequence[Picture], input: Input, pixels_path: Path, metadata_path: Path, progress: Progress | None
+) -> Failures:
+    """Decode into the cache file, resuming an interrupted run if possible, and then write the metadata."""
+    partial_path = pixels_path.with_suffix(".part")
+    checkpoint_path = metadata_path.with_suffix(".begun")
+    done, stored_failures, digest = _resume_checkpoint(image_refs, input, partial_path, checkpoint_path)
+    partial_path.parent.mkdir(parents=True, exist_ok=True)
+    with disk_full_at(partial_path), open(partial_path, "ab", opener=partial(os.open, mode=0o600)) as file:
+        for index, image in _iter_decoded(image_refs, input, done, progress):
             if isinstance(image, UnreadableData):
-                failure = DecodeFailure.from_error(pictures[index][0], image)
-                unreadable.append((index, failure, image.may_pass))
+                failure = DecodeFailure.from_error(image_refs[index][0], image)
+                stored_failures.append((index, failure, image.may_pass))
             else:
                 file.write(image.data)
                 digest.update(image.data)
-            if (index + 1) % NOTED_EVERY == 0:
+            if (index + 1) % CHECKPOINT_INTERVAL_IMAGES == 0:
                 file.flush()
-                _write_note(begun, unreadable, digest.hexdigest(), index + 1)
+                _write_metadata(checkpoint_path, stored_failures, digest.hexdigest(), index + 1)
         file.flush()
         os.fsync(file.fileno())
-    part.replace(pixels)
-    _write_note(note, unreadable, digest.hexdigest(), len(pictures))
-    begun.unlink(missing_ok=True)
-    return [(index, failure) for index, failure, _ in unreadable]
+    partial_path.replace(pixels_path)
+    _write_metadata(metadata_path, stored_failures, digest.hexdigest(), len(image_refs))
+    checkpoint_path.unlink(missing_ok=True)
+    return [(index, failure) for index, failure, _ in stored_failures]
 
 
-def _begun(pictures: Sequence[Picture], input: Input, part: Path, begun: Path) -> tuple[int, Unreadable, Any]:
-    """The number of pictures that an earlier call has done, which of them are corrupt, and the digest of the pixels."""
+def _resume_checkpoint(
+    image_refs: Sequence[Picture], input: Input, partial_path: Path, checkpoint_path: Path
+) -> tuple[int, StoredFailures, Any]:
+    """Return an interrupted run's image count, failures and pixel digest, or a fresh start if it is unusable."""
     try:
-        content = json.loads(begun.read_bytes())
-        if _recall(pictures, begun) is not None:
-            done, unreadable = content["done"], _parse_unreadable(pictures, content)
-            with part.open("r+b") as file:
-                file.truncate((done - len(unreadable)) * 3 * input.size**2)
+        content = json.loads(checkpoint_path.read_bytes())
+        if _load_failures(image_refs, checkpoint_path) is not None:
+            done = content["done"]
+            stored_failures = _parse_failures(image_refs, content)
+            with partial_path.open("r+b") as file:
+                file.truncate((done - len(stored_failures)) * 3 * input.size**2)
                 digest = hashlib.file_digest(file, "sha256")
             if digest.hexdigest() == content["sha256"]:
-                return done, unreadable, digest
+                return done, stored_failures, digest
     except (OSError, ValueError, KeyError, TypeError):
         pass
-    part.unlink(missing_ok=True)
+    partial_path.unlink(missing_ok=True)
     return 0, [], hashlib.sha256()
 
 
-def _is_whole(pixels: Path, note: Path) -> bool:
-    """True if the pixels are those that the note was written for. Zeros would pass as black images."""
-    noted = json.loads(note.read_bytes()).get("sha256")  # early notes have none
-    return pixels.is_file() and sha256_file(pixels) == noted
+def _is_intact(pixels_path: Path, metadata_path: Path) -> bool:
+    """Return whether the pixel file has the recorded digest. A zeroed file would otherwise pass as black images."""
+    expected_digest = json.loads(metadata_path.read_bytes()).get("sha256")  # missing in the metadata of early releases
+    return pixels_path.is_file() and sha256_file(pixels_path) == expected_digest
 
 
-def _write_note(note: Path, unreadable: Unreadable, sha256: str, done: int) -> None:
-    """Writes which images are missing and why, without the files' names, and whether that may pass.
+def _write_metadata(metadata_path: Path, stored_failures: StoredFailures, sha256: str, done: int) -> None:
+    """Store which images failed, why, and whether the cause may be transient. No file names are stored.
 
     Args:
-        sha256: of the pixels.
-        done: number of pictures that they are of, the missing ones included.
+        sha256: the digest of the pixels written so far.
+        done: the number of images processed, including the failed ones.
     """
-    with atomic_write(note, mode=0o600) as file:
+    with atomic_write(metadata_path, mode=0o600) as file:
         content = {
             "format": CACHE_FORMAT,
             # Earlier releases append the reason to the file's name, so it begins with a space.
-            "corrupt": [(index, f" {failure.reason}", may_pass) for index, failure, may_pass in unreadable],
-            "codes": [failure.code for _, failure, _ in unreadable],
+            "corrupt": [
+                (index, f" {failure.reason}", is_transient) for index, failure, is_transient in stored_failures
+            ],
+            "codes": [failure.code for _, failure, _ in stored_failures],
             "sha256": sha256,
             "done": done,
         }
         file.write(json.dumps(content).encode())
 
 
-def _parse_unreadable(pictures: Sequence[Picture], content: Mapping[str, Any]) -> Unreadable:
-    """Parse the failures that `_write_note` has stored. Releases up to 0.13 stored no codes."""
+def _parse_failures(image_refs: Sequence[Picture], content: Mapping[str, Any]) -> StoredFailures:
+    """Parse the failures that `_write_metadata` stored. Releases up to 0.13 stored no error codes."""
     codes = content.get("codes", [DataErrorCode.OTHER] * len(content["corrupt"]))
-    unreadable: Unreadable = []
-    for (index, reason, may_pass), code in zip(content["corrupt"], codes, strict=True):
-        failure = DecodeFailure(pictures[index][0], str(reason).lstrip(), DataErrorCode(code))
-        unreadable.append((index, failure, may_pass))
-    return unreadable
+    stored_failures: StoredFailures = []
+    for (index, reason, is_transient), code in zip(content["corrupt"], codes, strict=True):
+        failure = DecodeFailure(image_refs[index][0], str(reason).lstrip(), DataErrorCode(code))
+        stored_failures.append((index, failure, is_transient))
+    return stored_failures
 
 
-def _recall(pictures: Sequence[Picture], note: Path) -> Corrupt | None:
-    """The corrupt files that an earlier call noted; None if the note is absent, damaged or no longer true."""
+def _load_failures(image_refs: Sequence[Picture], metadata_path: Path) -> Failures | None:
+    """Load the failures of an earlier run; None if its metadata is missing, damaged or outdated."""
     try:
-        content = json.loads(note.read_bytes())
-        unreadable = _parse_unreadable(pictures, content)
-        is_outdated = any(may_pass and can_be_read(failure.path) for _, failure, may_pass in unreadable)
+        content = json.loads(metadata_path.read_bytes())
+        stored_failures = _parse_failures(image_refs, content)
+        is_outdated = any(is_transient and can_be_read(failure.path) for _, failure, is_transient in stored_failures)
         if content["format"] != CACHE_FORMAT or is_outdated:
             return None
-        return [(index, failure) for index, failure, _ in unreadable]
+        return [(index, failure) for index, failure, _ in stored_failures]
     except (OSError, ValueError, KeyError, TypeError, IndexError):
         return None
 
 
-def _files(pictures: Sequence[Picture], input: Input, cache: Path) -> tuple[Path, Path]:
-    """The file for the pixels, and the note that is written once they are complete."""
-    seen = [input.size, input.values, input.window, input.percentiles, input.fit]
-    content = canonical_json([CACHE_FORMAT, seen, [_identity(*picture) for picture in pictures]])
+def _cache_paths(image_refs: Sequence[Picture], input: Input, cache: Path) -> tuple[Path, Path]:
+    """Return the paths of the pixel file and of the metadata that is written once the pixels are complete."""
+    preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
+    content = canonical_json(
+        [CACHE_FORMAT, preprocessing, [_image_fingerprint(*image_ref) for image_ref in image_refs]]
+    )
     key = hashlib.sha256(content).hexdigest()
     return cache / f"{key}.pixels", cache / f"{key}.json"
 
 
-def _identity(path: Path, frame: int) -> list[object]:
+def _image_fingerprint(path: Path, frame: int) -> list[object]:
+    """Return an image's part of the cache key. A decoder revision invalidates what earlier releases cached."""
     name = os.fsencode(path.absolute()).hex()  # paths need not be UTF-8
     try:
         status = path.stat()
     except OSError:
         return [name, frame, -1, -1]
-    changed = ["square pixels"] if extension(path.name) in CLIPS else []  # earlier versions left clips as they are
-    if extension(path.name) not in (*PICTURES, *VOLUMES, *CLIPS):  # DICOM, whose VOI LUT 0.13 scaled by its descriptor
-        changed = ["used bits"]
-    return [name, frame, status.st_size, status.st_mtime_ns, *changed]
+    suffix = extension(path.name)
+    decoder_revision = []
+    if suffix in VIDEO_EXTENSIONS:  # earlier releases ignored the pixel aspect ratio
+        decoder_revision = ["square pixels"]
+    elif suffix not in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS):  # DICOM, whose VOI LUT 0.13 scaled by its descriptor
+        decoder_revision = ["used bits"]
+    return [name, frame, status.st_size, status.st_mtime_ns, *decoder_revision]
 
 
-def _decoded(
-    pictures: Sequence[Picture], input: Input, begin: int, progress: Progress | None
+def _iter_decoded(
+    image_refs: Sequence[Picture], input: Input, start: int, progress: Progress | None
 ) -> Iterator[tuple[int, NDArray[np.uint8] | UnreadableData]]:
-    """Yields the images from the picture `begin` on, with their indices: shape (3, size, size), or the error."""
-    room = _Room(MOST_PIXELS)
+    """Yield the index of each image from `start` on, with its pixels of shape (3, size, size) or its error."""
+    budget = _PixelBudget(MAX_IMAGE_PIXELS)
 
     def load(run: Sequence[Picture]) -> list[NDArray[np.uint8] | UnreadableData]:
-        with room.share() as reserve:
-            images = read_pictures(run, input, reserve=reserve, enough=ENOUGH * input.size)
+        with budget.reservation() as reserve:
+            images = read_images(run, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
             return [image if isinstance(image, UnreadableData) else see(image, input) for image in images]
 
-    waiting, done = islice(pictures, begin, None), begin
+    pending = islice(image_refs, start, None)
+    done = start
     with ThreadPoolExecutor(available_cores()) as pool:
-        while batch := list(islice(waiting, DECODED_AT_ONCE)):
-            runs = [list(run) for _, run in groupby(batch, key=lambda picture: picture[0])]
+        while batch := list(islice(pending, DECODE_BATCH_SIZE)):
+            runs = [list(run) for _, run in groupby(batch, key=lambda image_ref: image_ref[0])]
             for image in chain.from_iterable(pool.map(load, runs)):
                 done += 1
                 if progress:
-                    progress(done, len(pictures))
+                    progress(done, len(image_refs))
                 yield done - 1, image
 
 
-class _Room:
-    """A number of pixels that threads may have in memory at once, all together."""
+class _PixelBudget:
+    """A counting semaphore that limits the total number of pixels that decoder threads hold in memory."""
 
-    def __init__(self, pixels: int) -> None:
-        self._free = pixels
+    def __init__(self, pixel_count: int) -> None:
+        self._free = pixel_count
         self._changed = Condition()
 
     @contextmanager
-    def share(self) -> Iterator[Callable[[int], None]]:
-        """Yields a function that waits until so many pixels are free, and takes them until the block ends.
+    def reservation(self) -> Iterator[Callable[[int], None]]:
+        """Yield a function that blocks until a number of pixels is free, and holds them until the context ends.
 
-        Each call gives back what the last one took, so that threads never wait for each other.
+        Each call first releases the previous reservation, so threads cannot deadlock.
         """
-        taken = 0
+        reserved = 0
 
-        def reserve(pixels: int) -> None:
-            nonlocal taken
+        def reserve(pixel_count: int) -> None:
+            nonlocal reserved
             with self._changed:
-                self._free += taken
-                taken = 0
+                self._free += reserved
+                reserved = 0
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: pixels <= self._free)
-                self._free -= pixels
-                taken = pixels
+                self._changed.wait_for(lambda: pixel_count <= self._free)
+                self._free -= pixel_count
+                reserved = pixel_count
 
         try:
             yield reserve
         finally:
             with self._changed:
-                self._free += taken
+                self._free += reserved
                 self._changed.notify_all()

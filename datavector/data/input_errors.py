@@ -1,4 +1,4 @@
-"""Faults of a table's lines and of single files, each with its remedy. One error names all of them."""
+"""Problems with manifest rows and with single files, each with its remedy. One error reports all of them."""
 
 from __future__ import annotations
 
@@ -15,112 +15,124 @@ from datavector.utils.names import called
 
 @dataclass(frozen=True)
 class Problem:
-    """A fault, and its remedy."""
+    """Something that is wrong with the input, and how to fix it."""
 
-    what: str
+    description: str
     remedy: str
     code: DataErrorCode = DataErrorCode.OTHER
 
 
-class Caution(str):
-    """A note on reading the data that `datavector check` shows as a warning."""
+class WarningNote(str):
+    """A note from indexing the data that `datavector check` shows as a warning."""
 
 
-ASK_FOR_MEASURED = (
-    "ask the site for a base model of measured values; "
-    "a check with --values measured --percentiles 1 99 shows what that would see"
+REQUEST_MEASURED_MODEL = (
+    "ask the aggregator's operator for a base model of measured values; "
+    "a check with --values measured --percentiles 1 99 previews its input"
 )
-NO_FILE = Problem("no file is named", "name it, or remove the line")
-NO_NAME = Problem("no patient or study is named", "name it, or remove the line")
-NOT_THERE = Problem(
-    "the file is not there",
-    "see whether its drive is mounted, or set data.root to the folder in which the table's paths begin here",
+EMPTY_FILE_CELL = Problem("no file is named", "name it, or remove the row")
+EMPTY_ID_CELL = Problem("no patient or study is named", "name it, or remove the row")
+FILE_NOT_FOUND = Problem(
+    "the file does not exist",
+    "check that its drive is mounted, or set data.root to the folder that the manifest's paths are relative to",
 )
-SUM = Problem(
-    "the file is not there, while those of all lines above are", "remove the line if it is none, as a sum below a table"
+LIKELY_FOOTER_ROW = Problem(
+    "the file does not exist, although those of all rows above do", "remove the row if it is a footer, such as a total"
 )
-NOBODY = Problem(
-    "no DICOM file has this patient, study or accession number, and no folder this name",
-    "write it as the headers have it, with its zeros at the beginning, set data.root to the folder of the files, or "
-    "name images in a column file",
+ID_NOT_FOUND = Problem(
+    "no DICOM file has this patient, study or accession number, and no folder has this name",
+    "write it exactly as in the DICOM headers, including leading zeros, set data.root to the folder of the files, or "
+    "list the images in a column file",
 )
-ABSENT = Problem("its patient or study is not among the files", "remove the line")  # lists are often longer
-NO_PICTURE = Problem("the folder has no image", "name another, or remove the line")
-FRAME_OF_MANY = Problem("a frame is given of a name that stands for several files", "name the file")
-HIDDEN = Problem("hidden, by a filter or by hand", "save what you see as a new sheet, or show all lines")
-SHORTENED = Problem(
-    "a spreadsheet has shortened the number of the patient or study, so that several look like one",
-    "take the numbers from the table before it, with the column formatted as text",
+# Manifests often list more patients than were exported.
+NOT_EXPORTED = Problem("its patient or study is not among the files", "remove the row")
+EMPTY_FOLDER = Problem("the folder has no image", "name another folder, or remove the row")
+FRAME_WITHOUT_FILE = Problem("a frame is given, but the name refers to several files", "name the file")
+HIDDEN_ROW = Problem("hidden, by a filter or by hand", "save the visible rows as a new sheet, or unhide all rows")
+ROUNDED_ID = Problem(
+    "a spreadsheet has shortened the patient or study ID, so different IDs look the same",
+    "import the IDs again from the original export, with the column formatted as text",
 )
-AMBIGUOUS = Problem("several files have that name", "write the path from data.root on, and the extension")
-VOLUME = Problem("the file is a volume (NIfTI), which is not read", "export the slices that show the finding")
-NO_IMAGE = Problem("the file is no image by its extension", "name DICOM, JPEG, PNG or TIFF files")
-NO_LABEL = Problem(
-    "there is no label", "fill it in, or remove the line; '' = '' below [data.labels] leaves out all of them"
+AMBIGUOUS_FILE_NAME = Problem(
+    "several files have that name", "write the path relative to data.root, with the extension"
 )
-NO_CLASS = Problem(
+UNSUPPORTED_VOLUME = Problem(
+    "the file is a volume (NIfTI), which this model does not support", "export the slices that show the finding"
+)
+NOT_AN_IMAGE = Problem("the file does not have an image extension", "name DICOM, JPEG, PNG or TIFF files")
+MISSING_LABEL = Problem(
+    "there is no label", "fill it in, or remove the row; '' = '' under [data.labels] skips all such rows"
+)
+NOT_ONE_HOT = Problem(
     "not exactly one class is marked with 1",
-    "mark one, or write a column label instead; '*' = '' below [data.labels] leaves out all of them; several findings "
-    "an image need a base model that has several labels",
+    "mark one, or use a column label instead; '*' = '' under [data.labels] skips all such rows; several findings "
+    "per image need a multi-label base model",
 )
-NO_SPLIT = Problem("the split is unknown", "write train, val or test, or leave it empty")
-NO_FRAME = Problem("the frame is no number from 1 on", "count the pictures of the file, or leave it empty")
-TORN = Problem(
-    "an earlier line says something else of this patient or study",
-    "keep one of the lines, or name images in a column file",
+INVALID_SPLIT = Problem("the split is unknown", "write train, val or test, or leave it empty")
+INVALID_FRAME = Problem("the frame is not a positive integer", "number the file's frames from 1, or leave it empty")
+CONFLICTING_STUDY_ROWS = Problem(
+    "it contradicts an earlier row for this patient or study",
+    "keep one of the rows, or list the images in a column file",
 )
-CONTRADICTION = Problem("an earlier line says something else of this image", "keep one of the lines")
-BESIDE = Problem(
-    '"No Finding" or "normal" stands beside a finding',
+CONFLICTING_IMAGE_ROWS = Problem("it contradicts an earlier row for this image", "keep one of the rows")
+NORMAL_WITH_FINDING = Problem(
+    '"No Finding" or "normal" appears together with a finding',
     "correct one of them; 'No Finding' = '' or normal = '' in data.labels ignores it",
 )
 
 
-def unmarked(column: str, value: str, marks: str) -> Problem:
-    """The problem of a value that is none of the `marks`. Words are not shown, because they may name a patient."""
+def invalid_mark_problem(column: str, value: str, valid_marks: str) -> Problem:
+    """Create the problem for a cell with an invalid mark. Text is not quoted, because it may name a patient."""
     shown = value if re.fullmatch(r"[-+.,\d]{1,8}", value) else "a word"
     return Problem(
-        f"the column {column!r} has {shown}, which is neither {marks}",
-        f"write {marks.replace(' nor ', ' or ')}, or a column label",
+        f"the column {column!r} has {shown}, which is neither {valid_marks}",
+        f"write {valid_marks.replace(' nor ', ' or ')}, or a column label",
     )
 
 
-def zeros_lost(file: str) -> Problem:
-    """The problem of names that lack the zeros with which those of files begin, such as `file`."""
+def leading_zeros_problem(file: str) -> Problem:
+    """Create the problem for file names that lost their leading zeros. `file` is an existing file that has them."""
     return Problem(
-        f"the file is not there, but one that begins with zeros: is {file!r} meant?",
-        "write the names as the files have them: a spreadsheet keeps zeros in columns that are formatted as text",
+        f"the file does not exist, but one with leading zeros does: is {file!r} meant?",
+        "write the exact file names: a spreadsheet keeps leading zeros only in columns that are formatted as text",
     )
 
 
-def refuse_lines(where: str, problems: Mapping[Problem, Sequence[int]]) -> None:
-    """Raises UnreadableData if lines of a table have problems.
+def raise_row_problems(location: str, problems: Mapping[Problem, Sequence[int]]) -> None:
+    """Raise one UnreadableData for all problems of a manifest, if there are any.
 
     Args:
-        problems: the lines of each.
+        location: the manifest's name for the message.
+        problems: the row numbers at which each problem occurs.
     """
-    if problems:
-        told = (
-            f"line{'s' * (len({*found}) > 1)} {format_list(list(map(str, dict.fromkeys(found))))}: {problem.what}"
-            for problem, found in problems.items()
-        )
-        raise UnreadableData(f"{where}, {'; '.join(told)}", remedy="; ".join(problem.remedy for problem in problems))
+    if not problems:
+        return
+    descriptions = []
+    for problem, row_numbers in problems.items():
+        numbers = [str(number) for number in dict.fromkeys(row_numbers)]
+        noun = "rows" if len(numbers) > 1 else "row"
+        descriptions.append(f"{noun} {format_list(numbers)}: {problem.description}")
+    raise UnreadableData(
+        f"{location}, {'; '.join(descriptions)}", remedy="; ".join(problem.remedy for problem in problems)
+    )
 
 
-def wrong_frame(frames: int, frame: int) -> Problem | None:
-    """The problem if a record names a picture that the file lacks, or names none although there are several.
+def check_frame_number(frame_count: int, frame: int) -> Problem | None:
+    """Return a problem if the requested frame does not exist, or if a multi-frame file is used without a frame number.
 
     Args:
-        frames: pictures in the file.
-        frame: the one that the record names, from 1; 0 if it names none.
+        frame_count: the number of frames in the file.
+        frame: the requested frame, starting at 1; 0 if none was requested.
     """
-    if frame > frames:
-        return Problem(f"has no picture {frame}: it holds {frames}", "correct its frame", DataErrorCode.NO_SUCH_FRAME)
-    if not frame and frames > 1:
+    if frame > frame_count:
         return Problem(
-            f"holds {frames} pictures, and nothing says which one has the label",
-            "name it in a column frame of a table (1 is the first; `datavector check --list` writes such a table), or "
-            "export single pictures",
+            f"has no frame {frame}: it holds {frame_count}", "correct the frame number", DataErrorCode.NO_SUCH_FRAME
+        )
+    if not frame and frame_count > 1:
+        return Problem(
+            f"holds {frame_count} frames, and the labelled one is not specified",
+            "specify it in a manifest's column frame (1 is the first; `datavector check --list` writes such a "
+            "manifest), or export single images",
             DataErrorCode.FRAME_REQUIRED,
         )
     return None
@@ -131,11 +143,11 @@ def file_error(path: Path, code: DataErrorCode, problem: str, *, remedy: str) ->
     return UnreadableData(problem, remedy=remedy, code=code, file=path, file_name=called(path))
 
 
-def refuse_file(path: Path, *candidates: Problem | None) -> None:
+def raise_file_problems(path: Path, *candidates: Problem | None) -> None:
     """Raise UnreadableData with all problems of a file, if there are any. Its code is that of the first."""
     problems = [problem for problem in candidates if problem]
     if problems:
-        description = "; it ".join(problem.what for problem in problems)
+        description = "; it ".join(problem.description for problem in problems)
         remedy = "; ".join(problem.remedy for problem in problems)
         raise file_error(path, problems[0].code, description, remedy=remedy)
 

@@ -1,4 +1,4 @@
-"""The list of a hospital's images: one record for each, with its label, patient and split."""
+"""The dataset index: one record per image or case, with its labels, patient and split; and the split assignment."""
 
 from __future__ import annotations
 
@@ -17,41 +17,42 @@ from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES,
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import may_tell, resembles
 
-TABLES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
-SERIES: Final = "SeriesDescription"  # in `Table.only`, where labels are of cases and a table has no such column
-UNSURE: Final = "?"  # ends the name of a patient who may be several people, in tables that `--list` writes
-REST: Final = "*"  # in `Table.labels`: all labels that are neither a class nor named there
-MANIFEST: Final = "manifest.csv"
-SPLITS: Final = {
+MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
+SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.filters`: selects the DICOM series of each case
+AMBIGUOUS_PATIENT_SUFFIX: Final = "?"  # in the output of `check --list`: this patient ID may stand for several people
+OTHER_LABELS_KEY: Final = "*"  # in `ManifestOptions.labels`: every label that is neither a class nor mapped
+MANIFEST_FILE: Final = "manifest.csv"
+SPLIT_ALIASES: Final = {
     "train": "train", "training": "train", "val": "val", "valid": "val", "validation": "val",
     "test": "test", "testing": "test",
 }  # fmt: skip
-FEWEST_TESTED = 5  # patients of a class in a test part: of fewer a hospital tells nothing
-MOST_LABELS = 12  # a message with more unknown labels does not list them: they may be patients' names
+MIN_TEST_PATIENTS_PER_CLASS = 5  # a hospital reports no results on fewer
+MAX_LABELS_IN_MESSAGE = 12  # more unknown labels are not listed, because they may be patients' names
 
 
 Answer = Literal["", "unknown", "yes", "no"]
-"""What a cell means that says neither that a finding is there nor that it is not; "" if nobody has said it."""
+"""How to read an uncertain or blank finding: as unknown, present or absent; "" if this is not configured."""
 
 
 Picture = tuple[Path, int]
-"""A file and the number of its picture, from 1; 0 if the file has only one."""
+"""A file and a frame number, starting at 1; 0 for a single-frame file."""
 
 
 @dataclass(frozen=True, order=True)
 class Record:
-    """One image, or one case: several pictures that have their labels together.
+    """One labelled sample: an image, or a case (several images with a study-level label).
 
     Attributes:
-        labels: the class; of several labels an image those that are known.
-        split: "train", "val", "test", or "" if it is undecided.
-        group: the patient, or "" if unknown. All images of a group get the same split.
-        frame: which picture of the file, from 1; 0 if the file must have only one.
-        traits: what a table says of the patient, such as {"sex": "female"}. Records that differ in it alone are equal.
-        study: the name of a case among those of its patient: a study's, as a table or DICOM header has it, or a
-            folder's; "" if its file is its name, and for single images.
-        others: the further pictures of a case, in their order. `path` and `frame` are of its first one.
-        shows: the kind of a case's pictures, such as "MR axial T1"; "" if somebody has chosen it, or for single images.
+        labels: the class; for multi-label data, one class per finding that is known to be present or absent.
+        split: "train", "val", "test", or "" if not assigned yet.
+        group: the patient, or "" if unknown. All images of a group are assigned to the same split.
+        frame: the frame number, starting at 1; 0 requires a single-frame file.
+        traits: patient attributes from the manifest, such as {"sex": "female"}. Ignored in comparisons.
+        study: identifies a case among those of its patient: a study ID from the manifest or DICOM header, or a folder.
+            "" if the file itself identifies the case, and for image-level labels.
+        others: the remaining images of a case, in order. `path` and `frame` refer to the first image.
+        shows: the kind of series that was selected automatically, such as "MR axial T1". "" if the user selected the
+            series, and for image-level labels.
     """
 
     path: Path
@@ -66,41 +67,43 @@ class Record:
 
     @property
     def pictures(self) -> tuple[Picture, ...]:
-        """All pictures of the record."""
+        """All images of the record, in order."""
         return ((self.path, self.frame), *self.others)
 
     def apart(self) -> list[Record]:
-        """A record for each picture of a case. Its `group` and `study` name the case, even if nobody has named it."""
-        name = self.study or str(self.path)
-        of = self.traits, name
-        return [Record(path, self.labels, self.split, self.group or name, frame, *of) for path, frame in self.pictures]
+        """Return one record per image. Their `group` and `study` identify the case, by its first file if necessary."""
+        study = self.study or str(self.path)
+        group = self.group or study
+        return [
+            Record(path, self.labels, self.split, group, frame, self.traits, study) for path, frame in self.pictures
+        ]
 
     @property
     def label(self) -> str:
-        """The labels as tables have them."""
+        """The labels joined as in a manifest cell."""
         return LABEL_SEPARATOR.join(self.labels)
 
 
 @dataclass(frozen=True)
 class Table:
-    """The meaning of a hospital's columns and labels, in a table or folder.
+    """How to interpret the columns and labels of a hospital's manifest or image folder.
 
-    For example `Table(columns={"label": "Diagnose"}, labels={"MEL": "melanoma"})`.
+    For example `ManifestOptions(columns={"label": "Diagnose"}, labels={"MEL": "melanoma"})`.
 
     Attributes:
-        columns: from our column (file, label, split, group, frame, study) to the table's, if it has no known name.
-        labels: from the hospital's label to the class that it means. "" instead of a class leaves the images out. "*"
-            stands for all labels that are neither a class nor named here, where the classes are known.
-        root: the folder in which the table's paths begin; by default the table's own folder.
-        classes: the base model's, if they are known. If an image has several labels, `labels` leads to findings, and
-            the last three count.
-        only: values that columns must have, such as {"Frontal/Lateral": "Frontal"}; several are joined: "AP|PA". Other
-            lines are left out. Where labels are of cases, SERIES names the series to take.
-        uncertain, blank: the meaning of -1 and of an empty cell.
-        known: the findings that readers looked for, where a table lists those that are there. By default all that it
-            lists for any image.
-        by: columns that become traits of the records; by default those of sex, age and device.
-        alone: True if each line must stand for itself, as a guarantee for single patients needs
+        columns: maps a standard column (file, label, split, group, frame, study) to its name in the manifest.
+        labels: maps the hospital's labels to classes, or to findings for multi-label data. Mapping to "" skips the
+            images. If the classes are known, the key "*" matches every label that is neither a class nor mapped.
+        root: the folder that the manifest's paths are relative to; by default the manifest's folder.
+        classes: the base model's classes, if known.
+        only: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
+            For case-level labels, SERIES_FILTER_KEY selects the series.
+        uncertain: multi-label only: the meaning of -1.
+        blank: multi-label only: the meaning of an empty cell.
+        known: multi-label only: the findings that were annotated on every image, for manifests that list only the
+            present ones. By default, every finding that the manifest lists for any image.
+        by: the columns that define subgroups; by default those for sex, age and device.
+        alone: read each row independently of all others, as patient-level differential privacy requires
             (`datavector.data.index.strict_manifest`).
     """
 
@@ -117,7 +120,7 @@ class Table:
 
     @property
     def findings(self) -> Sequence[str]:
-        """The base model's findings, if it has several labels an image, and is known."""
+        """The findings of a multi-label base model; empty for other models, or if the model is unknown."""
         return self.classes.output_names if self.classes.is_multilabel else ()
 
 
@@ -130,50 +133,54 @@ def assign_splits(
     taught: Callable[[Record], bool] = lambda _: False,
     classes: Classes = UNNAMED_CLASSES,
 ) -> list[Record]:
-    """Gives every record a split: "train", "val" or "test". Returns them sorted.
+    """Assign "train", "val" or "test" to every record, and return the records sorted.
 
-    Splits that the data name are kept, and undecided images follow others of their group.
+    Splits given in the data are kept, and unassigned images follow the other images of their patient.
 
-    - If no image is marked "test", a share `test` of each class's patients becomes "test", once and for good.
-    - If no image is marked "val", about a share `validation` of each class's training images becomes "val": as near to
-      it as whole groups allow, and every class with two or more images keeps one for training. The choice depends on
-      `seed` and on the paths relative to their common folder, not on where that folder lies or on the files' order.
+    - If no image is marked "test", the fraction `test` of each class's patients becomes a stable test set.
+    - If no image is marked "val", about the fraction `validation` of each class's training images becomes "val", as
+      closely as whole patients allow. Every class with two or more images keeps one for training. The choice depends
+      on `seed` and on the paths relative to their common folder, not on that folder's location or the file order.
 
     Args:
-        validation, test: shares of the images, from 0 up to, not including, 1.
-        taught: says whether an image, or another one of its patient, has taught a vector. Such patients never test.
-        classes: the base model's.
+        validation: the validation fraction, in [0, 1).
+        test: the test fraction, in [0, 1).
+        taught: returns whether a vector was trained on this image or its patient. If so, it is never a test image.
+        classes: the base model's classes.
     """
     if not 0 <= validation < 1:
-        raise UsageError(f"the validation share is {validation}", remedy="give a share from 0 up to, not including, 1")
-    records = _follow_groups(records)
+        raise UsageError(
+            f"the validation fraction is {validation}", remedy="give a fraction of at least 0 and less than 1"
+        )
+    records = _inherit_group_splits(records)
     if test and not any(record.split == "test" for record in records):
-        tested = _tested([record for record in records if record.split in ("", "train")], test, taught)
-        records = [_in_split(record, "test" if record in tested else record.split) for record in records]
+        test_records = _choose_test_set([record for record in records if record.split in ("", "train")], test, taught)
+        records = [_with_split(record, "test" if record in test_records else record.split) for record in records]
     candidates = sorted(record for record in records if record.split in ("", "train"))
-    decided = any(record.split == "val" for record in records)
-    chosen = (
-        set() if decided or validation == 0 else _choose(candidates, validation, seed, several=classes.is_multilabel)
+    has_validation_split = any(record.split == "val" for record in records)
+    validation_records = set[Record]()
+    if not has_validation_split and validation != 0:
+        validation_records = _choose_validation_set(candidates, validation, seed, is_multilabel=classes.is_multilabel)
+    return sorted(
+        _with_split(record, "val" if record in validation_records else record.split or "train") for record in records
     )
-    return sorted(_in_split(record, "val" if record in chosen else record.split or "train") for record in records)
 
 
-def count_pictures(records: Iterable[Record]) -> int:
-    """The number of pictures that records have. It is that of the records, unless they are cases."""
+def count_record_images(records: Iterable[Record]) -> int:
+    """Count the images of all records. A case has several."""
     return sum(1 + len(record.others) for record in records)
 
 
 def count_classes(records: Iterable[Record]) -> Counter[str]:
-    """The number of images of each class. An image with several labels counts for each class that is known of it."""
+    """Count the records per class. A multi-label record counts once for each of its labels."""
     return Counter(label for record in records for label in record.labels)
 
 
 def classes_of(records: Iterable[Record], like: Classes = UNNAMED_CLASSES) -> Classes:
-    """The classes that records name, sorted.
+    """Collect the sorted classes that occur in the records.
 
     Args:
-        like: classes of the same kind: if an image has several labels, both classes of each finding are there. Labels
-            are of the same pictures or cases.
+        like: determines whether the result is multi-label (with both classes of each finding) and case-level.
     """
     labels = count_classes(records)
     if like.is_multilabel:
@@ -183,107 +190,127 @@ def classes_of(records: Iterable[Record], like: Classes = UNNAMED_CLASSES) -> Cl
     return Classes(sorted(labels), pictures=like.pictures)
 
 
-def require_known(records: Iterable[Record], classes: Sequence[str]) -> None:
-    """Raises DataError if a label is not among the base model's `classes`."""
+def require_known_labels(records: Iterable[Record], classes: Sequence[str]) -> None:
+    """Raise DataError if a label is not one of `classes`. Labels that may be patient names are not quoted."""
     unknown = count_classes(records)
     for label in classes:
         del unknown[label]
     if not unknown:
         return
-    names, example, advice, unit = sorted(unknown), repr(min(unknown)), "", Classes(classes).unit
-    if len(names) > MOST_LABELS or not any(resembles(name, each) for name in names for each in classes):
-        advice = "if they are patients, write a table with a line for each, below the names patient,label; else "
-    joined = sum(LABEL_SEPARATOR in name for name in names)
-    told = [name for name in names if may_tell(name, classes)] if len(names) <= MOST_LABELS else []
-    if not told:
-        names, example = [f"for {format_count(len(names), 'label')}"], "LABEL"
+    labels = sorted(unknown)
+    unit = Classes(classes).unit
+    is_too_many = len(labels) > MAX_LABELS_IN_MESSAGE
+    advice = ""
+    if is_too_many or not any(resembles(label, name) for label in labels for name in classes):
+        advice = "if they are patients, write a manifest with one row for each and the columns patient,label; else "
+    quotable = [] if is_too_many else [label for label in labels if may_tell(label, classes)]
+    if quotable:
+        names = [repr(label) for label in quotable]
+        example = names[0]
+        if len(quotable) < len(labels):
+            names.append(format_count(len(labels) - len(quotable), "other label"))
     else:
-        more = [f"{format_count(len(names) - len(told), 'other label')}"] if len(told) < len(names) else []
-        names, example = [*map(repr, told), *more], repr(told[0])
-    if joined:
-        one = "a case" if unit == "case" else "an image"
-        names[-1] += f", of which {joined} join several findings with {LABEL_SEPARATOR}, while {one} has one label"
-        advice = "leave out all that are no class: '*' = '' below [data.labels]; or "
+        names = [f"for {format_count(len(labels), 'label')}"]
+        example = "LABEL"
+    joined_count = sum(LABEL_SEPARATOR in label for label in labels)
+    if joined_count:
+        sample = "a case" if unit == "case" else "an image"
+        names[-1] += (
+            f", of which {joined_count} join several findings with {LABEL_SEPARATOR}, while {sample} has one label"
+        )
+        advice = "skip all labels that are not classes with '*' = '' under [data.labels]; or "
     raise DataError(
-        f"the model has no class {format_list(names, MOST_LABELS)} ({unknown.total()} {unit}s); "
+        f"the model has no class {format_list(names, MAX_LABELS_IN_MESSAGE)} ({unknown.total()} {unit}s); "
         f"its classes are {', '.join(classes)}",
-        remedy=f"{advice}say which class is meant, in a TOML file given with --config: [data.labels], and below that "
-        f"a line for each, such as {example} = 'CLASS', where '' leaves the {unit}s out; a new class needs a new base "
-        "model",
+        remedy=f"{advice}map each label to a class under [data.labels] in a TOML file given with --config, "
+        f"such as {example} = 'CLASS', where '' skips the {unit}s; a new class needs a new base model",
     )
 
 
-def _follow_groups(records: Sequence[Record]) -> list[Record]:
-    """Gives undecided images the split of their group: "test" if any image of it is there, else "val", else "train"."""
+def _inherit_group_splits(records: Sequence[Record]) -> list[Record]:
+    """Give unassigned records the split of their group: "test" if any image is in it, else "val", else "train"."""
     splits: dict[str, str] = {}
     for split in ("train", "val", "test"):
         splits |= {record.group: split for record in records if record.group and record.split == split}
-    return [_in_split(record, record.split or splits.get(record.group, "")) for record in records]
+    return [_with_split(record, record.split or splits.get(record.group, "")) for record in records]
 
 
-def _in_split(record: Record, split: str) -> Record:
-    """Does the same as `replace(record, split=split)`, but faster: that takes a second for some 100,000 records."""
+def _with_split(record: Record, split: str) -> Record:
+    """A faster `replace(record, split=split)`, which would take a second per 100,000 records."""
     if record.split == split:
         return record
-    of = record.group, record.frame, record.traits, record.study, record.others, record.shows
-    return Record(record.path, record.labels, split, *of)
+    other_fields = record.group, record.frame, record.traits, record.study, record.others, record.shows
+    return Record(record.path, record.labels, split, *other_fields)
 
 
-def _tested(candidates: Sequence[Record], share: float, taught: Callable[[Record], bool]) -> set[Record]:
-    """The test part: of each class the patients whose names have the smallest digests; FEWEST_TESTED or none.
+def _choose_test_set(
+    candidates: Sequence[Record], fraction: float, was_trained_on: Callable[[Record], bool]
+) -> set[Record]:
+    """Choose the patients of each class whose IDs hash lowest: at least MIN_TEST_PATIENTS_PER_CLASS, or none.
 
-    The choice depends on no seed and no folder, and changes little when images come or go. So what once tried a model
-    hardly ever teaches one.
+    The choice depends on no seed or folder, and changes little when images are added or removed. A patient who was
+    used for evaluation therefore rarely ends up in training later.
     """
-    names: defaultdict[str, set[str]] = defaultdict(set)
+    patients_by_class: defaultdict[str, set[str]] = defaultdict(set)
     for record in candidates:
         for label in record.labels:
-            names[label].add(_patient(record))
-    have_taught = {_patient(record) for record in candidates if taught(record)}
-    draw = cache(partial(_drawn, 0))
+            patients_by_class[label].add(_patient_key(record))
+    training_patients = {_patient_key(record) for record in candidates if was_trained_on(record)}
+    sort_key = cache(partial(_shuffle_key, 0))
     chosen = set[str]()
-    for own in names.values():
-        count = math.floor(share * len(own) + 0.5)
-        free = sorted(own - have_taught, key=lambda name: draw(f"test\0{name}"))[:count]
-        if len(free) >= FEWEST_TESTED:
-            chosen.update(free)
-    return {record for record in candidates if _patient(record) in chosen}
+    for patients in patients_by_class.values():
+        count = math.floor(fraction * len(patients) + 0.5)
+        eligible = sorted(patients - training_patients, key=lambda name: sort_key(f"test\0{name}"))[:count]
+        if len(eligible) >= MIN_TEST_PATIENTS_PER_CLASS:
+            chosen.update(eligible)
+    return {record for record in candidates if _patient_key(record) in chosen}
 
 
-def _patient(record: Record) -> str:
-    """The name of a patient, or of what counts as one. The first slices of all studies may have the same file name."""
+def _patient_key(record: Record) -> str:
+    """Return the patient ID or a stand-in. The study precedes the file name, which may repeat in every study."""
     return record.group or record.study or record.path.name
 
 
-def _choose(candidates: Sequence[Record], validation: float, seed: int, *, several: bool) -> set[Record]:
-    """The validation images. Takes a group, or an image without one, if that brings classes nearer to their share.
+def _choose_validation_set(
+    candidates: Sequence[Record], validation: float, seed: int, *, is_multilabel: bool
+) -> set[Record]:
+    """Choose the validation records greedily: add a group if that brings the class counts closer to their targets.
 
-    With several labels, rare classes count more: else the many images without a finding would decide alone.
+    For multi-label data, rare classes weigh more. Otherwise the many images without a finding would dominate.
     """
     if not candidates:
         return set()
-    units = _units(candidates, seed)
-    held = count_classes(candidates)
-    target = {label: min(math.floor(validation * count + 0.5), count - 1) for label, count in held.items()}
-    worth = {label: 1 / max(count, 1) if several else 1 for label, count in target.items()}
-    taken: Counter[str] = Counter()
+    units = _shuffled_groups(candidates, seed)
+    totals = count_classes(candidates)
+    target = {label: min(math.floor(validation * count + 0.5), count - 1) for label, count in totals.items()}
+    weights = {label: 1 / max(count, 1) if is_multilabel else 1 for label, count in target.items()}
+    chosen_counts: Counter[str] = Counter()
     chosen: set[Record] = set()
     for unit in units:
-        labels = count_classes(unit)
+        unit_counts = count_classes(unit)
         gain = sum(
-            worth[key] * (abs(target[key] - taken[key]) - abs(target[key] - taken[key] - labels[key])) for key in labels
+            weights[label]
+            * (
+                abs(target[label] - chosen_counts[label])
+                - abs(target[label] - chosen_counts[label] - unit_counts[label])
+            )
+            for label in unit_counts
         )
-        if gain > 0 and _leaves_one(held, taken, labels):
-            taken.update(labels)
+        if gain > 0 and _leaves_training_image(totals, chosen_counts, unit_counts):
+            chosen_counts.update(unit_counts)
             chosen.update(unit)
-    if not chosen:  # every share rounds to 0, or every group is larger than twice a share
-        small = min((u for u in units if _leaves_one(held, Counter(), count_classes(u))), key=len, default=[])
+    if not chosen:  # every target rounds to 0, or every group is larger than twice the target
+        small = min(
+            (unit for unit in units if _leaves_training_image(totals, Counter(), count_classes(unit))),
+            key=len,
+            default=[],
+        )
         chosen.update(small)
     return chosen
 
 
-def _units(candidates: Sequence[Record], seed: int) -> list[list[Record]]:
-    """Groups, and single images without one, in an order drawn by `seed`, from group names and relative paths alone."""
+def _shuffled_groups(candidates: Sequence[Record], seed: int) -> list[list[Record]]:
+    """Return the groups, and the single ungrouped images, shuffled by `seed`, group names and relative paths alone."""
     files = [os.path.split(record.path) for record in candidates]
     folders = {folder: os.path.normpath(Path(folder).absolute()) for folder in {folder for folder, _ in files}}
     common = os.path.commonpath(folders.values())
@@ -291,13 +318,14 @@ def _units(candidates: Sequence[Record], seed: int) -> list[list[Record]]:
     for record, (folder, name) in zip(candidates, files, strict=True):
         file = f"{folders[folder]}/{name}".removeprefix(common).lstrip("/")
         units[f"group\0{record.group}" if record.group else f"file\0{file}"].append(record)
-    return [units[key] for key in sorted(units, key=lambda key: _drawn(seed, key))]
+    return [units[key] for key in sorted(units, key=lambda key: _shuffle_key(seed, key))]
 
 
-def _drawn(seed: int, key: str) -> bytes:
-    """The value by which keys are sorted."""
+def _shuffle_key(seed: int, key: str) -> bytes:
+    """Hash a key with the seed, to get a reproducible pseudo-random order."""
     return hashlib.sha256(f"{seed}\0{key}".encode(errors="surrogateescape")).digest()  # names need not be UTF-8
 
 
-def _leaves_one(held: Counter[str], taken: Counter[str], labels: Counter[str]) -> bool:
-    return all(held[label] - taken[label] - count >= 1 for label, count in labels.items())
+def _leaves_training_image(totals: Counter[str], chosen_counts: Counter[str], unit_counts: Counter[str]) -> bool:
+    """Return whether every class of a group keeps a training image if the group also moves to validation."""
+    return all(totals[label] - chosen_counts[label] - count >= 1 for label, count in unit_counts.items())

@@ -1,1 +1,1 @@
-"""Finds what is wrong with images: in their list, the files and the pixels. Every check returns remarks."""
+"""Data quality checks on a dataset's index, files and pixels. Every check returns a list of `Remark`s."""

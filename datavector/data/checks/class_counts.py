@@ -1,4 +1,4 @@
-"""Checks of the list of images: how many there are of each class, split and patient."""
+"""Count a dataset's samples per class, split and patient, and check the counts. No image is decoded."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from datavector.data.checks.confounding import require_same_kinds
-from datavector.data.checks.files import about_files
-from datavector.data.checks.patient_leakage import about_patients
+from datavector.data.checks.confounding import require_no_series_confounding
+from datavector.data.checks.files import check_files
+from datavector.data.checks.patient_leakage import check_patients
 from datavector.data.checks.remarks import Remark
-from datavector.data.records import Record, classes_of, count_classes, count_pictures, require_known
+from datavector.data.records import Record, classes_of, count_classes, count_record_images, require_known_labels
 from datavector.errors import DataError
 from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 
-FEW_HELD_OUT = 2  # fewer held-out images of a class, too
-IMBALANCE = 10  # and a largest class with so many times the images of the smallest
-TEACH_NOTHING = f"Fewer than {MIN_TRAINING_IMAGES} training {{unit}}s of {{names}}: they teach nothing."
-NOBODY_CAN_TELL = f"Fewer than {FEW_HELD_OUT} {{unit}}s held out of {{names}}: nobody can tell how well they do."
+MIN_HELD_OUT_PER_CLASS = 2
+IMBALANCE_WARNING_RATIO = 10  # of the largest to the smallest class
+TOO_FEW_TRAINING_TEXT = f"Fewer than {MIN_TRAINING_IMAGES} training {{unit}}s of {{names}}: too few to train on."
+TOO_FEW_HELD_OUT_TEXT = f"Fewer than {MIN_HELD_OUT_PER_CLASS} {{unit}}s held out of {{names}}: too few to evaluate."
 
 
 @dataclass(frozen=True)
 class DataSummary:
-    """Counts of images, and remarks about them.
+    """A dataset's sample counts, with remarks about them. A sample is an image, or a case for case-level labels.
 
     Attributes:
-        classes: the base model's; without one, the images' labels, sorted.
-        counts: images by split ("train", "val", "test") and class. Undecided images count as "train".
-        patients: number of groups that the images have.
-        splits: images by split.
-        patients_of: with several labels, number of groups by class.
-        pictures: of all cases. If labels are of cases, these are what everything else counts.
-        faults: the remarks that keep the images from training.
+        classes: the base model's classes; without a base model, the sorted labels.
+        counts: samples per split ("train", "val", "test") and class. Unassigned samples count as "train".
+        patients: the number of distinct patients.
+        splits: samples per split.
+        patients_of: multi-label only: the number of patients per class.
+        pictures: the number of images in all samples.
+        faults: the errors that prevent training.
     """
 
     classes: Classes
@@ -46,7 +46,7 @@ class DataSummary:
     faults: Sequence[DataError] = ()
 
     def demand(self) -> DataSummary:
-        """Raises the first fault: there is no image to train on, all have one label, or a label is no class."""
+        """Raise the first fault, such as no training images, a single class or an unknown label. Else return self."""
         for fault in self.faults:
             raise fault
         return self
@@ -56,9 +56,13 @@ class DataSummary:
         return sum(self.splits.values())
 
     def known(self, finding: str) -> dict[str, tuple[int, int, int]]:
-        """Images by split, with several labels: those with a finding, without it, and those where it is unknown."""
-        there = {split: (of.get(finding, 0), of.get(NEGATIVE_PREFIX + finding, 0)) for split, of in self.counts.items()}
-        return {split: (*known, self.splits[split] - sum(known)) for split, known in there.items()}
+        """Count per split the samples in which a finding is present, absent and unknown."""
+        counts_by_split = {}
+        for split, counts in self.counts.items():
+            present = counts.get(finding, 0)
+            absent = counts.get(NEGATIVE_PREFIX + finding, 0)
+            counts_by_split[split] = (present, absent, self.splits[split] - present - absent)
+        return counts_by_split
 
     def __str__(self) -> str:
         patients = f" of {format_count(self.patients, 'patient')}" if self.patients else ""
@@ -67,53 +71,66 @@ class DataSummary:
         if self.classes.is_multilabel:
             classes = format_count(len(self.classes.output_names), "finding")
         if self.classes.is_case_level:
-            patients += f", {format_count(self.pictures, 'picture')}"
+            patients += f", {format_count(self.pictures, 'image')}"
         return f"{format_count(self.images, self.unit)}{patients}, {classes} ({', '.join(splits)})"
 
     @property
     def unit(self) -> str:
-        """What has labels: "image" or "case"."""
+        """The name of a sample: "image" or "case"."""
         return self.classes.unit
 
 
 def summarise(records: Sequence[Record], classes: Classes = UNNAMED_CLASSES, source: Path | None = None) -> DataSummary:
-    """Counts images, and finds what is wrong or unusual about their list.
+    """Count the samples, and run the checks that need no decoding.
 
     Args:
-        classes: the base model's; empty if they are not known.
-        source: the folder or table, whose files are looked at, too.
+        classes: the base model's classes; empty if unknown.
+        source: the image folder or manifest. If given, its files are checked too.
     """
-    named = classes or classes_of(records, classes)
-    parts: dict[str, list[Record]] = {split: [] for split in ("train", "val", "test")}
+    effective_classes = classes or classes_of(records, classes)
+    records_by_split: dict[str, list[Record]] = {split: [] for split in ("train", "val", "test")}
     for record in records:
-        parts[record.split or "train"].append(record)
-    present = {split: dict.fromkeys(named, 0) | count_classes(part) for split, part in parts.items() if part}
-    patients = len({record.group for record in records if record.group})
-    of = _patients_of(records) if named.is_multilabel else {}
-    if named.is_multilabel:
-        unusual = [*_unusual_findings(present, named), *_torn(records, of, named.unit)]
+        records_by_split[record.split or "train"].append(record)
+    counts = {
+        split: dict.fromkeys(effective_classes, 0) | count_classes(split_records)
+        for split, split_records in records_by_split.items()
+        if split_records
+    }
+    patient_count = len({record.group for record in records if record.group})
+    patients_by_class = _patients_by_class(records) if effective_classes.is_multilabel else {}
+    if effective_classes.is_multilabel:
+        warnings = [
+            *_check_finding_counts(counts, effective_classes),
+            *_check_patient_contradictions(records, patients_by_class, effective_classes.unit),
+        ]
     else:
-        unusual = _unusual(present, named)
-    faults = _faults(records, named)
-    remarks = (*(Remark.of(fault, "classes") for fault in faults), *unusual, *about_patients(records, named))
-    if present.keys() == {"train"} and all(record.split for record in records):
+        warnings = _check_class_counts(counts, effective_classes)
+    faults = _collect_faults(records, effective_classes)
+    remarks = (
+        *(Remark.from_error(fault, "classes") for fault in faults),
+        *warnings,
+        *check_patients(records, effective_classes),
+    )
+    if counts.keys() == {"train"} and all(record.split for record in records):
         text = (
-            f"No {named.unit} is held out, so the trained model cannot be measured: add patients, or mark "
-            f"{named.unit}s as val."
+            f"No {effective_classes.unit} is held out, so the trained model cannot be evaluated: add patients, or mark "
+            f"{effective_classes.unit}s as val."
         )
         remarks = (*remarks, Remark("warning", "nothing held out", text))
     if source:
-        remarks = (*remarks, *about_files(source, records, classes))
-    splits = {split: len(parts[split]) for split in present}
-    behind = {label: len(groups) for label, groups in of.items()}
-    return DataSummary(named, present, patients, remarks, splits, behind, count_pictures(records), faults)
+        remarks = (*remarks, *check_files(source, records, classes))
+    splits = {split: len(records_by_split[split]) for split in counts}
+    patient_counts = {label: len(groups) for label, groups in patients_by_class.items()}
+    return DataSummary(
+        effective_classes, counts, patient_count, remarks, splits, patient_counts, count_record_images(records), faults
+    )
 
 
 # --- Faults ---------------------------------------------------------------------------------------------------
 
 
-def _require_images(records: Sequence[Record], classes: Classes) -> None:
-    if not _training(records):
+def _require_training_samples(records: Sequence[Record], classes: Classes) -> None:
+    if not _training_counts(records):
         raise DataError(
             f"there is no {classes.unit} to train on",
             remedy=f"mark {classes.unit}s with the split train, or leave it empty",
@@ -121,90 +138,102 @@ def _require_images(records: Sequence[Record], classes: Classes) -> None:
 
 
 def _require_two_classes(records: Sequence[Record], classes: Classes) -> None:
-    training = _training(records)
+    training = _training_counts(records)
     if classes.is_multilabel:
         if training and not any(
-            training[one] and training[other] for one, other in zip(classes[::2], classes[1::2], strict=True)
+            training[positive] and training[negative]
+            for positive, negative in zip(classes[::2], classes[1::2], strict=True)
         ):
             raise DataError(
-                f"each finding is always there in training {classes.unit}s, or never",
+                f"each finding is present in all training {classes.unit}s, or in none",
                 remedy=f"add {classes.unit}s of both kinds: there is nothing to tell apart",
             )
         return
     if len(training) == 1:
-        only, count = next(iter(training.items()))
+        label, count = next(iter(training.items()))
         raise DataError(
-            f"all {count} training {classes.unit}s have the label {only!r}",
+            f"all {count} training {classes.unit}s have the label {label!r}",
             remedy=f"add {classes.unit}s of another class: with one there is nothing to tell apart",
         )
 
 
-def _training(records: Iterable[Record]) -> Counter[str]:
+def _training_counts(records: Iterable[Record]) -> Counter[str]:
     return count_classes(record for record in records if record.split in ("", "train"))
 
 
-DEMANDS = (require_known, _require_images, _require_two_classes, require_same_kinds)
+REQUIREMENTS = (require_known_labels, _require_training_samples, _require_two_classes, require_no_series_confounding)
 
 
-def _faults(records: Sequence[Record], classes: Classes) -> list[DataError]:
-    found = []
-    for demand in DEMANDS:
+def _collect_faults(records: Sequence[Record], classes: Classes) -> list[DataError]:
+    faults = []
+    for requirement in REQUIREMENTS:
         try:
-            demand(records, classes)
+            requirement(records, classes)
         except DataError as error:
-            found.append(error)
-    return found
+            faults.append(error)
+    return faults
 
 
-# --- Oddities -------------------------------------------------------------------------------------------------
+# --- Warnings -------------------------------------------------------------------------------------------------
 
 
-def _unusual(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
+def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
     training = {label: counts["train"][label] for label in classes if "train" in counts and counts["train"][label]}
     if not training:
         return []
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
     absent = [label for label in classes if label not in training]
-    few = [f"{label} ({count})" for label, count in training.items() if count < MIN_TRAINING_IMAGES]
-    able = len(training) - len(few)
-    unseen = [f"{label} ({held_out[label]})" for label in training if held_out and held_out[label] < FEW_HELD_OUT]
-    largest, smallest = max(training, key=training.__getitem__), min(training, key=training.__getitem__)
+    rare = [f"{label} ({count})" for label, count in training.items() if count < MIN_TRAINING_IMAGES]
+    trainable_count = len(training) - len(rare)
+    rarely_held_out = [
+        f"{label} ({held_out[label]})" for label in training if held_out and held_out[label] < MIN_HELD_OUT_PER_CLASS
+    ]
+    largest = max(training, key=training.__getitem__)
+    smallest = min(training, key=training.__getitem__)
     ratio = training[largest] / training[smallest]
-    uneven = (
+    imbalance = (
         [f"{largest} has {ratio:.0f} times as many training {classes.unit}s as {smallest}"]
-        if ratio >= IMBALANCE
+        if ratio >= IMBALANCE_WARNING_RATIO
         else []
     )
     return _warnings(
         classes.unit,
         ("absent classes", absent, "No training {unit} of {names}: this hospital cannot contribute to them."),
-        ("rare classes", few, TEACH_NOTHING),
+        ("rare classes", rare, TOO_FEW_TRAINING_TEXT),
         (
             "nothing to teach",
-            [] if able >= 2 else [f"{MIN_TRAINING_IMAGES}"],
-            "No two classes have {names} training {unit}s: this hospital teaches nothing.",
+            [] if trainable_count >= 2 else [f"{MIN_TRAINING_IMAGES}"],
+            "No two classes have {names} training {unit}s: this hospital cannot train.",
         ),
-        ("rare classes", unseen, NOBODY_CAN_TELL),
-        ("imbalance", uneven, "Strong imbalance: {names}."),
+        ("rare classes", rarely_held_out, TOO_FEW_HELD_OUT_TEXT),
+        ("imbalance", imbalance, "Strong imbalance: {names}."),
     )
 
 
-def _unusual_findings(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
-    """Finds what is unusual about several labels an image."""
+def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
+    """Check the per-finding counts of a multi-label dataset."""
     findings = classes.output_names
     training = counts.get("train", {})
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
-    both = {finding: (training.get(finding, 0), training.get(NEGATIVE_PREFIX + finding, 0)) for finding in findings}
-    unknown = [finding for finding, known in both.items() if not any(known)]
-    always = [finding for finding, (there, absent) in both.items() if there and not absent]
-    never = [finding for finding, (there, absent) in both.items() if absent and not there]
+    pair_counts = {
+        finding: (training.get(finding, 0), training.get(NEGATIVE_PREFIX + finding, 0)) for finding in findings
+    }
+    unknown = [finding for finding, pair in pair_counts.items() if not any(pair)]
+    always = [finding for finding, (present, absent) in pair_counts.items() if present and not absent]
+    never = [finding for finding, (present, absent) in pair_counts.items() if absent and not present]
     labels = [label for finding in findings for label in (finding, NEGATIVE_PREFIX + finding)]
-    few = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < MIN_TRAINING_IMAGES]
-    told = [finding for finding, known in both.items() if held_out and all(known)]
-    unseen = [f"{finding} ({held_out[finding]})" for finding in told if held_out[finding] < FEW_HELD_OUT]
+    rare = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < MIN_TRAINING_IMAGES]
+    evaluable = [finding for finding, pair in pair_counts.items() if held_out and all(pair)]
+    rarely_held_out = [
+        f"{finding} ({held_out[finding]})" for finding in evaluable if held_out[finding] < MIN_HELD_OUT_PER_CLASS
+    ]
     return _warnings(
         classes.unit,
-        ("unknown findings", unknown, "Nothing is known of {names}: this hospital cannot contribute to them."),
+        (
+            "unknown findings",
+            unknown,
+            "No training {unit} is annotated for {names}: this hospital cannot contribute to them.",
+        ),
         (
             "always there",
             always,
@@ -216,43 +245,49 @@ def _unusual_findings(counts: Mapping[str, Mapping[str, int]], classes: Classes)
             never,
             "No training {unit} shows {names}: the model only learns here what {unit}s without them look like.",
         ),
-        ("rare findings", few, TEACH_NOTHING),
-        ("few held out", unseen, NOBODY_CAN_TELL),
+        ("rare findings", rare, TOO_FEW_TRAINING_TEXT),
+        ("few held out", rarely_held_out, TOO_FEW_HELD_OUT_TEXT),
     )
 
 
-def _warnings(unit: str, *sentences: tuple[str, Sequence[str], str]) -> list[Remark]:
-    """A remark for each sentence that names anything: its kind, the names, and the text around them."""
+def _warnings(unit: str, *candidates: tuple[str, Sequence[str], str]) -> list[Remark]:
+    """Create a warning from each (kind, names, text template) that has any names."""
     return [
         Remark("warning", kind, text.format(unit=unit, names=format_list(names)))
-        for kind, names, text in sentences
+        for kind, names, text in candidates
         if names
     ]
 
 
-def _patients_of(records: Iterable[Record]) -> dict[str, set[str]]:
-    """The patients behind each class, with several labels an image."""
-    found: defaultdict[str, set[str]] = defaultdict(set)
+def _patients_by_class(records: Iterable[Record]) -> dict[str, set[str]]:
+    """Collect the patients of each class of a multi-label dataset."""
+    patients: defaultdict[str, set[str]] = defaultdict(set)
     for group, labels in {(record.group, record.labels) for record in records if record.group}:
         for label in labels:
-            found[label].add(group)
-    return found
+            patients[label].add(group)
+    return patients
 
 
-def _torn(records: Iterable[Record], patients: Mapping[str, set[str]], unit: str) -> list[Remark]:
-    """Finds patients of whom one image, or case, shows a finding and another does not."""
-    torn = {finding: there & patients.get(NEGATIVE_PREFIX + finding, set()) for finding, there in patients.items()}
-    torn = {finding: names for finding, names in torn.items() if names}
-    if not torn:
+def _check_patient_contradictions(
+    records: Iterable[Record], patients: Mapping[str, set[str]], unit: str
+) -> list[Remark]:
+    """Find patients with a finding that is present in one sample and absent in another."""
+    contradicting = {
+        finding: positives & patients.get(NEGATIVE_PREFIX + finding, set()) for finding, positives in patients.items()
+    }
+    contradicting = {finding: names for finding, names in contradicting.items() if names}
+    if not contradicting:
         return []
-    both = [f"{finding} ({len(names)})" for finding, names in sorted(torn.items(), key=lambda each: -len(each[1]))]
-    examples: dict[str, list[Record]] = {name: [] for names in torn.values() for name in names}
+    counts = [
+        f"{finding} ({len(names)})" for finding, names in sorted(contradicting.items(), key=lambda item: -len(item[1]))
+    ]
+    examples: dict[str, list[Record]] = {name: [] for names in contradicting.values() for name in names}
     for record in records:
         if record.group in examples:
             examples[record.group].append(record)
     text = (
-        f"{unit.capitalize()}s of {format_count(len(examples), 'patient')} contradict each other in {format_list(both)}. That "
-        f"may be right, as findings come and go. If one {unit} shows what another cannot, call the finding unknown "
-        "there."
+        f"{unit.capitalize()}s of {format_count(len(examples), 'patient')} contradict each other in "
+        f"{format_list(counts)}. That may be right, as findings come and go. If one {unit} shows what another cannot, "
+        "call the finding unknown there."
     )
     return [Remark("warning", "contradictions", text, tuple(map(tuple, examples.values())))]

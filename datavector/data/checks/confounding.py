@@ -1,6 +1,6 @@
-"""Checks whether what cases show tells their class, such as all gliomas as T2 FLAIR and all others as T1.
+"""Check whether the kind of series predicts the class, as when all gliomas are T2 FLAIR and all other cases are T1.
 
-A model would learn the kind of picture instead of the finding, and no figure would show it.
+A model would learn the kind of series instead of the finding, and no metric would reveal it.
 """
 
 from __future__ import annotations
@@ -11,59 +11,64 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.data.records import SERIES, Record
+from datavector.data.records import SERIES_FILTER_KEY, Record
 from datavector.errors import DataError
 from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, Classes
 from datavector.utils.console import format_list
 
-DISTANCE = 0.3  # share of a class's cases that have other kinds than those of other classes
-DRAWS = 500  # of classes by chance; in none the distance may be as large
+MIN_TOTAL_VARIATION = 0.3  # distance between the distributions of series kinds with and without a label
+PERMUTATION_COUNT = 500  # the observed distance must exceed that of every label permutation
 
 
-def require_same_kinds(records: Sequence[Record], classes: Classes) -> None:
-    """Raises DataError if kinds of pictures tell a class, and nobody has chosen them."""
-    able = [record for record in records if record.shows]
-    if len({record.shows for record in able}) < 2:
+def require_no_series_confounding(records: Sequence[Record], classes: Classes) -> None:
+    """Raise DataError if the automatically selected kinds of series predict a class."""
+    auto_selected = [record for record in records if record.shows]
+    if len({record.shows for record in auto_selected}) < 2:
         return
     for label in classes.output_names:
-        known = [
+        annotated = [
             record
-            for record in able
+            for record in auto_selected
             if not classes.is_multilabel or {label, NEGATIVE_PREFIX + label} & {*record.labels}
         ]
-        has = np.array([label in record.labels for record in known], dtype=bool)
-        if _tell([record.shows for record in known], has):
-            labels = [
-                record.label if not classes.is_multilabel else label if own else NEGATIVE_PREFIX + label
-                for record, own in zip(known, has, strict=True)
-            ]
+        has_label = np.array([label in record.labels for record in annotated], dtype=bool)
+        if _kinds_predict_label([record.shows for record in annotated], has_label):
+            if classes.is_multilabel:
+                labels = [label if is_present else NEGATIVE_PREFIX + label for is_present in has_label]
+            else:
+                labels = [record.label for record in annotated]
             raise DataError(
-                f"cases of different classes show different pictures: {_by_label(known, labels)}. A model would learn "
-                "that instead of the finding",
-                remedy=f"name the series to take below [data.only], such as {SERIES} = 'T1'; several that belong "
-                "together are joined by |",
+                "cases of different classes show different kinds of images: "
+                f"{_format_kinds_by_label(annotated, labels)}. A model would learn that instead of the finding",
+                remedy=f"name the series to use under [data.only], such as {SERIES_FILTER_KEY} = 'T1'; several that "
+                "belong together are joined by |",
             )
 
 
-def _tell(kinds: Sequence[str], has: NDArray[np.bool_]) -> bool:
-    """True if kinds tell who has a label far better than chance."""
-    if min(has.sum(), (~has).sum()) < MIN_TRAINING_IMAGES:
+def _kinds_predict_label(kinds: Sequence[str], has_label: NDArray[np.bool_]) -> bool:
+    """Run a permutation test of whether the series kinds predict the label far better than chance."""
+    if min(has_label.sum(), (~has_label).sum()) < MIN_TRAINING_IMAGES:
         return False
-    kind = np.unique(kinds, return_inverse=True)[1]
+    kind_indices = np.unique(kinds, return_inverse=True)[1]
 
-    def distance(of: NDArray[np.bool_]) -> float:
-        with_it, without = (np.bincount(kind[part], minlength=kind.max() + 1) / part.sum() for part in (of, ~of))
-        return float(np.abs(with_it - without).sum() / 2)
+    def total_variation(mask: NDArray[np.bool_]) -> float:
+        positive, negative = (
+            np.bincount(kind_indices[group], minlength=kind_indices.max() + 1) / group.sum() for group in (mask, ~mask)
+        )
+        return float(np.abs(positive - negative).sum() / 2)
 
-    found, random = distance(has), np.random.default_rng(0)
-    return found >= DISTANCE and all(distance(random.permutation(has)) < found for _ in range(DRAWS))
+    observed = total_variation(has_label)
+    rng = np.random.default_rng(0)
+    return observed >= MIN_TOTAL_VARIATION and all(
+        total_variation(rng.permutation(has_label)) < observed for _ in range(PERMUTATION_COUNT)
+    )
 
 
-def _by_label(records: Sequence[Record], labels: Sequence[str]) -> str:
-    found: Mapping[str, Counter[str]] = defaultdict(Counter)
+def _format_kinds_by_label(records: Sequence[Record], labels: Sequence[str]) -> str:
+    kinds_by_label: Mapping[str, Counter[str]] = defaultdict(Counter)
     for record, label in zip(records, labels, strict=True):
-        found[label][record.shows] += 1
+        kinds_by_label[label][record.shows] += 1
     return "; ".join(
         f"{label} {format_list([f'{kind} ({count})' for kind, count in kinds.most_common()], 3)}"
-        for label, kinds in list(found.items())[:4]
+        for label, kinds in list(kinds_by_label.items())[:4]
     )

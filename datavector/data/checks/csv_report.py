@@ -1,8 +1,7 @@
-"""The table of `datavector check --list`: a line for each picture, or for each case, with the remarks about it.
+"""The manifest that `datavector check --list` writes: one row per image or case, with the remarks about it.
 
-`datavector.data.index.manifest` reads this table. To correct labels or leave images out, edit it, and give it to the
-agent in
-place of the folder. Columns that the manifest does not know are for people, who filter by them.
+`datavector.data.index.manifest` reads it back. To correct labels or exclude images, users edit it and give it to the
+agent in place of the folder. The columns that the reader ignores are there for filtering in a spreadsheet.
 """
 
 from __future__ import annotations
@@ -14,109 +13,112 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
 
-from datavector.data.checks.patient_leakage import numbered_anew
+from datavector.data.checks.patient_leakage import find_reused_patient_numbers
 from datavector.data.checks.result import Checked
-from datavector.data.decode import pictures_in
-from datavector.data.index.case_grouping import join_cases
-from datavector.data.index.dicom_headers import no_pictures, pictures_of, read_headers
-from datavector.data.index.image_folder import possible_images
-from datavector.data.index.patient_ids import owners_of
+from datavector.data.decode import count_images
+from datavector.data.index.case_grouping import group_into_cases
+from datavector.data.index.dicom_headers import list_usable_images, no_pictures, read_headers
+from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.index.patient_ids import find_owners
 from datavector.data.io.dicom import Identity
-from datavector.data.io.formats import PICTURES, extension
-from datavector.data.records import MANIFEST, TABLES, UNSURE, Picture, Record
+from datavector.data.io.formats import RASTER_EXTENSIONS, extension
+from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, Picture, Record
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import short_id
 
-TABLE_COLUMNS = (
+REPORT_COLUMNS = (
     "file", "label", "patient", "split", "frame", "found", "image", "header_patient", "series", "slice",
 )  # fmt: skip
 
 
-def require_free(table: Path) -> None:
-    """Raises UsageError if a table cannot be written: as a file of a spreadsheet program, or over somebody else's."""
-    if table.suffix.lower() in TABLES and table.suffix.lower() not in (".csv", ".txt"):
+def require_free(path: Path) -> None:
+    """Raise UsageError if `path` has a spreadsheet extension, or is an existing file that `--list` did not write."""
+    if path.suffix.lower() in MANIFEST_EXTENSIONS and path.suffix.lower() not in (".csv", ".txt"):
         raise UsageError(
-            f"--list writes a table as CSV, and {table.name} would be none",
-            remedy=f"call it {table.with_suffix('.csv').name}: Excel opens that, too",
+            f"--list writes a CSV file, and {path.name} has another extension",
+            remedy=f"call it {path.with_suffix('.csv').name}: Excel opens that, too",
         )
-    if table.is_file():
-        with table.open("rb") as file:
-            begin = file.readline(200).removeprefix(b"\xef\xbb\xbf")
-        if begin.strip() and not begin.startswith(",".join(TABLE_COLUMNS[:3]).encode()):
+    if path.is_file():
+        with path.open("rb") as file:
+            first_line = file.readline(200).removeprefix(b"\xef\xbb\xbf")
+        if first_line.strip() and not first_line.startswith(",".join(REPORT_COLUMNS[:3]).encode()):
             raise UsageError(
-                f"--list writes a table, and {table} is there already, with something else",
-                remedy="give the file another name; a list to read is named without --list",
+                f"--list writes a manifest, and {path} already exists with other content",
+                remedy="give the file another name; to read a manifest, name it without --list",
             )
 
 
-def write_table(path: Path, checked: Checked, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
-    """Writes the table as CSV. Only its owner may read it, because it names files.
+def write_table(path: Path, result: Checked, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
+    """Write the manifest as CSV. Only its owner may read it, because it contains file names.
 
-    If labels are of cases, a column `study` says which of a folder's pictures belong together.
+    For case-level labels, a column `study` says which images belong together.
 
     Args:
-        classes: the base model's.
-        source: the folder. If it has no labels, its images are listed without them, and DICOM files with a hash of
-            their patient, or of their study if the header names no patient.
+        source: the image folder or manifest that was checked. An unlabelled folder is listed with empty labels, and
+            its DICOM files with a hash of their patient, or of their study if the header has no patient.
+        classes: the base model's classes.
     """
     text = io.StringIO()
     writer = csv.DictWriter(
-        text, (*TABLE_COLUMNS[:3], "study", *TABLE_COLUMNS[3:]) if classes.is_case_level else TABLE_COLUMNS
+        text, (*REPORT_COLUMNS[:3], "study", *REPORT_COLUMNS[3:]) if classes.is_case_level else REPORT_COLUMNS
     )
     writer.writeheader()
     if classes.is_case_level:
-        writer.writerows(_of_cases(checked, source, classes))
+        writer.writerows(_case_rows(result, source, classes))
     else:
-        writer.writerows(_labelled(checked) if checked.records else _unlabelled(source))
-    with atomic_write(path, mode=0o600) as file:  # spreadsheets recognise UTF-8 by the mark that "utf-8-sig" writes
+        writer.writerows(_labelled_rows(result) if result.records else _unlabelled_rows(source))
+    with atomic_write(path, mode=0o600) as file:  # spreadsheets recognise UTF-8 by the BOM that "utf-8-sig" writes
         file.write(text.getvalue().encode("utf-8-sig", errors="backslashreplace"))
 
 
-def _of_cases(checked: Checked, source: Path, classes: Classes) -> Iterator[dict[str, object]]:
-    """A line for each case, or for each of its pictures.
+def _case_rows(result: Checked, source: Path, classes: Classes) -> Iterator[dict[str, object]]:
+    """Yield one row per case, or one per image of the case.
 
-    Pictures are listed if a table has put them together, or if their folder has other cases, too, which nothing but the
-    file names tells apart.
+    Images are listed singly if a manifest grouped them, or if their folder also holds other cases that only the file
+    names distinguish.
     """
-    found = _found(checked)
-    records = checked.records or _without_labels(source, classes)
-    unsure = numbered_anew(records)
+    remarks_by_image = _collect_remarks(result)
+    records = result.records or _unlabelled_cases(source, classes)
+    ambiguous_patients = find_reused_patient_numbers(records)
     headers = read_headers(record.path for record in records)
-    in_folders = source.is_dir() and not (source / MANIFEST).is_file()
-    cases = Counter(
-        folder for record in records for folder in {at for path, _ in record.pictures for at in path.parents}
+    in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
+    cases_per_folder = Counter(
+        folder for record in records for folder in {parent for path, _ in record.pictures for parent in path.parents}
     )
     for record in records:
-        pictures, files = record.pictures, {path for path, _ in record.pictures}
-        place = record.path if len(files) == 1 else Path(os.path.commonpath(files))
-        named = record.path in headers and headers[record.path].study == record.study
-        if in_folders and (len(files) == 1 or named or cases[place] == 1):
-            pictures = ((place, 0),)
-        for path, frame in pictures:
+        image_refs = record.pictures
+        files = {path for path, _ in record.pictures}
+        common_path = record.path if len(files) == 1 else Path(os.path.commonpath(files))
+        has_dicom_study = record.path in headers and headers[record.path].study == record.study
+        if in_folders and (len(files) == 1 or has_dicom_study or cases_per_folder[common_path] == 1):
+            image_refs = ((common_path, 0),)
+        for path, frame in image_refs:
             yield {
                 "label": record.label,
-                "patient": _patient(record, unsure),
+                "patient": _patient_cell(record, ambiguous_patients),
                 "study": record.study or record.path.absolute(),
                 "split": record.split,
                 "frame": frame or "",
-                "found": "; ".join(dict.fromkeys(each for picture in record.pictures for each in found[picture])),
-                **_about(record.path, headers),
+                "found": "; ".join(
+                    dict.fromkeys(text for image_ref in record.pictures for text in remarks_by_image[image_ref])
+                ),
+                **_file_cells(record.path, headers),
                 "file": path.absolute(),
                 "slice": "",
             }
 
 
-def _without_labels(source: Path, classes: Classes) -> list[Record]:
-    """The cases of a folder that says nothing about them."""
-    files = possible_images(source, classes)
+def _unlabelled_cases(source: Path, classes: Classes) -> list[Record]:
+    """Group the files of an unlabelled folder into cases."""
+    files = list_candidate_files(source, classes)
     headers = read_headers(files)
-    owners = owners_of(headers)
+    owners = find_owners(headers)
     studies = {path: header.study for path, header in headers.items() if header.study}
     if len({*studies.values()}) == 1:  # a placeholder: folders tell studies apart
         studies.clear()
-    return join_cases(
+    return group_into_cases(
         [
             Record(
                 path,
@@ -125,72 +127,77 @@ def _without_labels(source: Path, classes: Classes) -> list[Record]:
                 frame=frame,
                 study=studies.get(path, str(path.parent.absolute())),
             )
-            for path, pictures in pictures_of(files, headers, classes).items()
-            for _, frame in pictures
+            for path, image_refs in list_usable_images(files, headers, classes).items()
+            for _, frame in image_refs
         ],
         classes.pictures,
         lambda _: None,
     )
 
 
-def _patient(record: Record, unsure: Set[str]) -> str:
-    """A record's patient. Guests must say first whether one with a question mark is one person."""
-    return f"{record.group}{UNSURE}" if record.group in unsure else record.group
+def _patient_cell(record: Record, ambiguous_patients: Set[str]) -> str:
+    """Return the patient ID, with a question mark if it may be several people. DP-only participants must resolve it."""
+    return f"{record.group}{AMBIGUOUS_PATIENT_SUFFIX}" if record.group in ambiguous_patients else record.group
 
 
-def _found(checked: Checked) -> Mapping[Picture, list[str]]:
-    """What remarks say of each picture. Those of a case are with its first one."""
-    found: defaultdict[Picture, list[str]] = defaultdict(list)
-    for remark in checked.remarks:
+def _collect_remarks(result: Checked) -> Mapping[Picture, list[str]]:
+    """Collect the remark texts for each image. Those about a case are attached to its first image."""
+    remarks_by_image: defaultdict[Picture, list[str]] = defaultdict(list)
+    for remark in result.remarks:
         for number, example in enumerate(remark.examples, start=1):
-            what = f"{remark.kind} {number}" if len(example) > 1 else f"{remark.kind}: {remark.text}"
+            text = f"{remark.kind} {number}" if len(example) > 1 else f"{remark.kind}: {remark.text}"
             for record in example:
-                found[record.path, record.frame].append(what)
-    return found
+                remarks_by_image[record.path, record.frame].append(text)
+    return remarks_by_image
 
 
-def _labelled(checked: Checked) -> Iterator[dict[str, object]]:
-    found = _found(checked)
-    headers = read_headers(record.path for record in checked.records)
-    unreadable = {failure.path for failure in checked.opened.corrupt} if checked.opened else set()
-    unsure = numbered_anew(checked.records)
-    for record in checked.records:
-        several = not record.frame and record.path in unreadable
-        for frame in _frames(record.path, headers) if several else [record.frame]:
+def _labelled_rows(result: Checked) -> Iterator[dict[str, object]]:
+    remarks_by_image = _collect_remarks(result)
+    headers = read_headers(record.path for record in result.records)
+    unreadable = {failure.path for failure in result.opened.corrupt} if result.opened else set()
+    ambiguous_patients = find_reused_patient_numbers(result.records)
+    for record in result.records:
+        list_all_frames = not record.frame and record.path in unreadable
+        for frame in _frame_numbers(record.path, headers) if list_all_frames else [record.frame]:
             yield {
                 "label": record.label,
-                "patient": _patient(record, unsure),
+                "patient": _patient_cell(record, ambiguous_patients),
                 "split": record.split,
                 "frame": frame or "",
-                "found": "; ".join(found[record.path, record.frame]),
-                **_about(record.path, headers),
+                "found": "; ".join(remarks_by_image[record.path, record.frame]),
+                **_file_cells(record.path, headers),
             }
 
 
-def _unlabelled(source: Path) -> Iterator[dict[str, object]]:
-    files = possible_images(source)
+def _unlabelled_rows(source: Path) -> Iterator[dict[str, object]]:
+    files = list_candidate_files(source)
     headers = read_headers(files)
-    owners, left_out = owners_of(headers), no_pictures(headers)
-    one_study = len({header.study for header in headers.values()}) == 1  # and so one patient
+    owners = find_owners(headers)
+    excluded = no_pictures(headers)
+    is_single_study = len({header.study for header in headers.values()}) == 1  # and so one patient
     for path in files:
-        if path not in left_out and (path in headers or extension(path.name) in PICTURES):
+        if path not in excluded and (path in headers or extension(path.name) in RASTER_EXTENSIONS):
             patient = owners[path].name if path in owners else ""
-            if one_study and path in headers:
+            if is_single_study and path in headers:
                 patient = headers[path].patient
-            for frame in _frames(path, headers):
-                yield {"patient": patient, "frame": frame or "", **_about(path, headers)}
+            for frame in _frame_numbers(path, headers):
+                yield {"patient": patient, "frame": frame or "", **_file_cells(path, headers)}
 
 
-def _about(path: Path, headers: Mapping[Path, Identity]) -> dict[str, object]:
-    """A file's name, its id in messages, and what its header says."""
-    about: dict[str, object] = {"file": path.absolute(), "image": short_id(path)}
+def _file_cells(path: Path, headers: Mapping[Path, Identity]) -> dict[str, object]:
+    """Return the cells for a file: its path, the ID that messages use for it, and its DICOM fields."""
+    cells: dict[str, object] = {"file": path.absolute(), "image": short_id(path)}
     if header := headers.get(path):
-        formula = " " if header.description.startswith(("=", "+", "-", "@")) else ""  # Excel would compute "=..."
-        about |= {"header_patient": header.patient, "series": formula + header.description, "slice": header.number}
-    return about
+        formula_guard = " " if header.description.startswith(("=", "+", "-", "@")) else ""  # Excel would compute "=..."
+        cells |= {
+            "header_patient": header.patient,
+            "series": formula_guard + header.description,
+            "slice": header.number,
+        }
+    return cells
 
 
-def _frames(path: Path, headers: Mapping[Path, Identity]) -> list[int]:
-    """The numbers of a file's pictures, from 1; only a 0 if it has a single one."""
-    count = headers[path].frames if path in headers else pictures_in(path)
+def _frame_numbers(path: Path, headers: Mapping[Path, Identity]) -> list[int]:
+    """Return a file's frame numbers, starting at 1; [0] for a single-frame file."""
+    count = headers[path].frames if path in headers else count_images(path)
     return list(range(1, count + 1)) if count > 1 else [0]

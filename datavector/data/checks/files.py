@@ -1,4 +1,4 @@
-"""Checks of files: those that are not read, pictures beside DICOM files, and DICOM headers."""
+"""Check a dataset's files: ignored files, masks and previews, and DICOM headers."""
 
 from __future__ import annotations
 
@@ -6,167 +6,188 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from datavector.data.checks.patient_leakage import in_several_splits
-from datavector.data.checks.remarks import Remark, Weight
-from datavector.data.index.dicom_headers import read_headers, tell_kinds
-from datavector.data.index.image_folder import passed_over
-from datavector.data.index.patient_ids import Owner, owners_of, patients_of
+from datavector.data.checks.patient_leakage import find_split_leaks
+from datavector.data.checks.remarks import Remark, Severity
+from datavector.data.index.dicom_headers import format_kind_counts, read_headers
+from datavector.data.index.image_folder import count_ignored_files
+from datavector.data.index.patient_ids import Owner, find_owners, find_patient_ids
 from datavector.data.io.dicom import Identity
-from datavector.data.io.formats import PICTURES, extension
-from datavector.data.records import MANIFEST, Record, count_pictures
+from datavector.data.io.formats import RASTER_EXTENSIONS, extension
+from datavector.data.records import MANIFEST_FILE, Record, count_record_images
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import MASK
 
-FEW_PATIENTS, MANY_FOLDERS = 10, 3  # of a class, and in each of them
-PASSED = 0.1  # more unread files than this for each image are worth a warning
+FEW_PATIENTS_PER_CLASS = 10
+MANY_FOLDERS_PER_PATIENT = 3
+MAX_IGNORED_FILES_PER_IMAGE = 0.1  # more are reported as a warning instead of a note
 
 
-def about_files(source: Path, records: Sequence[Record], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
-    """Finds files that are not read, and pictures beside DICOM files, which may be previews of them.
+def check_files(source: Path, records: Sequence[Record], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
+    """Report ignored files, suspicious folder levels, masks, and raster images that may be previews of DICOM files.
 
     Args:
-        classes: the base model's. If labels are of cases, volumes and clips are read, too.
+        classes: the base model's classes. Case-level models also read volumes and videos.
     """
-    found = []
-    if passed := Counter(passed_over(source, classes) if source.is_dir() else {}):
-        kinds = format_list([f"{count:,} {end or 'without extension'}" for end, count in passed.most_common()])
-        weight: Weight = "warning" if passed.total() > PASSED * count_pictures(records) else "note"
-        found.append(Remark(weight, "passed over", f"Files that are not read: {kinds}."))
-    found += _about_folders(records) if source.is_dir() and not (source / MANIFEST).is_file() else []
-    found += _about_masks(records)
-    files = _files(records)
-    pictures = sum(extension(path.name) in PICTURES for path in files)
-    dicom = len(files) - pictures
-    if pictures and dicom:
-        text = (
-            f"{format_count(dicom, 'DICOM file')} and {format_count(pictures, 'other picture')} lie together. If some are "
-            "previews or exports of the others, take them out."
+    remarks = []
+    if ignored_counts := Counter(count_ignored_files(source, classes) if source.is_dir() else {}):
+        kinds = format_list(
+            [f"{count:,} {suffix or 'without extension'}" for suffix, count in ignored_counts.most_common()]
         )
-        found.append(Remark("warning", "mixed files", text))
-    return found
+        weight: Severity = (
+            "warning" if ignored_counts.total() > MAX_IGNORED_FILES_PER_IMAGE * count_record_images(records) else "note"
+        )
+        remarks.append(Remark(weight, "passed over", f"Files that are not read: {kinds}."))
+    remarks += _check_folder_levels(records) if source.is_dir() and not (source / MANIFEST_FILE).is_file() else []
+    remarks += _check_masks(records)
+    files = _distinct_files(records)
+    raster_count = sum(extension(path.name) in RASTER_EXTENSIONS for path in files)
+    dicom_count = len(files) - raster_count
+    if raster_count and dicom_count:
+        text = (
+            f"{format_count(dicom_count, 'DICOM file')} and {format_count(raster_count, 'other image')} are mixed. If "
+            "some are previews or exports of the others, remove them."
+        )
+        remarks.append(Remark("warning", "mixed files", text))
+    return remarks
 
 
-def _about_folders(records: Sequence[Record]) -> list[Remark]:
-    """Finds classes whose few patients have many folders: they may be subtypes, and the folders patients."""
+def _check_folder_levels(records: Sequence[Record]) -> list[Remark]:
+    """Find classes with few patients that have many subfolders: the "patients" may really be subtypes."""
     folders: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for record in records:
         parts = record.path.parts
         if record.group in parts:  # else it is from a DICOM header
             folders[record.label][record.group] |= set(parts[parts.index(record.group) + 1 : -1][:1])
-    few = {
-        label: (len(groups), below)
+    suspicious = {
+        label: (len(groups), subfolder_count)
         for label, groups in folders.items()
-        if len(groups) < FEW_PATIENTS and (below := sum(map(len, groups.values()))) >= MANY_FOLDERS * len(groups)
+        if len(groups) < FEW_PATIENTS_PER_CLASS
+        and (subfolder_count := sum(map(len, groups.values()))) >= MANY_FOLDERS_PER_PATIENT * len(groups)
     }
-    text = "; ".join(f"{label} has {groups} patients with {below} folders" for label, (groups, below) in few.items())
+    text = "; ".join(
+        f"{label} has {groups} patients with {subfolder_count} folders"
+        for label, (groups, subfolder_count) in suspicious.items()
+    )
     remedy = (
         "The first folder below a class counts as a patient. If it names a subtype, move the patients' folders up into "
-        "that of the class, or give a table with a column patient."
+        "that of the class, or give a manifest with a column patient."
     )
-    return [Remark("warning", "patients", f"{text}. {remedy}")] if few else []
+    return [Remark("warning", "patients", f"{text}. {remedy}")] if suspicious else []
 
 
-def _about_masks(records: Sequence[Record]) -> list[Remark]:
-    """Finds pictures that mark a finding in another one, by their names."""
-    beside = {(record.path.parent, record.path.stem) for record in records}
+def _check_masks(records: Sequence[Record]) -> list[Remark]:
+    """Find images whose names mark them as the segmentation mask of another image."""
+    stems = {(record.path.parent, record.path.stem) for record in records}
     masks = [
         (record,)
         for record in records
-        if (name := MASK.fullmatch(record.path.stem)) and (record.path.parent, name[1]) in beside
+        if (match := MASK.fullmatch(record.path.stem)) and (record.path.parent, match[1]) in stems
     ]
     if not masks:
         return []
-    text = (
-        f"{format_count(len(masks), 'picture is a mask', 'pictures are masks')} of another by its name: take them out."
-    )
+    text = f"{format_count(len(masks), 'image is a mask', 'images are masks')} of another by its name: remove them."
     return [Remark("warning", "masks", text, tuple(masks))]
 
 
-def about_headers(records: Sequence[Record]) -> list[Remark]:
-    """Counts the patients, studies and series of DICOM files, and finds where headers contradict the records' patients.
+def check_dicom_headers(records: Sequence[Record]) -> list[Remark]:
+    """Count the patients, studies and series of the DICOM files, and check the records' patients against them.
 
-    It reads every header that is not remembered, so many files take a while.
+    This reads every header that is not cached, which takes a while for many files.
     """
-    headers = read_headers(_files(records))
+    headers = read_headers(_distinct_files(records))
     if not headers:
         return []
-    patients, owners = patients_of(headers), owners_of(headers)
+    patients = find_patient_ids(headers)
+    owners = find_owners(headers)
     numbers = (
         format_count(len({*patients.values()}), "patient") if patients else "unknown patients",
         format_count(len({header.study for header in headers.values()} - {""}), "study", "studies"),
         format_count(len({header.series for header in headers.values()} - {""}), "series", "series"),
     )
     text = f"{format_count(len(headers), 'DICOM file')} of {numbers[0]}, {numbers[1]} and {numbers[2]}."
-    if nobody := len(headers) - len(patients):
-        text += f" The PatientID of {format_count(nobody, 'file')} tells nothing: it is missing, or a placeholder."
+    if anonymous_count := len(headers) - len(patients):
+        text += f" The PatientID of {format_count(anonymous_count, 'file')} is missing or a placeholder."
     return [
         Remark("note", "DICOM", text),
-        *_about_owners(records, owners),
-        *_about_spellings(records, headers),
-        *_about_scouts(records, headers),
+        *_check_header_patients(records, owners),
+        *_check_id_spellings(records, headers),
+        *_check_non_diagnostic(records, headers),
     ]
 
 
-def _about_owners(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Remark]:
-    """Finds people of whom headers say that they are in several splits, and patients who are several people."""
-    images, people = defaultdict[Owner, list[Record]](list), defaultdict[str, set[str]](set)
+def _check_header_patients(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Remark]:
+    """Find header patients that are in several splits, and groups that contain several header patients."""
+    records_by_owner = defaultdict[Owner, list[Record]](list)
+    ids_by_group = defaultdict[str, set[str]](set)
     for record in records:
         if owner := owners.get(record.path):
-            images[owner].append(record)
+            records_by_owner[owner].append(record)
             if owner.is_patient and record.group:
-                people[record.group].add(owner.name)
-    found = []
-    torn = in_several_splits(own for own in images.values() if len({record.group for record in own}) > 1)
-    if torn:
+                ids_by_group[record.group].add(owner.name)
+    remarks = []
+    leaks = find_split_leaks(
+        person_records
+        for person_records in records_by_owner.values()
+        if len({record.group for record in person_records}) > 1
+    )
+    if leaks:
         text = (
-            f"By their DICOM headers, {format_count(len(torn), 'patient has', 'patients have')} images in more than one "
-            "split, which makes results look better than they are: give all images of each the same patient in a table "
-            "(`--list` writes one), or put them into one folder."
+            f"By their DICOM headers, {format_count(len(leaks), 'patient has', 'patients have')} images in more than "
+            "one split, which makes results look better than they are: give all images of each the same patient in a "
+            "manifest (`--list` writes one), or put them into one folder."
         )
-        found.append(Remark("warning", "torn patients", text, tuple(torn)))
-    if several := [names for names in people.values() if len(names) > 1]:
+        remarks.append(Remark("warning", "torn patients", text, tuple(leaks)))
+    if merged_groups := [names for names in ids_by_group.values() if len(names) > 1]:
         text = (
-            f"{format_count(len(several), 'patient has', 'patients have')} {len(set().union(*several)):,} different IDs in "
-            "DICOM headers. If these are different people, name them in a table with a column patient."
+            f"{format_count(len(merged_groups), 'patient has', 'patients have')} {len(set().union(*merged_groups)):,} "
+            "different IDs in DICOM headers. If these are different people, name them in a manifest with a column "
+            "patient."
         )
-        found.append(Remark("note", "patients", text))
-    if studies := {owner.name for owner in owners.values() if not owner.is_patient} & {each.group for each in records}:
+        remarks.append(Remark("note", "patients", text))
+    if studies := {owner.name for owner in owners.values() if not owner.is_patient} & {
+        record.group for record in records
+    }:
         text = (
-            f"Only studies tell the patients of {format_count(len(studies), 'study', 'studies')} apart. Who has several may "
-            "train and validate: name patients in a table with a column patient, or make a folder for each."
+            f"Only studies tell the patients of {format_count(len(studies), 'study', 'studies')} apart. A patient with "
+            "several studies may be in both training and validation: name patients in a manifest with a column "
+            "patient, or make a folder for each."
         )
-        found.append(Remark("warning", "patients", text))
-    return found
+        remarks.append(Remark("warning", "patients", text))
+    return remarks
 
 
-def _about_spellings(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
-    """Finds people whose PatientID is written in several ways, such as 0012 and 12, and who train and validate."""
+def _check_id_spellings(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
+    """Find people who are in several splits because their PatientID has several spellings, such as 0012 and 12."""
     people = defaultdict[tuple[str, str], list[Record]](list)
     for record in records:
         if (header := headers.get(record.path)) and header.spelled:
             people[header.spelled, header.person].append(record)
-    torn = in_several_splits(own for own in people.values() if len({headers[each.path].patient for each in own}) > 1)
-    if not torn:
+    leaks = find_split_leaks(
+        person_records
+        for person_records in people.values()
+        if len({headers[record.path].patient for record in person_records}) > 1
+    )
+    if not leaks:
         return []
     text = (
-        f"{format_count(len(torn), 'person has', 'people have')} a PatientID that is written in several ways, such as 0012 "
-        "and 12, and images in more than one split, which makes results look better than they are: give all images of "
-        "each the same patient in a table (`--list` writes one)."
+        f"{format_count(len(leaks), 'person has', 'people have')} a PatientID that is written in several ways, such "
+        "as 0012 and 12, and images in more than one split, which makes results look better than they are: give all "
+        "images of each the same patient in a manifest (`--list` writes one)."
     )
-    return [Remark("warning", "torn patients", text, tuple(torn))]
+    return [Remark("warning", "torn patients", text, tuple(leaks))]
 
 
-def _about_scouts(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
-    """Finds scouts, screens and the like that count as images: a table names them, or their study has nothing else."""
-    odd = [record for record in records if record.path in headers and headers[record.path].kind]
-    if not odd:
+def _check_non_diagnostic(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
+    """Find scouts and similar files that are in use, because a manifest lists them or their study has nothing else."""
+    non_diagnostic = [record for record in records if record.path in headers and headers[record.path].kind]
+    if not non_diagnostic:
         return []
-    kinds = tell_kinds(headers[record.path].kind for record in odd)
-    text = f"By their DICOM headers, some images are none to learn from: {kinds}. Take them out, if that is true."
-    return [Remark("warning", "scouts", text, tuple((record,) for record in odd))]
+    kinds = format_kind_counts(headers[record.path].kind for record in non_diagnostic)
+    text = f"By their DICOM headers, some images are not diagnostic: {kinds}. Remove them if that is true."
+    return [Remark("warning", "scouts", text, tuple((record,) for record in non_diagnostic))]
 
 
-def _files(records: Sequence[Record]) -> set[Path]:
-    """The files of the records; several records may be pictures of one file."""
+def _distinct_files(records: Sequence[Record]) -> set[Path]:
+    """Return the records' files. Several records may be frames of one file."""
     return {path for record in records for path, _ in record.pictures}

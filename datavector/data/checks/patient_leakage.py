@@ -1,4 +1,4 @@
-"""Checks of who is who: patients on both sides of a split, and folders or numbers that may stand for something else."""
+"""Check for patient leakage: one person in several splits, and patient IDs that may stand for something else."""
 
 from __future__ import annotations
 
@@ -14,161 +14,182 @@ from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import key, plain
 
-UNMARKED = 0.05  # a larger share of images without a patient is worth a warning
-LARGE, FEWEST = 1 / 3, 10  # a patient with such a share of the images, and with so many, may be none
-SLICES = 20  # so many images of a patient with one label may be all slices of a study
-NUMBER = re.compile(r"\D*(\d{1,6})")  # the name of a patient who is numbered
-GAPS = 1.2  # the largest number of a class, as a multiple of its patients, if these have numbers of their own
-NAMESAKES = 3  # file names of each class that are in several folders: fewer may be chance
-VIEWS = {  # folders with such names stand for a side, a view or a series
+MAX_UNIDENTIFIED_FRACTION = 0.05  # a larger fraction of images without a patient gives a warning
+LARGE_PATIENT_FRACTION = 1 / 3  # a "patient" with this fraction of all images may be several people
+MIN_LARGE_PATIENT_IMAGES = 10
+MIN_WHOLE_STUDY_IMAGES = 20  # this many images of a patient with one label may be all slices of a study
+NUMBERED_PATIENT = re.compile(r"\D*(\d{1,6})")
+MAX_NUMBERING_SPARSITY = (
+    1.2  # a class is numbered separately if its highest patient number is at most this multiple of its patient count
+)
+MIN_COINCIDENCES = 3  # fewer repeated file names or patient numbers per class may be chance
+VIEW_NAMES = {  # folders with such names stand for a side, a view or a series
     "left", "right", "l", "r", "links", "rechts", "od", "os", "cc", "mlo", "lcc", "rcc", "lmlo", "rmlo", "ap", "pa",
     "lat", "lateral", "frontal", "axial", "coronal", "sagittal", "t1", "t2", "flair", "dwi", "adc", "pre", "post",
     "before", "after",
 }  # fmt: skip
-DAY = re.compile(r"(?:19|20)\d\d[-_. ]?[01]\d[-_. ]?[0-3]\d|[0-3]\d[-_. ][01]\d[-_. ](?:19|20)\d\d")
-NAME_THEM = "name the patients in a table with a column patient (`--list` writes one), or make a folder for each"
+DATE_PATTERN = re.compile(r"(?:19|20)\d\d[-_. ]?[01]\d[-_. ]?[0-3]\d|[0-3]\d[-_. ][01]\d[-_. ](?:19|20)\d\d")
+IDENTIFY_PATIENTS_REMEDY = (
+    "name the patients in a manifest with a column patient (`--list` writes one), or make a folder for each"
+)
 
-Patients = Mapping[str, Sequence[Record]]
+RecordsByPatient = Mapping[str, Sequence[Record]]
 """The images of each patient."""
 
 
-def about_patients(records: Sequence[Record], classes: Classes) -> list[Remark]:
-    """Finds patients in several splits, images without a patient, and groups that may be no patients.
+def check_patients(records: Sequence[Record], classes: Classes) -> list[Remark]:
+    """Find patients in several splits, images without a patient, and groups that may not be patients.
 
     Args:
-        classes: with several labels an image, a patient may well have all of them.
+        classes: the dataset's classes. With multi-label data, a patient may legitimately have all of them.
     """
     patients: defaultdict[str, list[Record]] = defaultdict(list)
     for record in records:
         patients[record.group].append(record)
-    unmarked, unit = patients.pop("", []), classes.unit
-    torn = [(images[0],) for images in patients.values() if len({record.split or "train" for record in images}) > 1]
-    found = []
-    if not patients and unmarked:
+    unidentified = patients.pop("", [])
+    unit = classes.unit
+    leaks = [(images[0],) for images in patients.values() if len({record.split or "train" for record in images}) > 1]
+    remarks = []
+    if not patients and unidentified:
         text = (
-            f"Nothing tells patients apart. If some have several {unit}s, these come into training and validation, and "
-            "results look better than they are: make a subfolder for each patient, or a column patient."
+            f"Patients are not identified. If some have several {unit}s, these leak across training and validation, "
+            "and results look better than they are: make a subfolder for each patient, or a column patient."
         )
-        found.append(Remark("warning", "patients", text))
-    elif len(unmarked) > UNMARKED * len(records):
-        text = f"{format_count(len(unmarked), f'{unit} has', f'{unit}s have')} no patient. Each counts as a patient of its own."
-        found.append(Remark("warning", "patients", text, tuple((record,) for record in unmarked)))
-    if torn:
+        remarks.append(Remark("warning", "patients", text))
+    elif len(unidentified) > MAX_UNIDENTIFIED_FRACTION * len(records):
+        subject = format_count(len(unidentified), f"{unit} has", f"{unit}s have")
+        text = f"{subject} no patient. Each counts as a separate patient."
+        remarks.append(Remark("warning", "patients", text, tuple((record,) for record in unidentified)))
+    if leaks:
         text = (
-            f"{format_count(len(torn), 'patient has', 'patients have')} {unit}s in more than one split, which makes results "
-            f"look better than they are: give all {unit}s of a patient the same one, or none."
+            f"{format_count(len(leaks), 'patient has', 'patients have')} {unit}s in more than one split, which makes "
+            f"results look better than they are: give all {unit}s of a patient the same one, or none."
         )
-        found.append(Remark("warning", "torn patients", text, tuple(torn)))
-    found += _about_namesakes(patients)
-    found += _about_numbers(patients, unit)
+        remarks.append(Remark("warning", "torn patients", text, tuple(leaks)))
+    remarks += _check_id_variants(patients)
+    remarks += _check_reused_numbers(patients, unit)
     if classes.is_multilabel:
-        return [*found, *_about_large(patients, len(records), classes)]
+        return [*remarks, *_check_large_patients(patients, len(records), classes)]
     return [
-        *found,
-        *(_about_views(patients, unit) or _about_large(patients, len(records), classes)),
-        *([] if classes.is_case_level else _about_slices(patients)),
+        *remarks,
+        *(_check_view_folders(patients, unit) or _check_large_patients(patients, len(records), classes)),
+        *([] if classes.is_case_level else _check_study_level_labels(patients)),
     ]
 
 
-def in_several_splits(people: Iterable[Sequence[Record]]) -> list[tuple[Record, ...]]:
-    """An image of each split for people whose images are in more than one."""
-    found = ({record.split or "train": record for record in images} for images in people)
-    return [tuple(splits.values()) for splits in found if len(splits) > 1]
+def find_split_leaks(people: Iterable[Sequence[Record]]) -> list[tuple[Record, ...]]:
+    """For each person whose images are in more than one split, return one image of each split."""
+    examples_per_person = ({record.split or "train": record for record in images} for images in people)
+    return [tuple(splits.values()) for splits in examples_per_person if len(splits) > 1]
 
 
-def _about_namesakes(patients: Patients) -> list[Remark]:
-    """Finds people who seem to be several patients: by side (12 L, 12 R), by day, or by another spelling."""
+def _check_id_variants(patients: RecordsByPatient) -> list[Remark]:
+    """Find people who seem to have several patient IDs: by side (12 L, 12 R), by date, or by spelling."""
     people = defaultdict[str, list[str]](list)
     for name in patients:
-        parts = re.split(r"[\W_]+", DAY.sub(" ", plain(name)))
-        people[key("".join(part for part in parts if part not in VIEWS))].append(name)
+        parts = re.split(r"[\W_]+", DATE_PATTERN.sub(" ", plain(name)))
+        people[key("".join(part for part in parts if part not in VIEW_NAMES))].append(name)
     people.pop("", None)
-    several = [names for names in people.values() if len(names) > 1]
-    torn = in_several_splits([record for name in names for record in patients[name]] for names in several)
-    if not torn or len(people) == 1:
+    variant_groups = [names for names in people.values() if len(names) > 1]
+    leaks = find_split_leaks([record for name in names for record in patients[name]] for names in variant_groups)
+    if not leaks or len(people) == 1:
         return []
     text = (
-        f"{format_count(len(torn), 'person seems', 'people seem')} to be several patients, by side, by day or by another "
-        "spelling, of whom some train and others do not. If that is so, results look better than they are: "
-        f"{NAME_THEM}."
+        f"{format_count(len(leaks), 'person seems', 'people seem')} to be several patients, by side, by day or by "
+        "another spelling, that are in different splits. If that is so, results look better than they are: "
+        f"{IDENTIFY_PATIENTS_REMEDY}."
     )
-    return [Remark("warning", "torn patients", text, tuple(torn))]
+    return [Remark("warning", "torn patients", text, tuple(leaks))]
 
 
-def numbered_anew(records: Iterable[Record]) -> set[str]:
-    """The patients who may be several people, as the numbers of patients begin anew in each class.
+def find_reused_patient_numbers(records: Iterable[Record]) -> set[str]:
+    """Find the patient IDs that may be several people, because the numbering restarts in each class.
 
-    Where patients are numbered once, most numbers of a class are missing, since they are in another one.
+    With one global numbering, each class lacks most numbers, because they belong to other classes.
     """
-    numbers, labels = defaultdict[str, set[int]](set), defaultdict[str, set[str]](set)
+    numbers = defaultdict[str, set[int]](set)
+    labels = defaultdict[str, set[str]](set)
     for record in records:
-        if record.labels and (found := NUMBER.fullmatch(record.group)):
-            numbers[record.label].add(int(found[1]))
+        if record.labels and (match := NUMBERED_PATIENT.fullmatch(record.group)):
+            numbers[record.label].add(int(match[1]))
             labels[record.group].add(record.label)
-    anew = {label for label, own in numbers.items() if len(own) >= NAMESAKES and max(own) <= GAPS * len(own)}
-    return {patient for patient, own in labels.items() if len(own & anew) > 1}
+    renumbered_classes = {
+        label
+        for label, members in numbers.items()
+        if len(members) >= MIN_COINCIDENCES and max(members) <= MAX_NUMBERING_SPARSITY * len(members)
+    }
+    return {patient for patient, members in labels.items() if len(members & renumbered_classes) > 1}
 
 
-def _about_numbers(patients: Patients, unit: str) -> list[Remark]:
-    shared = numbered_anew(chain.from_iterable(patients.values()))
-    if not shared:
+def _check_reused_numbers(patients: RecordsByPatient, unit: str) -> list[Remark]:
+    reused = find_reused_patient_numbers(chain.from_iterable(patients.values()))
+    if not reused:
         return []
     text = (
-        f"{format_count(len(shared), 'patient has', 'patients have')} {unit}s of several classes, and numbers begin anew in "
-        "each class. If these are different people, give each a name of his own: `--list` marks them with a question "
-        "mark."
+        f"{format_count(len(reused), 'patient has', 'patients have')} {unit}s of several classes, and numbering "
+        "restarts in each class. If these are different people, give each a unique ID: `--list` marks them with a "
+        "question mark."
     )
-    return [Remark("warning", "patients", text, tuple((patients[name][0],) for name in sorted(shared)))]
+    return [Remark("warning", "patients", text, tuple((patients[name][0],) for name in sorted(reused)))]
 
 
-def _about_views(patients: Patients, unit: str) -> list[Remark]:
-    """Finds patients that are called as sides or views are, or who share the names of their files."""
-    views = sorted(name for name in patients if name.lower() in VIEWS)
+def _check_view_folders(patients: RecordsByPatient, unit: str) -> list[Remark]:
+    """Find "patients" that are named like sides or views, or that share file names with each other."""
+    views = sorted(name for name in patients if name.lower() in VIEW_NAMES)
     if 2 * len(views) >= len(patients) > 0:
         text = (
-            f"What counts as patients is called {format_list(views)}. If each has {unit}s of several people, these train "
-            f"and validate, and results look better than they are: {NAME_THEM}."
+            f"The patient IDs are {format_list(views)}. If each has {unit}s of several people, these leak "
+            f"across splits, and results look better than they are: {IDENTIFY_PATIENTS_REMEDY}."
         )
         return [Remark("warning", "patients", text)]
-    files = defaultdict[str, list[Record]](list)
+    records_by_file_name = defaultdict[str, list[Record]](list)
     for images in patients.values():
         for record in images:
-            files[record.path.name].append(record)
-    again = [images for images in files.values() if len({record.group for record in images}) > 1]
-    # Names such as 1.jpg are there in all classes. Names of people have one label wherever they are.
-    labels = Counter(images[0].label for images in again)
-    by_chance = any(len({record.labels for record in images}) > 1 for images in again)
-    by_label = any(plain(images[0].label) in plain(images[0].path.name) for images in again)
-    if by_chance or by_label or len(labels) < 2 or min(labels.values()) < NAMESAKES:
+            records_by_file_name[record.path.name].append(record)
+    repeated = [images for images in records_by_file_name.values() if len({record.group for record in images}) > 1]
+    # Generic names such as 1.jpg occur in all classes, whereas a person's name always has the same label.
+    labels = Counter(images[0].label for images in repeated)
+    are_generic_names = any(len({record.labels for record in images}) > 1 for images in repeated)
+    are_named_after_labels = any(plain(images[0].label) in plain(images[0].path.name) for images in repeated)
+    if are_generic_names or are_named_after_labels or len(labels) < 2 or min(labels.values()) < MIN_COINCIDENCES:
         return []
     text = (
-        f"{format_count(len(again), 'file name belongs', 'file names belong')} to several patients each, with one label. "
-        "If a name stands for a person, this one may train and validate, and results look better than they are: "
-        f"{NAME_THEM}."
+        f"{format_count(len(repeated), 'file name belongs', 'file names belong')} to several patients each, with one "
+        "label. If a name stands for a person, that person may be in several splits, and results look better than "
+        f"they are: {IDENTIFY_PATIENTS_REMEDY}."
     )
-    return [Remark("warning", "patients", text, tuple(map(tuple, again)))]
+    return [Remark("warning", "patients", text, tuple(map(tuple, repeated)))]
 
 
-def _about_slices(patients: Patients) -> list[Remark]:
-    """Finds classes whose patients have many images each, all with one label, as if a study had been labelled."""
+def _check_study_level_labels(patients: RecordsByPatient) -> list[Remark]:
+    """Find classes whose patients have many images with one label, which suggests that whole studies were labelled."""
     counts = defaultdict[str, list[int]](list)
     for images in patients.values():
         if len({record.labels for record in images}) == 1:
             counts[images[0].label].append(len(images))
-    many = {label: round(median(own)) for label, own in counts.items() if median(own) >= SLICES}
-    if len(many) < 2:  # where only the healthy have all their slices, somebody has chosen the others
+    medians = {
+        label: round(median(image_counts))
+        for label, image_counts in counts.items()
+        if median(image_counts) >= MIN_WHOLE_STUDY_IMAGES
+    }
+    if len(medians) < 2:  # if only healthy patients have all their slices, the other slices were hand-picked
         return []
-    least, most = min(many.values()), max(many.values())
+    lowest = min(medians.values())
+    highest = max(medians.values())
     text = (
-        f"{least if least == most else f'{least} to {most}'} images of a patient have one label, as a rule. Slices "
-        "without the finding teach what is wrong: keep those that show it."
+        f"{lowest if lowest == highest else f'{lowest} to {highest}'} images of a patient have one label, as a rule. "
+        "Slices without the finding are label noise: keep only those that show it."
     )
     return [Remark("warning", "slices", text)]
 
 
-def _about_large(patients: Patients, count: int, classes: Classes) -> list[Remark]:
-    """Finds patients with a large share of the images, or with images of all classes: they may be several people."""
-    large = [images for images in patients.values() if len(images) >= max(FEWEST, LARGE * count)]
+def _check_large_patients(patients: RecordsByPatient, sample_count: int, classes: Classes) -> list[Remark]:
+    """Find patients with a large fraction of the images, or with all classes: they may be several people."""
+    large = [
+        images
+        for images in patients.values()
+        if len(images) >= max(MIN_LARGE_PATIENT_IMAGES, LARGE_PATIENT_FRACTION * sample_count)
+    ]
     mixed = [
         images
         for images in patients.values()
@@ -176,13 +197,13 @@ def _about_large(patients: Patients, count: int, classes: Classes) -> list[Remar
     ]
     if len(classes) < 3 and 2 * len(mixed) < len(patients):  # people may have both of two classes
         mixed = []
-    whats = [f"a third of all {classes.unit}s or more"] if large else []
-    whats += [f"{classes.unit}s of all classes"] if mixed else []
-    if not whats:
+    reasons = [f"a third of all {classes.unit}s or more"] if large else []
+    reasons += [f"{classes.unit}s of all classes"] if mixed else []
+    if not reasons:
         return []
-    odd = {images[0]: None for images in (*large, *mixed)}
+    suspects = {images[0]: None for images in (*large, *mixed)}
     text = (
-        f"{format_count(len(odd), 'patient has', 'patients have')} {', or '.join(whats)}. If that is a view, a day or a "
-        f"placeholder instead of a person, {NAME_THEM}."
+        f"{format_count(len(suspects), 'patient has', 'patients have')} {', or '.join(reasons)}. If that is a view, a "
+        f"day or a placeholder instead of a person, {IDENTIFY_PATIENTS_REMEDY}."
     )
-    return [Remark("warning", "large patients", text, tuple((record,) for record in odd))]
+    return [Remark("warning", "large patients", text, tuple((record,) for record in suspects))]

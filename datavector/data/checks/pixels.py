@@ -1,4 +1,4 @@
-"""Checks of pixels: images that cannot be decoded, are of one colour, are there twice, or look nearly the same."""
+"""Check decoded pixels: undecodable files, constant images, exact duplicates and near-duplicates."""
 
 from __future__ import annotations
 
@@ -13,98 +13,111 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data.checks.remarks import Remark, weigh
+from datavector.data.checks.remarks import Remark, severity_for
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import Record
 from datavector.errors import DataErrorCode
 from datavector.labels import NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
 from datavector.utils.console import Progress, format_count
 
-GREYS = 32  # bins of the histograms of grey values
-SIDE = 32  # pixels along a side of the small grey versions that are compared
-# Two pictures whose edges correlate by ALIKE or more look nearly the same. Among 4,773 skin lesions no two of different
-# people do; among 2,870 brain slices 334 do, which are neighbours. Noisy views of one picture correlate by .87 or more.
-ALIKE = 0.9
-# Two pictures that correlate by SAME or more are one picture that was saved twice. JPEG copies of lesions and slices
-# correlate by .99. Among the 2,870 slices 59 reach SAME, nearly all of them copies.
-SAME = 0.98
-SKETCH_LENGTH = 128  # numbers of a sketch
-SLACK = 0.05  # error of correlations computed from sketches: three standard deviations
-# A slide's glass is bright, and its greys differ by noise and shade. Of 7,643 lesions and brain slices the smoothest
-# has a range of 24. Dark or grey pictures may show something within a few greys, so they must be of a single one.
-GLASS, GLASS_NOISE = 180, 6
-MOSTLY_WHITE = 0.5  # an image with a larger share of white pixels is mostly white
-MOST_ASKED = 20_000  # images that are compared with all others; if there are more, so many of them are taken
-COMPARED_AT_ONCE = 256  # images
+HISTOGRAM_BINS = 32
+THUMBNAIL_SIZE = 32  # pixels; images are compared as greyscale thumbnails
+# Images whose edges correlate at least this much are near-duplicates. Among 4,773 skin lesions, no two of different
+# people are; among 2,870 brain slices 334 are, all neighbouring slices. Noisy views of one image reach 0.87 or more.
+MIN_SIMILAR_CORRELATION = 0.9
+# Images that correlate at least this much are one image saved twice. JPEG copies of lesions and slices reach 0.99.
+# Among the 2,870 slices, 59 reach this threshold, nearly all of them copies.
+MIN_DUPLICATE_CORRELATION = 0.98
+SKETCH_LENGTH = 128  # dimensions of the random projection
+SKETCH_ERROR = 0.05  # three standard deviations of a correlation estimated from sketches
+# The empty glass of a slide is bright, and varies only by noise and shading. The smoothest of 7,643 lesions and brain
+# slices spans 24 grey levels. Darker images may show something within a few levels, so they must be exactly constant.
+MIN_GLASS_LEVEL = 180
+MAX_GLASS_RANGE = 6
+MAX_WHITE_FRACTION = 0.5  # an image with a larger fraction of white pixels is reported
+MAX_QUERY_IMAGES = 20_000  # larger sets are subsampled for the near-duplicate search
+COMPARISON_BATCH_SIZE = 256  # images
 
 
 @dataclass(frozen=True)
-class Looks:
-    """Summaries of decoded images, which the checks compare: 1.2 kB each.
+class ImageSignatures:
+    """Compact summaries of decoded images for the checks: 1.2 kB per image.
 
     Attributes:
-        digests: uint64, shape (images,): equal for equal pixels.
-        small: uint8, shape (images, SIDE, SIDE): grey versions, without black margins.
-        greys: float32, shape (images, GREYS): histograms of grey values as shares, black first.
+        digests: uint64, shape (images,): a hash of the pixels.
+        thumbnails: uint8, shape (images, THUMBNAIL_SIZE, THUMBNAIL_SIZE): greyscale, without black margins.
+        histograms: float32, shape (images, HISTOGRAM_BINS): the fraction of pixels per grey-level bin, black first.
     """
 
     digests: NDArray[np.uint64]
-    small: NDArray[np.uint8]
-    greys: NDArray[np.float32]
+    thumbnails: NDArray[np.uint8]
+    histograms: NDArray[np.float32]
 
     @property
-    def constant(self) -> NDArray[np.bool_]:
-        """True for each image that is of one colour, apart from black margins and the noise of a scanner's glass."""
-        small = self.small.reshape(-1, SIDE * SIDE)
-        lowest, range_ = small.min(axis=1), np.ptp(small, axis=1)
-        darker = self.greys[:, 1 : GLASS * GREYS // 256].any(axis=1)  # black is the margins'
-        flat: NDArray[np.bool_] = (range_ == 0) | ((lowest >= GLASS) & (range_ <= GLASS_NOISE) & ~darker)
-        return flat
+    def is_constant(self) -> NDArray[np.bool_]:
+        """Whether each image is a single colour, ignoring black margins and the noise of a slide's empty glass."""
+        thumbnails = self.thumbnails.reshape(-1, THUMBNAIL_SIZE * THUMBNAIL_SIZE)
+        lowest = thumbnails.min(axis=1)
+        spread = np.ptp(thumbnails, axis=1)
+        # Bin 0 holds the margins.
+        has_dark_pixels = self.histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
+        is_flat: NDArray[np.bool_] = (spread == 0) | (
+            (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
+        )
+        return is_flat
 
     @cached_property
     def sketches(self) -> NDArray[np.float32]:
-        """Random projections of the images' edges, shape (images, SKETCH_LENGTH), for quick comparisons.
+        """Random projections of the images' edges, shape (images, SKETCH_LENGTH), for fast comparison.
 
-        Projections nearly keep correlations (Johnson and Lindenstrauss).
+        Random projections approximately preserve correlations (Johnson-Lindenstrauss lemma).
         """
         rng = np.random.default_rng(0)
-        directions = rng.normal(size=(2 * SIDE * (SIDE - 1), SKETCH_LENGTH)).astype(np.float32)
-        blocks = (self.small[at : at + COMPARED_AT_ONCE] for at in range(0, len(self.small), COMPARED_AT_ONCE))
-        return np.concatenate([_of_length_1(_edges(block) @ directions) for block in blocks])
+        projection = rng.normal(size=(2 * THUMBNAIL_SIZE * (THUMBNAIL_SIZE - 1), SKETCH_LENGTH)).astype(np.float32)
+        blocks = (
+            self.thumbnails[start : start + COMPARISON_BATCH_SIZE]
+            for start in range(0, len(self.thumbnails), COMPARISON_BATCH_SIZE)
+        )
+        return np.concatenate([_l2_normalize(_edges(block) @ projection) for block in blocks])
 
 
-def look_at(images: NDArray[np.uint8], progress: Progress = lambda *_: None) -> Looks:
-    """Computes the looks of images as the network sees them: uint8, shape (images, 3, size, size)."""
+def compute_signatures(images: NDArray[np.uint8], progress: Progress = lambda *_: None) -> ImageSignatures:
+    """Compute the signatures of network inputs: uint8, shape (images, 3, size, size)."""
     digests = np.zeros(len(images), np.uint64)
-    small = np.zeros((len(images), SIDE, SIDE), np.uint8)
-    greys = np.zeros((len(images), GREYS), np.float32)
+    thumbnails = np.zeros((len(images), THUMBNAIL_SIZE, THUMBNAIL_SIZE), np.uint8)
+    histograms = np.zeros((len(images), HISTOGRAM_BINS), np.float32)
     for index, image in enumerate(images):
         pixels = np.ascontiguousarray(image.transpose(1, 2, 0))
         digests[index] = int.from_bytes(hashlib.blake2b(pixels.data, digest_size=8).digest(), "big")
         grey = Image.fromarray(pixels).convert("L")
-        greys[index] = np.reshape(grey.histogram(), (GREYS, -1)).sum(axis=1) / (grey.width * grey.height)
-        small[index] = np.asarray(grey.resize((SIDE, SIDE), Image.Resampling.BOX, box=grey.getbbox()))
+        histograms[index] = np.reshape(grey.histogram(), (HISTOGRAM_BINS, -1)).sum(axis=1) / (grey.width * grey.height)
+        thumbnails[index] = np.asarray(
+            grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=grey.getbbox())
+        )
         progress(index + 1, len(images))
-    return Looks(digests, small, greys)
+    return ImageSignatures(digests, thumbnails, histograms)
 
 
-def together(looks: Sequence[Looks]) -> Looks:
-    """Concatenates looks, in their order."""
-    return Looks(*(np.concatenate([getattr(part, name) for part in looks]) for name in ("digests", "small", "greys")))
+def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
+    return ImageSignatures(
+        np.concatenate([part.digests for part in parts]),
+        np.concatenate([part.thumbnails for part in parts]),
+        np.concatenate([part.histograms for part in parts]),
+    )
 
 
 def about_unreadable(
     records: Sequence[Record], corrupt: Sequence[DecodeFailure], allowed: float, classes: Classes = UNNAMED_CLASSES
 ) -> list[Remark]:
-    """Finds files that cannot be decoded: one remark for each error code, the most frequent first.
+    """Report the files that failed to decode: one remark per error code, the most frequent first.
 
     Args:
-        records: of all images.
-        corrupt: files with their reasons, as in `Decoded.corrupt`.
-        allowed: share of the images that may be unusable.
-        classes: the base model's. If labels are of cases, a file counts once, however many pictures it has.
+        records: the records of all images.
+        corrupt: the failures, one per image.
+        allowed: the fraction of images that may be unusable.
+        classes: the base model's classes. For case-level labels, a multi-frame file is listed once.
     """
-    weight = weigh(len(corrupt), len(records), allowed)
+    weight = severity_for(len(corrupt), len(records), allowed)
     corrupt = list(dict.fromkeys(corrupt)) if classes.is_case_level else corrupt
     record_by_path = {record.path: record for record in records}
     failures_by_code = defaultdict[DataErrorCode, list[DecodeFailure]](list)
@@ -126,211 +139,256 @@ def _describe_failures(failures: Sequence[DecodeFailure]) -> str:
     return f"{format_count(len(failures), 'file')}: {subject} {reason}."
 
 
-def about_pixels(
-    records: Sequence[Record], looks: Looks, input: Input, allowed: float, classes: Classes = UNNAMED_CLASSES
+def check_pixels(
+    records: Sequence[Record],
+    signatures: ImageSignatures,
+    input: Input,
+    allowed: float,
+    classes: Classes = UNNAMED_CLASSES,
 ) -> list[Remark]:
-    """Finds what is wrong with decoded images.
+    """Run all checks on decoded images.
 
     Args:
-        records: with their splits, in the order of `looks`; of cases each picture (`Record.apart`).
-        input: how the images were decoded.
-        allowed: share of the images that may be unusable.
-        classes: the base model's. With several labels, pictures that look nearly alike may differ in a finding.
+        records: one per image, also for cases, with its split, in the order of `signatures`.
+        input: the input specification with which the images were decoded.
+        allowed: the fraction of images that may be unusable.
+        classes: the base model's classes. With multi-label data, near-duplicates may differ in a finding.
     """
-    seen = np.flatnonzero(~looks.constant)
-    found = _about_window(records, looks, input)
-    found += _about_constant(records, looks, allowed, classes)
-    found += _about_copies(_copies(records, looks, seen, classes), input, records, allowed, classes)
-    if classes.is_case_level:  # slices that show no finding look alike, whosever they are
-        return found
-    found += [] if classes.is_multilabel else _alike_with_other_labels(records, looks, seen, allowed)
-    return [*found, *_nearly_same(records, looks, seen)]
+    non_constant = np.flatnonzero(~signatures.is_constant)
+    remarks = _check_window(records, signatures, input)
+    remarks += _check_constant(records, signatures, allowed, classes)
+    remarks += _check_duplicates(
+        _find_duplicates(records, signatures, non_constant, classes), input, records, allowed, classes
+    )
+    if classes.is_case_level:  # normal slices of different patients look alike
+        return remarks
+    remarks += (
+        [] if classes.is_multilabel else _check_similar_with_other_label(records, signatures, non_constant, allowed)
+    )
+    return [*remarks, *_check_near_duplicates(records, signatures, non_constant)]
 
 
-def _about_constant(records: Sequence[Record], looks: Looks, allowed: float, classes: Classes) -> list[Remark]:
-    """Finds images of one colour. Cases may have such slices, unless they have no others."""
+def _check_constant(
+    records: Sequence[Record], signatures: ImageSignatures, allowed: float, classes: Classes
+) -> list[Remark]:
+    """Find single-colour images. A case is reported only if all of its images are."""
     if classes.is_case_level:
-        cases = {_unit(record, classes): record for record in reversed(records)}
-        for index in np.flatnonzero(~looks.constant).tolist():
-            cases.pop(_unit(records[index], classes), None)
-        constant, unit = list(cases.values()), "case"
+        cases = {_sample_key(record, classes): record for record in reversed(records)}
+        for index in np.flatnonzero(~signatures.is_constant).tolist():
+            cases.pop(_sample_key(records[index], classes), None)
+        constant = list(cases.values())
     else:
-        constant, unit = [records[index] for index in np.flatnonzero(looks.constant).tolist()], "image"
+        constant = [records[index] for index in np.flatnonzero(signatures.is_constant).tolist()]
     if not constant:
         return []
-    text = f"{format_count(len(constant), f'{unit} is', f'{unit}s are')} of one colour: remove or export them again."
-    weight = weigh(len(constant), _count(records, classes), allowed)
+    subject = format_count(len(constant), f"{classes.unit} is", f"{classes.unit}s are")
+    text = f"{subject} of one colour: remove or export them again."
+    weight = severity_for(len(constant), _count_samples(records, classes), allowed)
     return [Remark(weight, "constant", text, tuple((record,) for record in constant))]
 
 
-def _unit(record: Record, classes: Classes) -> object:
-    """What has the labels of a record: its case, or the record itself."""
+def _sample_key(record: Record, classes: Classes) -> object:
+    """Identify the labelled sample of an image: its case, or the record itself."""
     return (record.group, record.study) if classes.is_case_level else record
 
 
-def _count(records: Iterable[Record], classes: Classes) -> int:
-    return len({_unit(record, classes) for record in records})
+def _count_samples(records: Iterable[Record], classes: Classes) -> int:
+    return len({_sample_key(record, classes) for record in records})
 
 
-def _about_window(records: Sequence[Record], looks: Looks, input: Input) -> list[Remark]:
-    """Finds images that the window makes mostly white, as happens if 1024 was added to Hounsfield units."""
-    white = np.flatnonzero(looks.greys[:, -1] > MOSTLY_WHITE)
+def _check_window(records: Sequence[Record], signatures: ImageSignatures, input: Input) -> list[Remark]:
+    """Find images that the window makes mostly white, as happens if 1024 was added to Hounsfield units."""
+    white = np.flatnonzero(signatures.histograms[:, -1] > MAX_WHITE_FRACTION)
     if not input.window or not len(white):
         return []
     text = (
         f"{format_count(len(white), 'image is', 'images are')} mostly white. The window shows values from "
-        f"{input.window[0]:g} to {input.window[1]:g}: ask the site whether these files hold such values. PNG and TIFF "
-        "files of a CT often have 1024 added."
+        f"{input.window[0]:g} to {input.window[1]:g}: ask the aggregator's operator whether these files hold such "
+        "values. PNG and TIFF files of a CT often have 1024 added."
     )
     return [Remark("warning", "window", text, tuple((records[index],) for index in white.tolist()))]
 
 
-def _copies(records: Sequence[Record], looks: Looks, seen: Iterable[int], classes: Classes) -> list[tuple[Record, ...]]:
-    """The records of each picture that is there more than once, or in several cases.
+def _find_duplicates(
+    records: Sequence[Record], signatures: ImageSignatures, indices: Iterable[int], classes: Classes
+) -> list[tuple[Record, ...]]:
+    """Group the records of identical images that occur in more than one sample.
 
     Args:
-        seen: the indices to look at.
+        indices: the images to compare.
     """
-    same: defaultdict[int, list[Record]] = defaultdict(list)
-    for index in seen:
-        same[int(looks.digests[index])].append(records[index])
-    return [tuple(copies) for copies in same.values() if len(copies) > 1 and _count(copies, classes) > 1]
+    records_by_digest: defaultdict[int, list[Record]] = defaultdict(list)
+    for index in indices:
+        records_by_digest[int(signatures.digests[index])].append(records[index])
+    return [
+        tuple(copies)
+        for copies in records_by_digest.values()
+        if len(copies) > 1 and _count_samples(copies, classes) > 1
+    ]
 
 
 def _each_label_first(copies: tuple[Record, ...]) -> tuple[Record, ...]:
-    """Sorts copies of a picture so that one of each label comes first, and is among the examples printed."""
+    """Order duplicates so that one of each label comes first, and is among the printed examples."""
     first: dict[str, Record] = {}
     for record in copies:
         first.setdefault(record.label, record)
     return (*first.values(), *(record for record in copies if record is not first[record.label]))
 
 
-def _contradict(copies: Sequence[Record], classes: Classes) -> bool:
-    """True if copies of a picture have labels of which only one can be true."""
-    known = {label for record in copies for label in record.labels}
-    return any(NEGATIVE_PREFIX + each in known for each in known) if classes.is_multilabel else len(known) > 1
+def _labels_conflict(copies: Sequence[Record], classes: Classes) -> bool:
+    """Return whether duplicates have mutually exclusive labels."""
+    labels = {label for record in copies for label in record.labels}
+    return any(NEGATIVE_PREFIX + label in labels for label in labels) if classes.is_multilabel else len(labels) > 1
 
 
-def _about_copies(
+def _check_duplicates(
     copies: Sequence[tuple[Record, ...]], input: Input, records: Sequence[Record], allowed: float, classes: Classes
 ) -> list[Remark]:
-    found = []
-    seen = " Some may only look the same through the window." if input.values == "measured" else ""
-    if torn := tuple(_each_label_first(each) for each in copies if _contradict(each, classes)):
+    remarks = []
+    window_hint = " Some may only look the same through the window." if input.values == "measured" else ""
+    if conflicting := tuple(_each_label_first(group) for group in copies if _labels_conflict(group, classes)):
         text = (
-            f"{format_count(len(torn), 'picture has', 'pictures have')} two labels ({sum(map(len, torn)):,} images), of "
-            f"which only one can be true: correct or remove them.{seen}"
+            f"{format_count(len(conflicting), 'image has', 'images have')} two labels ({sum(map(len, conflicting)):,} "
+            f"copies), of which only one can be true: correct or remove them.{window_hint}"
         )
-        concerned = _count((record for each in torn for record in each), classes)
-        found.append(Remark(weigh(concerned, _count(records, classes), allowed), "two labels", text, torn))
+        affected_count = _count_samples((record for group in conflicting for record in group), classes)
+        remarks.append(
+            Remark(
+                severity_for(affected_count, _count_samples(records, classes), allowed), "two labels", text, conflicting
+            )
+        )
     if copies:
-        shared = sum(len({_held_out(record) for record in each}) > 1 for each in copies)
-        where = f", {shared:,} both in training and among those held out" if shared else ""
-        images = f"{sum(map(len, copies)):,} images"
-        text = (
-            f"{format_count(len(copies), 'picture is', 'pictures are')} there more than once ({images}){where}.{seen}"
-        )
-        found.append(Remark("warning", "copies", text, tuple(copies)))
-    return found
+        leaked_count = sum(len({_is_held_out(record) for record in group}) > 1 for group in copies)
+        leak_text = f", {leaked_count:,} both in training and among those held out" if leaked_count else ""
+        images = f"{sum(map(len, copies)):,} copies"
+        subject = format_count(len(copies), "image occurs", "images occur")
+        text = f"{subject} more than once ({images}){leak_text}.{window_hint}"
+        remarks.append(Remark("warning", "copies", text, tuple(copies)))
+    return remarks
 
 
-def _alike_with_other_labels(
-    records: Sequence[Record], looks: Looks, seen: NDArray[np.intp], allowed: float
+def _check_similar_with_other_label(
+    records: Sequence[Record], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
 ) -> list[Remark]:
-    """Finds pictures that look like one with another label.
+    """Find near-duplicates with different labels.
 
-    They are a fault if a picture was saved twice with two labels, and either both are of one patient, or more than the
-    share `allowed` of all images is concerned.
+    They are a fault if one image was saved twice with two labels, and either both copies belong to one patient, or
+    more than the fraction `allowed` of all images is affected.
     """
-    labels, alike = np.array([records[index].label for index in seen]), list[tuple[float, Record, Record]]()
+    labels = np.array([records[index].label for index in non_constant])
+    similar_pairs = list[tuple[float, Record, Record]]()
     for label in np.unique(labels):
-        asked = _some(seen[labels == label])
-        partners, likeness = nearest(looks, asked, seen[labels > label])
-        near = np.flatnonzero(likeness >= ALIKE)
-        alike += [(likeness[at], records[asked[at]], records[partners[at]]) for at in near]
-    if not alike:
+        queries = _subsample(non_constant[labels == label])
+        neighbours, correlations = find_nearest_neighbours(signatures, queries, non_constant[labels > label])
+        matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
+        similar_pairs += [
+            (correlations[match], records[queries[match]], records[neighbours[match]]) for match in matches
+        ]
+    if not similar_pairs:
         return []
-    same = [pair for how, *pair in alike if how >= SAME]
-    of_one_patient = any(one.group and one.group == other.group for one, other in same)
-    weight = weigh(len({record for pair in same for record in pair}), len(records), 0 if of_one_patient else allowed)
-    text = (
-        f"{format_count(len(alike), 'picture looks', 'pictures look')} nearly like one with another label. If both show the "
-        "same, only one label can be true: correct or remove it."
+    duplicate_pairs = [pair for correlation, *pair in similar_pairs if correlation >= MIN_DUPLICATE_CORRELATION]
+    is_same_patient = any(first.group and first.group == second.group for first, second in duplicate_pairs)
+    weight = severity_for(
+        len({record for pair in duplicate_pairs for record in pair}), len(records), 0 if is_same_patient else allowed
     )
-    return [Remark(weight, "two labels, nearly the same", text, tuple((one, other) for _, one, other in alike))]
+    text = (
+        f"{format_count(len(similar_pairs), 'image looks', 'images look')} nearly like one with another label. If "
+        "both show the same, only one label can be true: correct or remove it."
+    )
+    return [
+        Remark(
+            weight, "two labels, nearly the same", text, tuple((first, second) for _, first, second in similar_pairs)
+        )
+    ]
 
 
-def _some(images: NDArray[np.intp]) -> NDArray[np.intp]:
-    """At most MOST_ASKED of the images, spread evenly."""
-    return images if len(images) <= MOST_ASKED else images[np.linspace(0, len(images) - 1, MOST_ASKED).astype(np.intp)]
+def _subsample(indices: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return at most MAX_QUERY_IMAGES evenly spaced indices."""
+    return (
+        indices
+        if len(indices) <= MAX_QUERY_IMAGES
+        else indices[np.linspace(0, len(indices) - 1, MAX_QUERY_IMAGES).astype(np.intp)]
+    )
 
 
-def _nearly_same(records: Sequence[Record], looks: Looks, seen: NDArray[np.intp]) -> list[Remark]:
-    """Finds held-out pictures that look like a training image; if no patient is known, any pictures that look alike."""
-    asked = among = seen
-    if patients := any(record.group for record in records):
-        held_out = np.array([_held_out(records[index]) for index in seen], dtype=bool)
-        asked, among = seen[held_out], seen[~held_out]
-    asked = _some(asked)
-    partners, likeness = nearest(looks, asked, among)
-    alike = np.flatnonzero(likeness >= ALIKE)
-    if not len(alike):
+def _check_near_duplicates(
+    records: Sequence[Record], signatures: ImageSignatures, non_constant: NDArray[np.intp]
+) -> list[Remark]:
+    """Find held-out images that resemble a training image; without patient IDs, any images that resemble each other."""
+    queries = candidates = non_constant
+    if has_patients := any(record.group for record in records):
+        held_out = np.array([_is_held_out(records[index]) for index in non_constant], dtype=bool)
+        queries = non_constant[held_out]
+        candidates = non_constant[~held_out]
+    queries = _subsample(queries)
+    neighbours, correlations = find_nearest_neighbours(signatures, queries, candidates)
+    matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
+    if not len(matches):
         return []
-    if patients:
+    if has_patients:
         text = (
-            f"{len(alike):,} of {format_count(len(asked), 'held-out image')} look nearly like a training image of another "
-            "patient. If it is the same one, results look better than they are: give both the same patient."
+            f"{len(matches):,} of {format_count(len(queries), 'held-out image')} look nearly like a training image of "
+            "another patient. If it is the same one, results look better than they are: give both the same patient."
         )
     else:
         text = (
-            f"{len(alike):,} of {format_count(len(asked), 'image')} look nearly like another one, as views or neighbouring "
-            "slices of one patient do. One in training, one in validation: results look better than they are."
+            f"{len(matches):,} of {format_count(len(queries), 'image')} look nearly like another one, as views or "
+            "neighbouring slices of one patient do. One in training, one in validation: results look better than "
+            "they are."
         )
-    pairs = {tuple(sorted((asked[index], partners[index]))): None for index in alike}  # a set that keeps the order
-    examples = tuple((records[one], records[other]) for one, other in pairs)
+    pairs = {
+        tuple(sorted((queries[index], neighbours[index]))): None for index in matches
+    }  # a set that keeps the order
+    examples = tuple((records[first], records[second]) for first, second in pairs)
     return [Remark("warning", "nearly the same", text, examples)]
 
 
-def nearest(
-    looks: Looks, asked: NDArray[np.intp], among: NDArray[np.intp]
+def find_nearest_neighbours(
+    signatures: ImageSignatures, queries: NDArray[np.intp], candidates: NDArray[np.intp]
 ) -> tuple[NDArray[np.intp], NDArray[np.float32]]:
-    """Finds for each image the one that looks most like it, and how alike they are.
+    """Find each query image's most similar candidate, and their correlation.
 
-    Images are compared by the edges of their small grey versions, which light, contrast and compression hardly change.
-    Sketches find the nearest image; only the correlation with that one is computed in full.
+    Images are compared by the edges of their thumbnails, which brightness, contrast and compression hardly change.
+    Sketches find the nearest neighbour; only the correlation with that one is computed exactly.
 
     Args:
-        asked: indices of images.
-        among: indices of the images that they are compared with. An image and its exact copies never match.
+        queries: image indices.
+        candidates: the indices to search. An image never matches itself or its exact duplicates.
     Returns:
-        Indices and correlations, each of shape (asked,); a correlation is -1 if no image comes near ALIKE.
+        Indices and correlations, each of shape (queries,). The correlation is -1 if no candidate comes close to
+        MIN_SIMILAR_CORRELATION.
     """
-    partners, found = np.zeros(len(asked), np.intp), np.full(len(asked), -1, np.float32)
-    if not len(among):
-        return partners, found
-    there = looks.sketches[among].T
-    for at in range(0, len(asked), COMPARED_AT_ONCE):
-        block = asked[at : at + COMPARED_AT_ONCE]
-        likeness = looks.sketches[block] @ there
-        likeness[looks.digests[block][:, None] == looks.digests[among]] = -1
-        best = likeness.argmax(axis=1)
-        near = np.flatnonzero(likeness.max(axis=1) >= ALIKE - SLACK)
-        partners[at : at + COMPARED_AT_ONCE] = among[best]
-        found[at + near] = (_edges(looks.small[block[near]]) * _edges(looks.small[among[best[near]]])).sum(axis=1)
-    return partners, found
+    neighbours = np.zeros(len(queries), np.intp)
+    correlations = np.full(len(queries), -1, np.float32)
+    if not len(candidates):
+        return neighbours, correlations
+    candidate_sketches = signatures.sketches[candidates].T
+    for start in range(0, len(queries), COMPARISON_BATCH_SIZE):
+        block = queries[start : start + COMPARISON_BATCH_SIZE]
+        estimates = signatures.sketches[block] @ candidate_sketches
+        estimates[signatures.digests[block][:, None] == signatures.digests[candidates]] = -1
+        best = estimates.argmax(axis=1)
+        promising = np.flatnonzero(estimates.max(axis=1) >= MIN_SIMILAR_CORRELATION - SKETCH_ERROR)
+        neighbours[start : start + COMPARISON_BATCH_SIZE] = candidates[best]
+        correlations[start + promising] = (
+            _edges(signatures.thumbnails[block[promising]]) * _edges(signatures.thumbnails[candidates[best[promising]]])
+        ).sum(axis=1)
+    return neighbours, correlations
 
 
-def _edges(small: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Differences of neighbouring pixels, scaled to length 1: shape (images, 2 x SIDE x (SIDE - 1))."""
-    grey = small.astype(np.float32)
-    differences = (np.diff(grey, axis=axis).reshape(len(grey), SIDE * (SIDE - 1)) for axis in (1, 2))
-    return _of_length_1(np.concatenate(list(differences), axis=1))
+def _edges(thumbnails: NDArray[np.uint8]) -> NDArray[np.float32]:
+    """Return L2-normalized differences of adjacent pixels: shape (images, 2 x size x (size - 1))."""
+    grey = thumbnails.astype(np.float32)
+    differences = (
+        np.diff(grey, axis=axis).reshape(len(grey), THUMBNAIL_SIZE * (THUMBNAIL_SIZE - 1)) for axis in (1, 2)
+    )
+    return _l2_normalize(np.concatenate(list(differences), axis=1))
 
 
-def _of_length_1(rows: NDArray[np.float32]) -> NDArray[np.float32]:
+def _l2_normalize(rows: NDArray[np.float32]) -> NDArray[np.float32]:
     scaled: NDArray[np.float32] = rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), np.float32(1e-6))
     return scaled
 
 
-def _held_out(record: Record) -> bool:
+def _is_held_out(record: Record) -> bool:
     return record.split not in ("", "train")

@@ -1,4 +1,4 @@
-"""A remark: a sentence about a hospital's images, how serious it is, and which images it means."""
+"""The result of one data check: a message, its severity, and the images that it concerns."""
 
 from __future__ import annotations
 
@@ -11,51 +11,54 @@ from datavector.errors import DataError
 from datavector.utils.console import format_list
 from datavector.utils.names import called
 
-EXAMPLES = 3  # examples that are printed with a remark
+MAX_PRINTED_EXAMPLES = 3
 
-Weight = Literal["fault", "warning", "note"]
-"""A fault keeps images from training, a warning makes results worse or less certain, a note is good to know."""
+Severity = Literal["fault", "warning", "note"]
+"""A fault prevents training, a warning means worse or less certain results, and a note is for information."""
 
 Verdict = Literal["fit", "fit with warnings", "not fit"]
 
 
 @dataclass(frozen=True)
 class Remark:
-    """One kind of thing that is wrong or unusual.
+    """One kind of problem or peculiarity in a dataset.
 
     Attributes:
-        kind: one to three words, such as "two labels".
+        kind: a short category, such as "two labels".
         text: what is wrong, how often, and what to do.
-        examples: the images: one in each example, or several that belong together, such as the copies of a picture.
+        examples: each is one image, or several that belong together, such as duplicates.
     """
 
-    weight: Weight
+    weight: Severity
     kind: str
     text: str
     examples: tuple[tuple[Record, ...], ...] = ()
 
     @classmethod
-    def of(cls, error: DataError, kind: str) -> Remark:
-        """An error as a fault."""
-        return cls("fault", kind, f"{error.message}; {error.remedy}.")  # it may begin with a path
+    def from_error(cls, error: DataError, kind: str) -> Remark:
+        """Create a fault from an error."""
+        # Not capitalized, because it may begin with a path.
+        return cls("fault", kind, f"{error.message}; {error.remedy}.")
 
     def __str__(self) -> str:
-        examples = [
-            " = ".join(called(record.path) for record in example[:EXAMPLES]) + " = ..." * (len(example) > EXAMPLES)
-            for example in self.examples[:EXAMPLES]
-        ]
-        more = [""] * (len(self.examples) - len(examples))
-        return f"{self.text} ({format_list(examples + more, EXAMPLES)})" if examples else self.text
+        examples = []
+        for example in self.examples[:MAX_PRINTED_EXAMPLES]:
+            names = [called(record.path) for record in example[:MAX_PRINTED_EXAMPLES]]
+            if len(example) > MAX_PRINTED_EXAMPLES:
+                names.append("...")
+            examples.append(" = ".join(names))
+        placeholders = [""] * (len(self.examples) - len(examples))
+        return f"{self.text} ({format_list(examples + placeholders, MAX_PRINTED_EXAMPLES)})" if examples else self.text
 
 
-def verdict(remarks: Iterable[Remark]) -> Verdict:
-    """The verdict on images with these remarks: fit for training or not."""
-    weights = {remark.weight for remark in remarks}
-    if "fault" in weights:
+def compute_verdict(remarks: Iterable[Remark]) -> Verdict:
+    """Decide from the remarks whether a dataset is fit for training."""
+    severities = {remark.weight for remark in remarks}
+    if "fault" in severities:
         return "not fit"
-    return "fit with warnings" if "warning" in weights else "fit"
+    return "fit with warnings" if "warning" in severities else "fit"
 
 
-def weigh(unusable: int, images: int, allowed: float) -> Weight:
-    """A fault if more than the share `allowed` of all images is unusable, else a warning."""
-    return "fault" if unusable > allowed * images else "warning"
+def severity_for(unusable_count: int, total_count: int, allowed: float) -> Severity:
+    """Return "fault" if more than the fraction `allowed` of the images is unusable, else "warning"."""
+    return "fault" if unusable_count > allowed * total_count else "warning"

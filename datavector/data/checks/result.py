@@ -1,4 +1,4 @@
-"""The result of `datavector check`: every check of a hospital's images, with each of them opened."""
+"""Run every check of `datavector check`, decoding each image, and hold the result."""
 
 from __future__ import annotations
 
@@ -8,125 +8,144 @@ from pathlib import Path
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.class_counts import DataSummary
-from datavector.data.checks.files import about_headers
-from datavector.data.checks.pixels import Looks, about_pixels, about_unreadable, look_at, together
-from datavector.data.checks.remarks import Remark, Verdict, verdict
+from datavector.data.checks.files import check_dicom_headers
+from datavector.data.checks.pixels import (
+    ImageSignatures,
+    about_unreadable,
+    check_pixels,
+    compute_signatures,
+    concatenate_signatures,
+)
+from datavector.data.checks.remarks import Remark, Verdict, compute_verdict
 from datavector.data.dataset import Decoded, Images
-from datavector.data.input_errors import Caution, DecodeFailure
+from datavector.data.input_errors import DecodeFailure, WarningNote
 from datavector.data.records import Record, Table
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import Progress, progress
 
-DECODED_BYTES = 64 << 20  # bytes of decoded images in memory at once
+MAX_DECODED_BYTES = 64 << 20  # of decoded images in memory at once
 
 
 @dataclass(frozen=True)
-class Opened:
-    """The images that could be decoded.
+class DecodeReport:
+    """The outcome of decoding all images of a dataset.
 
     Attributes:
-        records: of each image, in the order of `looks`; of cases each picture (`Record.apart`).
-        corrupt: the files that could not be decoded, with the reasons.
-        cases: those with an image among `records`, if labels are of cases.
+        records: one per decoded image, also for cases, in the order of `signatures`.
+        corrupt: the files that failed to decode, with the reasons.
+        cases: for case-level labels, the cases with at least one decoded image.
     """
 
     records: tuple[Record, ...]
-    looks: Looks
+    signatures: ImageSignatures
     corrupt: tuple[DecodeFailure, ...]
     cases: tuple[Record, ...] = ()
 
 
 @dataclass(frozen=True)
 class Checked:
-    """The result that `datavector check` prints, and shows on its page.
+    """The result that `datavector check` prints and renders as a report.
 
     Attributes:
-        summary, opened: None if the images could not even be listed.
-        records: all images, with the splits that the data give them.
-        costs: time, memory and disk that training takes on this machine; "" if it was not measured.
+        summary: the sample counts; None if the dataset could not be indexed.
+        opened: the outcome of decoding; None if the dataset could not be indexed.
+        records: all samples, with only the splits that the data specifies.
+        costs: the time, memory and disk that training needs on this machine; "" if not measured.
     """
 
     remarks: tuple[Remark, ...]
     summary: DataSummary | None = None
-    opened: Opened | None = None
+    opened: DecodeReport | None = None
     records: Sequence[Record] = ()
     costs: str = ""
 
     @property
     def verdict(self) -> Verdict:
-        return verdict(self.remarks)
+        return compute_verdict(self.remarks)
 
 
-def check(source: Path, table: Table, input: Input, *, validation: float, seed: int, allowed: float) -> Checked:
-    """Lists and opens all images, and runs every check.
+def check(source: Path, options: Table, input: Input, *, validation: float, seed: int, allowed: float) -> Checked:
+    """Index and decode all images, and run every check.
 
     Args:
-        source, table: as for `Images.read`. If the table names no classes, every label is right.
-        input: how the images are seen.
-        validation, seed: as for `Images.divided`.
-        allowed: share of the images that may be unusable.
+        source: an image folder or a manifest.
+        options: how to interpret it. Without classes, every label is accepted.
+        input: the input specification with which images are decoded.
+        validation: the fraction of the training images to hold out.
+        seed: the seed of the validation split.
+        allowed: the fraction of images that may be unusable.
     """
     try:
-        images = Images.read(source, table)
+        dataset = Images.read(source, options)
     except DataError as error:
-        return Checked((Remark.of(error, "data"),))
-    classes, parts = images.classes, images.divided(validation=validation, seed=seed)
-    pictures = replace(parts, classes=Classes(parts.present, pictures=classes.pictures)).apart()
+        return Checked((Remark.from_error(error, "data"),))
+    classes = dataset.classes
+    split_dataset = dataset.divided(validation=validation, seed=seed)
+    single_images = replace(split_dataset, classes=Classes(split_dataset.present, pictures=classes.pictures)).apart()
     with progress("opening images") as advance:
-        opened = _open(pictures, input, advance)
+        opened = _decode_in_batches(single_images, input, advance)
     if classes.is_case_level:
-        there = {(one.path, one.frame) for one in opened.records}
-        opened = replace(opened, cases=tuple(each for each in parts.records if not there.isdisjoint(each.pictures)))
-    summary = parts.summary()
-    kind = "cases" if classes.is_case_level else "passed over" if source.is_dir() else "table"
+        decoded_refs = {(record.path, record.frame) for record in opened.records}
+        opened = replace(
+            opened, cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.pictures))
+        )
+    summary = split_dataset.summary()
+    if classes.is_case_level:
+        kind = "cases"
+    elif source.is_dir():
+        kind = "passed over"
+    else:
+        kind = "table"
     remarks = (
-        *(Remark("warning" if isinstance(note, Caution) else "note", kind, note) for note in images.notes),
+        *(Remark("warning" if isinstance(note, WarningNote) else "note", kind, note) for note in dataset.notes),
         *summary.remarks,
-        *about_headers(parts.records),
-        *about_unreadable(pictures.records, opened.corrupt, allowed, classes),
-        *about_pixels(opened.records, opened.looks, input, allowed, classes),
+        *check_dicom_headers(split_dataset.records),
+        *about_unreadable(single_images.records, opened.corrupt, allowed, classes),
+        *check_pixels(opened.records, opened.signatures, input, allowed, classes),
     )
     if not classes:
-        text = "Any label is taken for a class. Give those of the aggregation site: --classes or --base."
+        text = "Every label is accepted as a class. Give the aggregator's classes with --classes or --base."
         remarks = (*remarks, Remark("note", "classes", text))
-        if not classes.is_multilabel and any(LABEL_SEPARATOR in record.label for record in images.records):
+        if not classes.is_multilabel and any(LABEL_SEPARATOR in record.label for record in dataset.records):
             text = (
-                f"Labels join several findings with {LABEL_SEPARATOR}: add --labels several, if each is there or not."
+                f"Labels join several findings with {LABEL_SEPARATOR}: "
+                "add --labels multilabel if each is present or absent."
             )
             remarks = (*remarks, Remark("warning", "several labels", text))
-    return Checked(remarks, summary, opened, images.records)
+    return Checked(remarks, summary, opened, dataset.records)
 
 
-def _open(pictures: Images, input: Input, advance: Progress) -> Opened:
-    """Decodes every picture as the network sees it, DECODED_BYTES bytes at a time, and keeps their looks."""
-    step = max(1, DECODED_BYTES // (3 * input.size**2))
-    opened: list[Record] = []
-    looks: list[Looks] = []
+def _decode_in_batches(single_images: Images, input: Input, advance: Progress) -> DecodeReport:
+    """Decode every image, MAX_DECODED_BYTES at a time, and keep only the signatures."""
+    batch_size = max(1, MAX_DECODED_BYTES // (3 * input.size**2))
+    decoded_records: list[Record] = []
+    signatures: list[ImageSignatures] = []
     corrupt: list[DecodeFailure] = []
-    for begin in range(0, len(pictures), step):
+    for start in range(0, len(single_images), batch_size):
 
-        def count(done: int, _: int, begin: int = begin) -> None:
-            advance(begin + done, len(pictures))
+        def report_progress(done: int, _: int, start: int = start) -> None:
+            advance(start + done, len(single_images))
 
-        some = replace(pictures, records=pictures.records[begin : begin + step])
-        part = some.decoded(input, max_corrupt=1, progress=count)
-        opened += part.records
-        corrupt += part.corrupt
-        looks.append(look_at(part.images.numpy()))
-    return Opened(tuple(opened), together(looks), tuple(corrupt))
+        batch = replace(single_images, records=single_images.records[start : start + batch_size])
+        decoded = batch.decoded(input, max_corrupt=1, progress=report_progress)
+        decoded_records += decoded.records
+        corrupt += decoded.corrupt
+        signatures.append(compute_signatures(decoded.images.numpy()))
+    return DecodeReport(tuple(decoded_records), concatenate_signatures(signatures), tuple(corrupt))
 
 
 def compare(
     sets: Sequence[Decoded], classes: Classes, input: Input, *, allowed: float, progress: Progress
 ) -> list[Remark]:
-    """Finds what is wrong or unusual about decoded images, as `check` does.
+    """Run the pixel checks of `datavector check` on images that are already decoded.
 
     Args:
-        classes: the base model's.
-        input: how the images were decoded.
-        allowed: share of the images that may be unusable.
+        sets: the decoded splits.
+        classes: the base model's classes.
+        input: the input specification with which the images were decoded.
+        allowed: the fraction of images that may be unusable.
     """
-    pictures = Images([record for images in sets for record in images.records], classes).apart()
-    looks = together([look_at(images.images.numpy(), progress) for images in sets])
-    return about_pixels(pictures.records, looks, input, allowed, classes)
+    single_images = Images([record for images in sets for record in images.records], classes).apart()
+    signatures = concatenate_signatures([compute_signatures(images.images.numpy(), progress) for images in sets])
+    return check_pixels(single_images.records, signatures, input, allowed, classes)

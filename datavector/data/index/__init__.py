@@ -1,1 +1,1 @@
-"""List and label the files of a data set, from a folder or a manifest."""
+"""Index and label the files of a dataset, from an image folder or a manifest."""

@@ -1,9 +1,9 @@
-"""Joins pictures that have one label together: the slices of a study, its views, or the frames of a clip.
+"""Group images into cases that share one label: the slices of a study, its views, or the frames of a video.
 
-A case has the pictures of one study, as headers, a table or folders tell (`Record.study`). Of several series of slices
-it has one (`datavector.data.index.series_selection`), or those that `Table.only` names by their SeriesDescription. A
-volume is a series
-with the name of its file. Views of any series belong together. Of a series with several stacks it has one
+A case holds the images of one study, as identified by DICOM headers, a manifest or folders (`ImageRecord.study`). If
+the study has several series of slices, one is selected (`datavector.data.index.series_selection`), unless
+`ManifestOptions.filters` names them by SeriesDescription. A NIfTI volume is a series named after its file. Projection
+views, such as X-rays, stay together across series. Of a series with several stacks, one stack is selected
 (`datavector.data.index.slice_stacks`).
 """
 
@@ -13,6 +13,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from math import isclose
 from pathlib import Path
@@ -20,125 +21,158 @@ from typing import Any
 
 import numpy as np
 
-from datavector.data.decode import pictures_in
-from datavector.data.index.dicom_headers import no_pictures, pictures_of, read_headers, tell_kinds, tell_settled
-from datavector.data.index.image_folder import possible_images
-from datavector.data.index.series_selection import ALL_VIEWS, Kind, Series, choose, names_of, tell_choice
-from datavector.data.index.slice_stacks import Selection, Slices, describe_stacks
+from datavector.data.decode import count_images
+from datavector.data.index.dicom_headers import (
+    describe_merged_series,
+    format_kind_counts,
+    list_usable_images,
+    no_pictures,
+    read_headers,
+)
+from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.index.series_selection import (
+    VIEWS_KIND,
+    CaseSeries,
+    SeriesKind,
+    describe_series_selection,
+    name_series_kinds,
+    select_series,
+)
+from datavector.data.index.slice_stacks import SliceSeries, StackSelection, describe_stacks
 from datavector.data.io.dicom import VIEWS, Plane
-from datavector.data.io.formats import VOLUMES, extension, stem
-from datavector.data.io.nifti import tells_sides
+from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, stem
+from datavector.data.io.nifti import has_orientation
 from datavector.data.notes import Note
-from datavector.data.records import SERIES, Picture, Record
+from datavector.data.records import SERIES_FILTER_KEY, Picture, Record
 from datavector.errors import DataError, DataErrorCode
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import plain
 
-MANY = Classes(pictures=2)  # all kinds of files that cases have
+CASE_LEVEL_CLASSES = Classes(pictures=2)  # a stand-in that enables all case-level file formats
 
 
-def join_cases(records: Sequence[Record], most: int, tell: Callable[[str], None], *, series: str = "") -> list[Record]:
-    """A record for each case, with its pictures in their order.
+def group_into_cases(
+    records: Sequence[Record], max_images: int, add_note: Callable[[str], None], *, series: str = ""
+) -> list[Record]:
+    """Group records into one record per case, with its images in order.
 
     Args:
-        records: of files, or of single pictures of them, with their studies.
-        most: the largest number of pictures that a case may have. If there are more, they are taken evenly.
-        tell: takes sentences about what was left out.
-        series: the series to take, by their description; several are joined by `|`. "" takes the same kind for all
-            cases, as far as they have it.
+        records: one per file or frame, with its study.
+        max_images: the limit per case. Larger cases are subsampled evenly.
+        add_note: receives messages about what was skipped.
+        series: the SeriesDescriptions to use, joined by `|`. With "", all cases use the same kind of series as far
+            as they have it.
     Raises:
-        DataError: pictures of one case have different labels.
+        DataError: the images of one case have different labels or splits.
     """
-    files = _Files(record.path for record in records)
-    wanted = _names_of(series)
-    cases = defaultdict[object, list[Record]](list)
+    files = _CaseFiles(record.path for record in records)
+    requested_series = _parse_series_names(series)
+    records_by_case = defaultdict[object, list[Record]](list)
     for record in records:
-        single = not record.frame and files.counts[record.path] == 1
-        known = (record.group, record.study) if record.study or (record.group and single) else record.path
-        cases[known].append(record)
-    _require_one_label(cases.values())
-    candidates = [files.series([(record.path, record.frame) for record in own], wanted) for own in cases.values()]
-    chosen = choose(candidates)
-    names = names_of(
-        (own[0].group or number, kind)
-        for number, (own, each) in enumerate(zip(cases.values(), candidates, strict=True))
-        for kind, _ in each
+        is_single_image = not record.frame and files.image_counts[record.path] == 1
+        case_key = (record.group, record.study) if record.study or (record.group and is_single_image) else record.path
+        records_by_case[case_key].append(record)
+    groups = list(records_by_case.values())
+    _require_consistent_cases(groups)
+
+    candidates = [files.series([(record.path, record.frame) for record in group], requested_series) for group in groups]
+    choices = select_series(candidates)
+    kind_names = name_series_kinds(
+        (group[0].group or case_number, kind)
+        for case_number, (group, case_series) in enumerate(zip(groups, candidates, strict=True))
+        for kind, _ in case_series
     )
-    found, many = list[Record](), list[int]()
-    selections = list[Selection]()
-    for own, taken in zip(cases.values(), chosen, strict=True):
-        if taken:
-            kind, candidate = taken
-            pictures, stacks = files.select(candidate)
-            selections += stacks
-            (path, frame), *others = _evenly(pictures, most)
-            of, shows = own[0], "" if wanted else names[kind.key]
-            found.append(Record(path, of.labels, of.split, of.group, frame, of.traits, of.study, tuple(others), shows))
-            many += [len(pictures)] * (len(pictures) > most)
-    if left := len(cases) - len(found):
-        tell(f"{format_count(left, 'case')} left out, without a series called {series!r}.")
-    choice = [] if wanted else tell_choice(candidates, [taken and taken[0] for taken in chosen], names)
-    for sentence in (*files.about(), *choice, *describe_stacks(selections)):
-        tell(sentence)
-    if many:
-        tell(f"{format_count(len(many), 'case has', 'cases have')} {_too_many(max(many), most, 'up to ')}.")
-    return found
+
+    cases = list[Record]()
+    oversized_counts = list[int]()
+    selections = list[StackSelection]()
+    for group, choice in zip(groups, choices, strict=True):
+        if not choice:
+            continue
+        kind, candidate = choice
+        image_refs, stacks = files.select(candidate)
+        selections += stacks
+        (path, frame), *extra_images = _subsample_case(image_refs, max_images)
+        series_kind = "" if requested_series else kind_names[kind.key]
+        cases.append(replace(group[0], path=path, frame=frame, others=tuple(extra_images), shows=series_kind))
+        if len(image_refs) > max_images:
+            oversized_counts.append(len(image_refs))
+
+    if skipped_count := len(groups) - len(cases):
+        add_note(f"{format_count(skipped_count, 'case')} left out, without a series called {series!r}.")
+    chosen_kinds = [choice[0] if choice else None for choice in choices]
+    choice_notes = [] if requested_series else describe_series_selection(candidates, chosen_kinds, kind_names)
+    for note in (*files.describe_header_issues(), *choice_notes, *describe_stacks(selections)):
+        add_note(note)
+    if oversized_counts:
+        subject = format_count(len(oversized_counts), "case has", "cases have")
+        add_note(f"{subject} {_describe_subsampling(max(oversized_counts), max_images, 'up to ')}.")
+    return cases
 
 
 def require_series(cases: Sequence[Record], series: str) -> None:
-    """Raises DataError if `join_cases` has found no case, as none has the series that somebody names."""
+    """Raise DataError if there are no cases because no study has the requested series."""
     if not cases:
-        raise DataError(f"no study has a series called {series!r}", remedy=f"correct {SERIES} below data.only")
+        raise DataError(
+            f"no study has a series called {series!r}", remedy=f"correct {SERIES_FILTER_KEY} under data.only"
+        )
 
 
-def find_case(paths: Iterable[Path], most: int, series: str = "") -> tuple[Sequence[Picture], Sequence[Note]]:
-    """The pictures of one case without a label, in their order, and notes on what was left out.
+def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple[Sequence[Picture], Sequence[Note]]:
+    """Collect the images of one unlabelled case, in order, with notes on what was skipped.
 
     Args:
-        paths: files, and folders of them.
-        most: as in `join_cases`.
-        series: likewise; "" takes the largest.
+        paths: files and folders.
+        max_images: the limit per case. A larger case is subsampled evenly.
+        series: the SeriesDescriptions to use, joined by `|`; "" selects the largest series.
     Raises:
-        DataError: there is no picture, or there are several studies or patients.
+        DataError: there are no images, or they belong to more than one study or patient.
     """
-    given = {path: possible_images(path, MANY) if path.is_dir() else [path] for path in paths}
-    files = _Files(file for inside in given.values() for file in inside)
+    files_by_path = {
+        path: list_candidate_files(path, CASE_LEVEL_CLASSES) if path.is_dir() else [path] for path in paths
+    }
+    files = _CaseFiles(file for contained in files_by_path.values() for file in contained)
     left_out = no_pictures(files.headers)
     headers = [header for path, header in files.headers.items() if path not in left_out]
-    for kind, names in (
-        ("studies", {each.study for each in headers}),
-        ("patients", {each.patient for each in headers}),
+    for kind, identifiers in (
+        ("studies", {header.study for header in headers}),
+        ("patients", {header.patient for header in headers}),
     ):
-        if len(names - {""}) > 1:
-            raise DataError(f"these files are of {len(names - {''})} {kind}", remedy="give the files of one study")
-    told = [f"Left out: {tell_kinds(left_out.values())}."] if left_out else []
-    told += files.about()
-    wanted = _names_of(series)
-    known = {*pictures_of(files.counts, files.headers, MANY, told.append), *given}  # what is named is always looked at
-    found = [(path, 0) for path in files.counts if path in known and path not in left_out]
-    candidates = files.series(found, wanted)
-    (taken,) = choose([candidates])
-    if taken is None and found:
+        if len(identifiers - {""}) > 1:
+            raise DataError(
+                f"these files are of {len(identifiers - {''})} {kind}", remedy="give the files of one study"
+            )
+    messages = [f"Left out: {format_kind_counts(left_out.values())}."] if left_out else []
+    messages += files.describe_header_issues()
+    requested_series = _parse_series_names(series)
+    usable_paths = {
+        *list_usable_images(files.image_counts, files.headers, CASE_LEVEL_CLASSES, messages.append),
+        *files_by_path,
+    }  # explicitly named files are always tried
+    file_refs = [(path, 0) for path in files.image_counts if path in usable_paths and path not in left_out]
+    candidates = files.series(file_refs, requested_series)
+    (choice,) = select_series([candidates])
+    if choice is None and file_refs:
         raise DataError(f"there is no series called {series!r}", remedy="give a SeriesDescription that the study has")
-    if taken is None:
+    if choice is None:
         raise DataError(
-            "there is no picture",
+            "there is no image",
             remedy="give images, or a folder with the images of one study",
             code=DataErrorCode.EMPTY_CASE,
         )
-    _, candidate = taken
-    pictures, stacks = files.select(candidate)
-    notes = [Note(sentence) for sentence in told]  # these only count files
+    _, candidate = choice
+    image_refs, stacks = files.select(candidate)
+    notes = [Note(sentence) for sentence in messages]  # these only count files
     if len(candidates) > 1:
-        notes.append(_note_series_choice(candidates, candidate, len(pictures)))
+        notes.append(_note_series_choice(candidates, candidate, len(image_refs)))
     notes += [Note(sentence) for sentence in describe_stacks(stacks)]
-    if len(pictures) > most:
-        notes.append(Note(f"There are {_too_many(len(pictures), most)}."))
-    return _evenly(pictures, most), notes
+    if len(image_refs) > max_images:
+        notes.append(Note(f"There are {_describe_subsampling(len(image_refs), max_images)}."))
+    return _subsample_case(image_refs, max_images), notes
 
 
-def _note_series_choice(candidates: Series[_Candidate], chosen: _Candidate, image_count: int) -> Note:
+def _note_series_choice(candidates: CaseSeries[_SeriesCandidate], chosen: _SeriesCandidate, image_count: int) -> Note:
     """Create the note on which of several series was taken.
 
     A volume's series is named after its file, so the summary only calls it "a volume".
@@ -155,72 +189,75 @@ def _note_series_choice(candidates: Series[_Candidate], chosen: _Candidate, imag
                 rejected.append(f"{name} ({len(candidate)})")
         return (
             f"There are {len(candidates)} series: {chosen_name} is taken, "
-            f"with {format_count(image_count, 'picture')}, not {format_list(rejected, 5)}."
+            f"with {format_count(image_count, 'image')}, not {format_list(rejected, 5)}."
         )
 
     return Note(describe(name_volumes=False), detail=[describe(name_volumes=True)])
 
 
 def tell_cases_apart(paths: Sequence[Path]) -> list[Sequence[Path]]:
-    """The paths of each case that somebody names: a folder, a file with several pictures, or other files together."""
-    counts = _Files(path for path in paths if path.is_file()).counts
-    single = [path for path in paths if counts.get(path) == 1]
-    return [single if path in single else [path] for path in paths if path not in single[1:]]
+    """Group command-line paths into cases: one per folder, one per multi-frame file, and one for all other files."""
+    counts = _CaseFiles(path for path in paths if path.is_file()).image_counts
+    single_images = [path for path in paths if counts.get(path) == 1]
+    return [single_images if path in single_images else [path] for path in paths if path not in single_images[1:]]
 
 
-def _names_of(series: str) -> set[str]:
-    """The series that somebody names, in the form in which they are compared."""
-    return {plain(each.strip()) for each in series.split(LABEL_SEPARATOR)} - {""}
+def _parse_series_names(series: str) -> set[str]:
+    """Split `|`-joined series descriptions, and normalize them for comparison."""
+    return {plain(name.strip()) for name in series.split(LABEL_SEPARATOR)} - {""}
 
 
-def _too_many(count: int, most: int, least: str = "") -> str:
-    return f"more than {most} pictures ({least}{count:,}): {most} are taken, evenly from the first to the last"
-
-
-def _evenly(pictures: Sequence[Picture], most: int) -> Sequence[Picture]:
-    """At most so many pictures, with the first and the last.
-
-    Where several files have several pictures, each file has its share, so that a long clip or a tomosynthesis does not
-    drive out single pictures.
-    """
-    if len(pictures) <= most:
-        return pictures
-    by_file = defaultdict[Path, list[Picture]](list)
-    for picture in pictures:
-        by_file[picture[0]].append(picture)
-    if len(by_file) > most or len(by_file) == len(pictures):
-        return _spread(pictures, most)
-    kept, room = set[Picture](), most
-    for left, own in zip(range(len(by_file), 0, -1), sorted(by_file.values(), key=len), strict=True):
-        share = _spread(own, room // left)
-        kept.update(share)
-        room -= len(share)
-    return [picture for picture in pictures if picture in kept]
-
-
-def _spread(pictures: Sequence[Picture], most: int) -> Sequence[Picture]:
-    """At most so many, as far apart as they can be."""
-    if len(pictures) <= most:
-        return pictures
-    return [pictures[at] for at in np.linspace(0, len(pictures) - 1, most).round().astype(int)]
-
-
-def _require_one_label(cases: Iterable[Sequence[Record]]) -> None:
-    labels = sum(len({record.labels for record in own}) > 1 for own in cases)
-    splits = sum(len({record.split for record in own}) > 1 for own in cases)
-    if not (labels or splits):
-        return
-    what = "different labels" if labels else "different splits"
-    raise DataError(
-        f"pictures of {format_count(labels or splits, 'case')} have {what}, while a case has one",
-        remedy="correct them, or say which pictures belong together: give a table with a column study",
+def _describe_subsampling(count: int, max_images: int, qualifier: str = "") -> str:
+    return (
+        f"more than {max_images} images ({qualifier}{count:,}): "
+        f"{max_images} are taken, evenly from the first to the last"
     )
 
 
-class _Candidate:
-    """What a case may show: one series, or several that belong together. Its length is the number of pictures."""
+def _subsample_case(image_refs: Sequence[Picture], max_images: int) -> Sequence[Picture]:
+    """Subsample a case to at most `max_images`, keeping the first and last image.
 
-    def __init__(self, parts: Sequence[Slices]) -> None:
+    Every file gets a fair share, so that a long video or a tomosynthesis does not crowd out single images.
+    """
+    if len(image_refs) <= max_images:
+        return image_refs
+    by_file = defaultdict[Path, list[Picture]](list)
+    for image_ref in image_refs:
+        by_file[image_ref[0]].append(image_ref)
+    if len(by_file) > max_images or len(by_file) == len(image_refs):
+        return _sample_evenly(image_refs, max_images)
+    selected = set[Picture]()
+    remaining = max_images
+    for files_remaining, file_refs in zip(range(len(by_file), 0, -1), sorted(by_file.values(), key=len), strict=True):
+        sample = _sample_evenly(file_refs, remaining // files_remaining)
+        selected.update(sample)
+        remaining -= len(sample)
+    return [image_ref for image_ref in image_refs if image_ref in selected]
+
+
+def _sample_evenly(image_refs: Sequence[Picture], max_images: int) -> Sequence[Picture]:
+    """Return at most `max_images` evenly spaced images."""
+    if len(image_refs) <= max_images:
+        return image_refs
+    return [image_refs[index] for index in np.linspace(0, len(image_refs) - 1, max_images).round().astype(int)]
+
+
+def _require_consistent_cases(cases: Sequence[Sequence[Record]]) -> None:
+    label_conflicts = sum(len({record.labels for record in case}) > 1 for case in cases)
+    split_conflicts = sum(len({record.split for record in case}) > 1 for case in cases)
+    if not (label_conflicts or split_conflicts):
+        return
+    conflict = "different labels" if label_conflicts else "different splits"
+    raise DataError(
+        f"images of {format_count(label_conflicts or split_conflicts, 'case')} have {conflict}, while a case has one",
+        remedy="correct them, or say which images belong together: give a manifest with a column study",
+    )
+
+
+class _SeriesCandidate:
+    """A possible content of a case: one series, or several that belong together. Its length is the image count."""
+
+    def __init__(self, parts: Sequence[SliceSeries]) -> None:
         self.parts = parts
 
     def __len__(self) -> int:
@@ -229,108 +266,125 @@ class _Candidate:
     @property
     def has_volume(self) -> bool:
         """True if one of its series is a NIfTI volume."""
-        return any(extension(part.pictures[0][0].name) in VOLUMES for part in self.parts)
+        return any(extension(part.pictures[0][0].name) in VOLUME_EXTENSIONS for part in self.parts)
 
 
-class _Files:
-    """The files of cases.
+class _CaseFiles:
+    """The files of one or more cases.
 
     Attributes:
-        headers: of those that are DICOM.
-        counts: the number of pictures in each.
+        headers: the headers of the DICOM files.
+        image_counts: the number of images in each file.
     """
 
     def __init__(self, paths: Iterable[Path]) -> None:
         files = dict.fromkeys(paths)
         self.headers = read_headers(files)
-        self.counts = dict[Path, int]()
-        with progress("counting the pictures in files") as show:
+        self.image_counts = dict[Path, int]()
+        with progress("counting the images in files") as show:
             for path in files:
-                self.counts[path] = self.headers[path].frames if path in self.headers else pictures_in(path)
-                show(len(self.counts), len(files))
+                self.image_counts[path] = self.headers[path].frames if path in self.headers else count_images(path)
+                show(len(self.image_counts), len(files))
 
-    def about(self) -> list[str]:
-        """Sentences on what the files do not say as they should."""
-        sideless = 0
-        for path in self.counts:
-            if extension(path.name) in VOLUMES:
-                with suppress(Exception):  # decoding a damaged volume says so
-                    sideless += not tells_sides(path)
-        if not sideless:
-            return tell_settled(self.headers)
-        said = format_count(sideless, "volume does", "volumes do")
-        whose = "it with its" if sideless == 1 else "them with their"
-        sides = f"{said} not say which side is left, and may be mirrored: save {whose} orientation."
-        return [*tell_settled(self.headers), sides]
+    def describe_header_issues(self) -> list[str]:
+        """Return notes on repaired DICOM identifiers and on volumes without an orientation."""
+        unoriented_count = 0
+        for path in self.image_counts:
+            if extension(path.name) in VOLUME_EXTENSIONS:
+                with suppress(Exception):  # a damaged volume is reported when it is decoded
+                    if not has_orientation(path):
+                        unoriented_count += 1
+        if not unoriented_count:
+            return describe_merged_series(self.headers)
+        subject = format_count(unoriented_count, "volume does", "volumes do")
+        pronouns = "it with its" if unoriented_count == 1 else "them with their"
+        warning = f"{subject} not say which side is left, and may be mirrored: save {pronouns} orientation."
+        return [*describe_merged_series(self.headers), warning]
 
-    def series(self, given: Iterable[Picture], wanted: Collection[str] = ()) -> Series[_Candidate]:
-        """The series of a case. All views are one, and so is what is wanted.
+    def series(
+        self, file_refs: Iterable[Picture], requested_series: Collection[str] = ()
+    ) -> CaseSeries[_SeriesCandidate]:
+        """List the series candidates of a case. All views form one candidate, and so do all requested series.
 
         Args:
-            wanted: names of series; without any all are given.
+            file_refs: the case's images; frame 0 stands for all frames of a file.
+            requested_series: normalized series names; empty for all series.
         """
-        by_name = defaultdict[str, list[Picture]](list)
-        for path, frame in sorted(given, key=_by_name):
-            name = self.headers[path].series if path in self.headers else str(path) * (extension(path.name) in VOLUMES)
-            by_name[name] += [(path, each) for each in ([frame] if frame else self._frames(path))]
-        views, stacks = list[Slices](), list[tuple[Kind, _Candidate]]()
-        for pictures in by_name.values():
-            if wanted and not self._is_called(pictures[0][0], wanted):
+        refs_by_series = defaultdict[str, list[Picture]](list)
+        for path, frame in sorted(file_refs, key=_natural_sort_key):
+            if path in self.headers:
+                series_id = self.headers[path].series
+            else:
+                series_id = str(path) if extension(path.name) in VOLUME_EXTENSIONS else ""
+            frames = [frame] if frame else self._frame_numbers(path)
+            refs_by_series[series_id] += [(path, number) for number in frames]
+        views = list[SliceSeries]()
+        stacks = list[tuple[SeriesKind, _SeriesCandidate]]()
+        for image_refs in refs_by_series.values():
+            if requested_series and not self._is_requested(image_refs[0][0], requested_series):
                 continue
-            slices = Slices({picture: self._plane(picture) for picture in pictures})
+            slices = SliceSeries({image_ref: self._plane(image_ref) for image_ref in image_refs})
             path = slices.pictures[0][0]
             header = self.headers.get(path)
-            if wanted or (header.modality in VIEWS if header else extension(path.name) not in VOLUMES):
+            if requested_series or (
+                header.modality in VIEWS if header else extension(path.name) not in VOLUME_EXTENSIONS
+            ):
                 views.append(slices)
             else:
-                stacks.append((Kind.of(header, self._name(path)), _Candidate([slices])))
-        return [*stacks, *([(ALL_VIEWS, _Candidate(views))] if views else [])]
+                stacks.append((SeriesKind.from_header(header, self._series_name(path)), _SeriesCandidate([slices])))
+        return [*stacks, *([(VIEWS_KIND, _SeriesCandidate(views))] if views else [])]
 
-    def select(self, candidate: _Candidate) -> tuple[list[Picture], list[Selection]]:
-        """The pictures of a candidate in their order, and the stack that was taken of each of its DICOM series."""
+    def select(self, candidate: _SeriesCandidate) -> tuple[list[Picture], list[StackSelection]]:
+        """Return a candidate's images in order, and the stack that was selected from each of its DICOM series."""
         selections = [part.select() for part in candidate.parts]
-        pictures = [picture for selection in selections for picture in self._in_order(list(selection.pictures))]
-        return pictures, [selection for selection in selections if self._plane(selection.pictures[0])]
+        image_refs = [
+            image_ref for selection in selections for image_ref in self._sort_slices(list(selection.pictures))
+        ]
+        return image_refs, [selection for selection in selections if self._plane(selection.pictures[0])]
 
-    def _plane(self, picture: Picture) -> Plane | None:
-        """The plane of a slice; None for views, and for files that are no DICOM."""
-        path, frame = picture
+    def _plane(self, image_ref: Picture) -> Plane | None:
+        """Return the plane of a slice; None for projection views and non-DICOM files."""
+        path, frame = image_ref
         header = self.headers.get(path)
         return header.plane(frame) if header and header.modality not in VIEWS else None
 
-    def _frames(self, path: Path) -> Sequence[int]:
-        """The numbers of a file's pictures, in the order of their positions if it tells them; 0 for a single one."""
-        count = self.counts[path]
-        return (path in self.headers and self.headers[path].order) or (range(1, count + 1) if count > 1 else [0])
+    def _frame_numbers(self, path: Path) -> Sequence[int]:
+        """Return a file's frame numbers, in spatial order if that is known; [0] for a single-frame file."""
+        count = self.image_counts[path]
+        if path in self.headers and self.headers[path].order:
+            return self.headers[path].order
+        return range(1, count + 1) if count > 1 else [0]
 
-    def _name(self, path: Path) -> str:
-        """The name of a file's series; "" for pictures that are of none. That of a volume ends its file's name."""
+    def _series_name(self, path: Path) -> str:
+        """Return the SeriesDescription, or the last word of a volume's file name; "" for other files."""
         if path in self.headers:
             return self.headers[path].description
-        return re.split("[ _.-]", stem(path.name))[-1] if extension(path.name) in VOLUMES else ""
+        return re.split("[ _.-]", stem(path.name))[-1] if extension(path.name) in VOLUME_EXTENSIONS else ""
 
-    def _is_called(self, path: Path, wanted: Collection[str]) -> bool:
-        """True if a series has a wanted name, or a volume's name ends with it; and for pictures that are of none."""
+    def _is_requested(self, path: Path, requested_series: Collection[str]) -> bool:
+        """Return whether a file's series is requested. Volumes match by suffix; files without a series always do."""
         if path in self.headers:
-            return plain(self._name(path)) in wanted
-        name = plain(stem(path.name)) if extension(path.name) in VOLUMES else ""
-        return not name or any(re.search(rf"(^|[ _.-]){re.escape(each)}$", name) for each in wanted)
+            return plain(self._series_name(path)) in requested_series
+        name = plain(stem(path.name)) if extension(path.name) in VOLUME_EXTENSIONS else ""
+        return not name or any(re.search(rf"(^|[ _.-]){re.escape(requested)}$", name) for requested in requested_series)
 
-    def _in_order(self, pictures: list[Picture]) -> list[Picture]:
-        """The pictures of a series by the position of their slices, else by their number; they come sorted by name."""
-        headers = [self.headers[path] for path, _ in pictures if path in self.headers]
+    def _sort_slices(self, image_refs: list[Picture]) -> list[Picture]:
+        """Sort a series by slice position, else by instance number, else keep the given file name order."""
+        headers = [self.headers[path] for path, _ in image_refs if path in self.headers]
         keys: list[float] = []
-        if len(headers) == len(pictures):
-            near = partial(isclose, abs_tol=0.01)
-            parallel = all(each.normal and all(map(near, each.normal, headers[0].normal)) for each in headers)
-            if parallel and len({round(each.position, 2) for each in headers}) == len(headers):
-                keys = [each.position for each in headers]
-            elif all(each.number.isdecimal() for each in headers):
-                keys = [int(each.number) for each in headers]
-        return [pictures[at] for at in np.argsort(keys, kind="stable")] if keys else pictures
+        if len(headers) == len(image_refs):
+            is_close = partial(isclose, abs_tol=0.01)
+            are_parallel = all(
+                header.normal and all(map(is_close, header.normal, headers[0].normal)) for header in headers
+            )
+            if are_parallel and len({round(header.position, 2) for header in headers}) == len(headers):
+                keys = [header.position for header in headers]
+            elif all(header.number.isdecimal() for header in headers):
+                keys = [int(header.number) for header in headers]
+        return [image_refs[index] for index in np.argsort(keys, kind="stable")] if keys else image_refs
 
 
-def _by_name(picture: Picture) -> tuple[list[Any], int]:
-    """Sorts files by their names, with 2 before 10."""
-    path, frame = picture
+def _natural_sort_key(image_ref: Picture) -> tuple[list[Any], int]:
+    """Sort by file name, with 2 before 10, and then by frame."""
+    path, frame = image_ref
     return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", str(path))], frame

@@ -1,4 +1,4 @@
-"""Headers of many DICOM files: each is read once, and they tell which files are no pictures to learn from."""
+"""Read and cache the headers of many DICOM files, and identify the files that are unsuitable for training."""
 
 from __future__ import annotations
 
@@ -10,116 +10,130 @@ from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 
-from datavector.data.index.slice_geometry import by_position, main_plane
-from datavector.data.io.dicom import BESIDE, SCOUTS, VIEWS, Identity, identify, is_dicom
-from datavector.data.io.formats import CLIPS, PICTURES, VOLUMES, extension, is_image, stem
-from datavector.data.io.video import forget_clips
+from datavector.data.index.slice_geometry import filter_main_plane, group_by_position
+from datavector.data.io.dicom import AUXILIARY_KINDS, SCOUTS, VIEWS, Identity, identify, is_dicom
+from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension, is_image, stem
+from datavector.data.io.video import clear_frame_count_cache
 from datavector.data.records import Picture
 from datavector.errors import UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import MASK_VOLUME
 
-AT_ONCE = 256  # headers read between two moments at which Ctrl-C works
-FEWEST_SLICES = 3  # that lie behind each other
-TOGETHER, UNEVEN = 0.05, 0.05  # mm between slices at one place; share of a distance by which others may differ
-LOCALIZER_SHARE = 0.25  # of the files of a series; more in another plane are a stack of their own
-REMEMBERED = 200_000  # headers, of some 500 bytes each
+HEADER_BATCH_SIZE = 256  # Ctrl-C takes effect between batches
+MIN_STACK_SLICES = 3
+SAME_POSITION_MM = 0.05  # slices that are closer than this are at the same position
+SPACING_TOLERANCE = 0.05  # allowed deviation from even spacing, as a fraction of the smallest gap
+MAX_LOCALIZER_FRACTION = 0.25  # of a series' files; more files in another plane are a separate stack
+MAX_CACHED_HEADERS = 200_000  # about 500 bytes each
 
 
 def read_headers(files: Iterable[Path]) -> dict[Path, Identity]:
-    """The identities of those files that are DICOM and not damaged, sorted by path.
+    """Read the headers of those files that are undamaged DICOM, sorted by path.
 
-    Headers are remembered while their file does not change, so that the next call is quick.
+    Each header is cached until its file changes.
 
     Raises:
-        UnreadableData: there are DICOM files, and the extra `dicom` is missing.
+        UnreadableData: there are DICOM files, but the extra `dicom` is not installed.
     """
-    paths = sorted({path for path in files if extension(path.name) not in PICTURES})
-    found: list[Identity | None] = []
+    paths = sorted({path for path in files if extension(path.name) not in RASTER_EXTENSIONS})
+    headers: list[Identity | None] = []
     if paths:
-        with progress("reading whose the DICOM files are") as show, ThreadPoolExecutor() as pool:
-            while len(found) < len(paths):
-                found += pool.map(_header, paths[len(found) : len(found) + AT_ONCE])
-                show(len(found), len(paths))
-    return settle({path: identity for path, identity in zip(paths, found, strict=True) if identity})
+        with progress("reading DICOM headers") as show, ThreadPoolExecutor() as pool:
+            while len(headers) < len(paths):
+                headers += pool.map(_try_read_header, paths[len(headers) : len(headers) + HEADER_BATCH_SIZE])
+                show(len(headers), len(paths))
+    return merge_split_series({path: header for path, header in zip(paths, headers, strict=True) if header})
 
 
-def settle(headers: Mapping[Path, Identity]) -> dict[Path, Identity]:
-    """Gives slices that lie behind each other one series and one study, where their headers give each its own.
+def merge_split_series(headers: Mapping[Path, Identity]) -> dict[Path, Identity]:
+    """Give the slices of one stack a shared series and study, if their headers give each slice a separate one.
 
-    Some anonymisers make a new number for each file, and some scanners a series for each slice. Slices lie behind each
-    other if they are of one folder, patient, day and description, and have equal distances.
+    Some anonymisers generate new UIDs for each file, and some scanners write one series per slice. Slices form a stack
+    if they share the folder, patient, date and description, and are evenly spaced.
     """
     stacks = defaultdict[object, list[Path]](list)
     for path, header in headers.items():
         if header.normal and header.frames == 1 and not header.kind:
-            what = header.modality, header.description, header.normal, header.size
-            stacks[path.parent, header.patient, header.date, what].append(path)
-    series, studies = dict[Path, str](), dict[object, str]()
+            acquisition = header.modality, header.description, header.normal, header.size
+            stacks[path.parent, header.patient, header.date, acquisition].append(path)
+    series = dict[Path, str]()
+    studies = dict[object, str]()
     for paths in stacks.values():
-        own = [headers[path] for path in paths]
-        torn = len(own) >= FEWEST_SLICES and len({header.series for header in own}) == len(own)
-        if torn and _are_stacked(own):
-            series |= dict.fromkeys(paths, min(header.series for header in own))
-            if len({header.study for header in own}) == len(own):
-                place = paths[0].parent, own[0].patient, own[0].date
-                study = min(header.study for header in own)
-                studies[place] = min(study, studies.get(place, study))
+        slices = [headers[path] for path in paths]
+        is_split = len(slices) >= MIN_STACK_SLICES and len({header.series for header in slices}) == len(slices)
+        if is_split and _are_evenly_spaced(slices):
+            series |= dict.fromkeys(paths, min(header.series for header in slices))
+            if len({header.study for header in slices}) == len(slices):
+                visit = paths[0].parent, slices[0].patient, slices[0].date
+                study = min(header.study for header in slices)
+                studies[visit] = min(study, studies.get(visit, study))
     if not series:
         return dict(headers)
-    found = dict[Path, Identity]()
+    merged = dict[Path, Identity]()
     for path, header in headers.items():
         study = studies.get((path.parent, header.patient, header.date), "")
-        own_number = "study" if study else "series" if path in series else ""
-        found[path] = replace(
-            header, study=study or header.study, series=series.get(path, header.series), own=own_number
+        merged_uid = ""
+        if study:
+            merged_uid = "study"
+        elif path in series:
+            merged_uid = "series"
+        merged[path] = replace(
+            header, study=study or header.study, series=series.get(path, header.series), merged_uid=merged_uid
         )
-    return found
+    return merged
 
 
-def _are_stacked(slices: Iterable[Identity]) -> bool:
-    """True if slices have equal distances, of which less than half are missing.
+def _are_evenly_spaced(slices: Iterable[Identity]) -> bool:
+    """Return whether slices lie on an even grid, with fewer than half of its positions missing.
 
-    Where no header says whose slices these are, their numbers must have equal distances, too: in a folder of several
-    people's they would not.
+    Without a patient ID, the instance numbers must follow the same grid. In a folder of mixed patients they would not.
     """
     ordered = sorted(slices, key=lambda header: header.position)
-    steps = [after.position - before.position for before, after in pairwise(ordered)]
-    least = min(steps)
-    if least <= TOGETHER or sum(steps) >= 2 * len(ordered) * least:
+    gaps = [current.position - previous.position for previous, current in pairwise(ordered)]
+    min_gap = min(gaps)
+    if min_gap <= SAME_POSITION_MM or sum(gaps) >= 2 * len(ordered) * min_gap:
         return False
-    places = [round(step / least) for step in steps]
-    if any(abs(step / least - place) >= UNEVEN for step, place in zip(steps, places, strict=True)):
+    gap_multiples = [round(gap / min_gap) for gap in gaps]
+    if any(
+        abs(gap / min_gap - multiple) >= SPACING_TOLERANCE for gap, multiple in zip(gaps, gap_multiples, strict=True)
+    ):
         return False
     if ordered[0].patient:
         return True
     if not all(header.number.isdecimal() for header in ordered):
         return False
-    numbers = [int(after.number) - int(before.number) for before, after in pairwise(ordered)]
-    return len({number / place for number, place in zip(numbers, places, strict=True)} - {0}) == 1
+    number_steps = [int(current.number) - int(previous.number) for previous, current in pairwise(ordered)]
+    return (
+        len({number_step / multiple for number_step, multiple in zip(number_steps, gap_multiples, strict=True)} - {0})
+        == 1
+    )
 
 
-def tell_settled(headers: Mapping[Path, Identity]) -> list[str]:
-    """Sentences on what `settle` has changed."""
-    count = Counter(header.own for header in headers.values())
-    told = {
-        "study": "of its own, as some anonymisers write: those of one folder, patient and day are one study",
-        "series": "of its own, as some scanners and anonymisers write: those that lie behind each other are one series",
+def describe_merged_series(headers: Mapping[Path, Identity]) -> list[str]:
+    """Return notes on what `merge_split_series` changed."""
+    counts = Counter(header.merged_uid for header in headers.values())
+    explanations = {
+        "study": "as some anonymisers write them: those of one folder, patient and day are treated as one study",
+        "series": "as some scanners and anonymisers write them: those that form a stack are treated as one series",
     }
-    return [f"{count[own]:,} slices name each a {own} {why}." for own, why in told.items() if count[own]]
+    return [
+        f"{counts[level]:,} slices each have a separate {level} UID, {explanation}."
+        for level, explanation in explanations.items()
+        if counts[level]
+    ]
 
 
-def _header(path: Path) -> Identity | None:
+def _try_read_header(path: Path) -> Identity | None:
     try:
         status = path.stat()
-    except OSError:  # decoding the file finds the same fault
+    except OSError:  # decoding the file reports this later
         return None
-    return _remembered(path, status.st_size, status.st_mtime_ns)
+    return _read_header_cached(path, status.st_size, status.st_mtime_ns)
 
 
-@lru_cache(REMEMBERED)
-def _remembered(path: Path, _size: int, _changed: int) -> Identity | None:
+@lru_cache(MAX_CACHED_HEADERS)
+def _read_header_cached(path: Path, _size: int, _mtime_ns: int) -> Identity | None:
     try:
         return identify(path) if is_dicom(path) else None
     except UnreadableData as error:
@@ -128,28 +142,28 @@ def _remembered(path: Path, _size: int, _changed: int) -> Identity | None:
         return None
 
 
-def forget_headers() -> None:
-    """Forgets headers, and how long clips are: nothing may be kept of files that others have sent."""
-    _remembered.cache_clear()
-    forget_clips()
+def clear_header_cache() -> None:
+    """Clear the cached headers and video frame counts, so that nothing is retained about uploaded files."""
+    _read_header_cached.cache_clear()
+    clear_frame_count_cache()
 
 
 def no_pictures(headers: Mapping[Path, Identity]) -> dict[Path, str]:
-    """The files that show nothing to learn from, each with its kind, such as "structured report".
+    """Find the DICOM files that are not diagnostic images, each with its kind, such as "structured report".
 
-    Those of the kinds BESIDE only count as such beside other pictures of their study. Where a study has nothing else,
-    somebody has chosen them.
+    AUXILIARY_KINDS are excluded only if their study also has ordinary images. If a study has nothing else, they were
+    exported on purpose.
     """
     studies = {header.study for header in headers.values() if not header.kind}
-    return dict.fromkeys(_localizers(headers), SCOUTS) | {
+    return dict.fromkeys(_find_localizers(headers), SCOUTS) | {
         path: header.kind
         for path, header in headers.items()
-        if header.kind and (header.kind not in BESIDE or header.study in studies)
+        if header.kind and (header.kind not in AUXILIARY_KINDS or header.study in studies)
     }
 
 
 def _slices_by_series(headers: Mapping[Path, Identity]) -> list[dict[Path, Identity]]:
-    """The files with one slice each, by folder and series."""
+    """Group the single-slice files by folder and series."""
     series = defaultdict[object, dict[Path, Identity]](dict)
     for path, header in headers.items():
         if header.series and header.normal and header.frames == 1 and not header.kind and header.modality not in VIEWS:
@@ -157,82 +171,86 @@ def _slices_by_series(headers: Mapping[Path, Identity]) -> list[dict[Path, Ident
     return list(series.values())
 
 
-def _localizers(headers: Mapping[Path, Identity]) -> list[Path]:
-    """The few files of a series that lie in another plane than its evenly spaced slices."""
+def _find_localizers(headers: Mapping[Path, Identity]) -> list[Path]:
+    """Find the few files of a series that lie in a different plane from its evenly spaced slices."""
     localizers = list[Path]()
     for series in _slices_by_series(headers):
-        stack = set(main_plane({path: header.plane(0) for path, header in series.items()}))
-        others = [path for path in series if path not in stack]
-        if not 0 < len(others) <= LOCALIZER_SHARE * len(series):
+        stack = set(filter_main_plane({path: header.plane(0) for path, header in series.items()}))
+        off_plane = [path for path in series if path not in stack]
+        if not 0 < len(off_plane) <= MAX_LOCALIZER_FRACTION * len(series):
             continue
-        levels = {round(series[path].position, 1): series[path] for path in stack}
-        if len(levels) >= FEWEST_SLICES and _are_stacked(levels.values()):
-            localizers += others
+        by_level = {round(series[path].position, 1): series[path] for path in stack}
+        if len(by_level) >= MIN_STACK_SLICES and _are_evenly_spaced(by_level.values()):
+            localizers += off_plane
     return localizers
 
 
-def tell_repeated(headers: Mapping[Path, Identity]) -> list[str]:
-    """A sentence on series with several stacks, for models that take each image as a sample."""
+def describe_repeated_positions(headers: Mapping[Path, Identity]) -> list[str]:
+    """Return a note on series with several stacks, for models that treat each image as a sample."""
     count = 0
     for series in _slices_by_series(headers):
-        positions = by_position({path: header.plane(0) for path, header in series.items()})
-        count += 1 < len(positions) < len(series)
+        positions = group_by_position({path: header.plane(0) for path, header in series.items()})
+        if 1 < len(positions) < len(series):
+            count += 1
     if not count:
         return []
     subject = format_count(count, "series has", "series have")
     return [f"{subject} several images per position, such as echoes or time points: each image is a sample."]
 
 
-def companions(
-    files: Iterable[Path], headers: Mapping[Path, Identity], classes: Classes, tell: Callable[[str], None]
+def find_companion_files(
+    files: Iterable[Path], headers: Mapping[Path, Identity], classes: Classes, add_note: Callable[[str], None]
 ) -> set[Path]:
-    """The files that only accompany the pictures of cases.
+    """Find the files that merely accompany a case's images. Empty for image-level labels.
 
-    These are other pictures in a folder with DICOM files, and volumes that are masks by their name, if others are none.
+    These are non-DICOM images in a folder of DICOM files, and volumes named like masks, unless all volumes are.
 
     Args:
-        tell: takes sentences about them.
+        add_note: receives messages about the companion files.
     """
     if not classes.is_case_level:
         return set()
-    left_out = no_pictures(headers)
-    scans = {path.parent for path in headers if path not in left_out}
-    others = {path for path in files if extension(path.name) in (*PICTURES, *VOLUMES, *CLIPS)}
-    previews = {path for path in others if path.parent in scans}
-    volumes = {path for path in others - previews if extension(path.name) in VOLUMES}
+    excluded = no_pictures(headers)
+    dicom_folders = {path.parent for path in headers if path not in excluded}
+    non_dicom = {
+        path for path in files if extension(path.name) in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS)
+    }
+    previews = {path for path in non_dicom if path.parent in dicom_folders}
+    volumes = {path for path in non_dicom - previews if extension(path.name) in VOLUME_EXTENSIONS}
     masks = {path for path in volumes if MASK_VOLUME.fullmatch(stem(path.name))}
     if masks == volumes:
         masks = set()
     if previews:
-        tell(f"{format_count(len(previews), 'file')} left out, as previews or exports of the DICOM files beside them.")
-    if masks:
-        tell(
-            f"{format_count(len(masks), 'volume')} left out, by name {'a mask' if len(masks) == 1 else 'masks'} of others."
+        add_note(
+            f"{format_count(len(previews), 'file')} left out, as previews or exports of the DICOM files beside them."
         )
+    if masks:
+        reason = "by name a mask" if len(masks) == 1 else "by name masks"
+        add_note(f"{format_count(len(masks), 'volume')} left out, {reason} of others.")
     return previews | masks
 
 
-def pictures_of(
+def list_usable_images(
     files: Iterable[Path],
     headers: Mapping[Path, Identity],
     classes: Classes = UNNAMED_CLASSES,
-    tell: Callable[[str], None] = lambda _: None,
+    add_note: Callable[[str], None] = lambda _: None,
 ) -> dict[Path, Sequence[Picture]]:
-    """The pictures to learn from in each file that has any, by its header or else by its extension.
+    """List the trainable images of each file, judged by its DICOM header or else by its extension.
 
     Args:
-        tell: as for `companions`, which are left out.
+        add_note: receives messages about the companion files that are skipped.
     """
     files = list(files)
-    left_out = no_pictures(headers).keys() | companions(files, headers, classes, tell)
-    found: dict[Path, Sequence[Picture]] = {}
+    excluded = no_pictures(headers).keys() | find_companion_files(files, headers, classes, add_note)
+    refs_by_file: dict[Path, Sequence[Picture]] = {}
     for path in files:
-        if path not in left_out and (path in headers or is_image(path.name, classes)):
+        if path not in excluded and (path in headers or is_image(path.name, classes)):
             frames = headers[path].frames if path in headers else 1
-            found[path] = [(path, frame) for frame in range(1, frames + 1)] if frames > 1 else [(path, 0)]
-    return found
+            refs_by_file[path] = [(path, frame) for frame in range(1, frames + 1)] if frames > 1 else [(path, 0)]
+    return refs_by_file
 
 
-def tell_kinds(kinds: Iterable[str]) -> str:
-    """The number of files of each kind: "16 scouts, 8 structured reports"."""
+def format_kind_counts(kinds: Iterable[str]) -> str:
+    """Format the number of files of each kind: "16 scouts, 8 structured reports"."""
     return format_list([format_count(number, kind) for kind, number in Counter(kinds).most_common()], 10)

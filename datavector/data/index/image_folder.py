@@ -1,6 +1,6 @@
-"""Folders of images: one folder per class, whose name is the label, and in it, optionally, one folder per patient.
+"""Index an image folder: one subfolder per class, named after the label, optionally with one subfolder per patient.
 
-For example `nevus/1.jpg` and `nevus/patient 7/left.jpg`. The class folders may also lie in folders for the splits:
+For example `nevus/1.jpg` and `nevus/patient 7/left.jpg`. The class folders may also be inside split folders:
 `train/nevus/1.jpg`, `val/nevus/2.jpg`, `test/nevus/3.jpg`. torchvision's ImageFolder reads the same layout.
 """
 
@@ -14,204 +14,222 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.data.io.dicom import is_dicom
-from datavector.data.io.formats import VOLUMES, extension, extensions, is_bare, is_image
-from datavector.data.records import MANIFEST, SPLITS, Record
+from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_bare, is_image, supported_extensions
+from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, Record
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count
 
-NO_IMAGES = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
+SYSTEM_FOLDERS = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
     "@eadir", "@recycle", "#recycle", "#snapshot", "$recycle.bin", "__macosx", "lost+found", "recycler",
     "system volume information",
 }  # fmt: skip
-INDEX = "dicomdir"  # a DICOM export has a table of contents with this name
-SLICES = "export the slices that show the finding as DICOM, PNG or TIFF files"
-FOR_CASES = "export them as DICOM or NIfTI files"
-NOT_READ = (  # files that hospitals take for images: their extensions, what they are, and what to do
-    (VOLUMES, "volumes (NIfTI)", SLICES),
-    ((".nrrd", ".mha", ".mhd", ".mgz"), "volumes", SLICES),
+DICOMDIR_FILE = "dicomdir"  # a DICOM export has a table of contents with this name
+EXPORT_SLICES_REMEDY = "export the slices that show the finding as DICOM, PNG or TIFF files"
+EXPORT_VOLUMES_REMEDY = "export them as DICOM or NIfTI files"
+UNSUPPORTED_FORMATS = (  # medical formats that are not read: extensions, description, remedy
+    (VOLUME_EXTENSIONS, "volumes (NIfTI)", EXPORT_SLICES_REMEDY),
+    ((".nrrd", ".mha", ".mhd", ".mgz"), "volumes", EXPORT_SLICES_REMEDY),
     (
         (".svs", ".ndpi", ".mrxs", ".scn", ".vms", ".vmu", ".bif", ".czi"),
         "whole slides",
         "export tiles that show the finding as PNG, JPEG or TIFF files, in a folder for each patient",
     ),
-    ((".e2e", ".fda", ".fds", ".oct"), "OCT volumes", SLICES),
+    ((".e2e", ".fda", ".fds", ".oct"), "OCT volumes", EXPORT_SLICES_REMEDY),
 )
-ANOTHER_WAY = "or list the images in a table with the columns file and label (data.root: where its paths begin)"
+USE_MANIFEST_REMEDY = (
+    "or list the images in a manifest with the columns file and label (its paths are relative to data.root)"
+)
 
 
 @dataclass(frozen=True)
-class Contents:
+class FolderContents:
     """The images and other files below a folder.
 
     Attributes:
-        splits: names of the folders that stand for a split.
-        images: each with the names of the folders that lead to it.
-        passed_over: number of files that are not read, by extension.
-        beside: other folders with images, next to those of `splits`.
-        is_export: True if an archive wrote the folder, with subfolders for patients and studies.
-        empty: number of folders below classes that have neither images nor folders.
+        splits: the names of the split folders.
+        images: each image with the names of the folders that lead to it.
+        ignored_counts: the number of ignored files per extension.
+        stray_folders: folders with images that are next to the split folders.
+        is_dicom_export: whether the folder has a DICOMDIR, so that its subfolders are patients and studies.
+        empty_folder_count: the number of leaf folders without an image.
     """
 
     splits: tuple[str, ...]
     images: list[tuple[Path, tuple[str, ...]]]
-    passed_over: Counter[str]
-    beside: tuple[str, ...]
-    is_export: bool
-    empty: int
+    ignored_counts: Counter[str]
+    stray_folders: tuple[str, ...]
+    is_dicom_export: bool
+    empty_folder_count: int
 
 
 def read_folder(
-    root: Path, classes: Classes = UNNAMED_CLASSES, tell: Callable[[str], None] = lambda _: None
+    root: Path, classes: Classes = UNNAMED_CLASSES, add_note: Callable[[str], None] = lambda _: None
 ) -> list[Record]:
-    """All images below `root`. The first folder below a class is the image's group: its patient.
+    """Index all images below `root`. The first folder below a class is the image's patient.
 
-    If labels are of cases, the folder in that one, or else the patient's, is a study. Other files are one each.
+    For case-level labels, a study is a subfolder of the patient's folder, or else that folder itself. A file directly
+    in a class folder is a case by itself.
 
     Args:
-        tell: takes a sentence about folders without a case.
+        add_note: receives a message about empty folders.
     """
-    found = _contents(root, classes)
-    _require_layout(root, found, classes)
-    if found.empty and classes.is_case_level:
-        tell(f"{format_count(found.empty, 'folder holds', 'folders hold')} no picture, and so no case.")
-    at = 1 if found.splits else 0  # position of the class among the folders
-    shared = _shared_folders({folders[at + 1 :] for _, folders in found.images})
+    contents = _scan_folder(root, classes)
+    _require_layout(root, contents, classes)
+    if contents.empty_folder_count and classes.is_case_level:
+        add_note(
+            f"{format_count(contents.empty_folder_count, 'folder holds', 'folders hold')} no image, and so no case."
+        )
+    class_depth = 1 if contents.splits else 0
+    shared_depth = _shared_folder_depth({folders[class_depth + 1 :] for _, folders in contents.images})
     return [
         Record(
             path,
-            (folders[at],),
-            SPLITS[folders[0].lower()] if found.splits else "",
-            "".join(folders[at + 1 + shared : at + 2 + shared]),
-            study=_study(path, folders, at + 1 + shared) if classes.is_case_level else "",
+            (folders[class_depth],),
+            SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
+            "".join(folders[class_depth + 1 + shared_depth : class_depth + 2 + shared_depth]),
+            study=_study_path(path, folders, class_depth + 1 + shared_depth) if classes.is_case_level else "",
         )
-        for path, folders in found.images
+        for path, folders in contents.images
     ]
 
 
-def _study(path: Path, folders: tuple[str, ...], patient: int) -> str:
-    """The folder of a study, or a file that is one, below the root."""
-    return "/".join(folders[: patient + 2] if len(folders) > patient else (*folders, path.name))
+def _study_path(path: Path, folders: tuple[str, ...], patient_depth: int) -> str:
+    """Return the path below the root that identifies an image's study: a folder, or the file itself."""
+    return "/".join(folders[: patient_depth + 2] if len(folders) > patient_depth else (*folders, path.name))
 
 
-def passed_over(root: Path, classes: Classes = UNNAMED_CLASSES) -> dict[str, int]:
-    """The number of files that `read_folder` does not read, by extension in lower case. Hidden files do not count.
+def count_ignored_files(root: Path, classes: Classes = UNNAMED_CLASSES) -> dict[str, int]:
+    """Count the files that `read_folder` ignores, per lower-case extension. Hidden files are not counted.
 
-    The answer is empty if a `manifest.csv` lists the images.
+    The result is empty if a `manifest.csv` lists the images.
     """
-    return {} if (root / MANIFEST).is_file() else dict(_contents(root, classes).passed_over)
+    return {} if (root / MANIFEST_FILE).is_file() else dict(_scan_folder(root, classes).ignored_counts)
 
 
-def _contents(root: Path, classes: Classes) -> Contents:
+def _scan_folder(root: Path, classes: Classes) -> FolderContents:
     try:
-        top, tree = _listed(root), list(walk(root))
+        top_entries = _list_entries(root)
+        tree = list(walk(root))
     except OSError as error:
-        below = Path(error.filename).relative_to(root).parts
-        where = f"{'a folder in ' if below[1:] else ''}{root.joinpath(*below[:1])}"  # deeper ones may name patients
+        parts = Path(error.filename).relative_to(root).parts
+        # Deeper folders are not named, because their names may identify patients.
+        location = f"{'a folder in ' if parts[1:] else ''}{root.joinpath(*parts[:1])}"
         raise UnreadableData(
-            f"{where} cannot be listed ({error.strerror})",
-            remedy="give the user that runs DataVector the right to read it",
+            f"{location} cannot be listed ({error.strerror})",
+            remedy="give the user that runs DataVector permission to read it",
         ) from error
-    splits = tuple(name for name, is_folder in top.items() if is_folder and name.lower() in SPLITS)
+    splits = tuple(name for name, is_folder in top_entries.items() if is_folder and name.lower() in SPLIT_ALIASES)
     images: list[tuple[Path, tuple[str, ...]]] = []
-    passed: Counter[str] = Counter()
-    beside: set[str] = set()
+    ignored_counts: Counter[str] = Counter()
+    stray_folders: set[str] = set()
     for folders, path, names in tree:
-        labelled = len(folders) > (1 if splits else 0) and (not splits or folders[0] in splits)
+        is_in_class_folder = len(folders) > (1 if splits else 0) and (not splits or folders[0] in splits)
         for name in names:
-            if labelled and (is_image(name, classes) or (is_bare(name) and is_dicom(path / name))):
+            if is_in_class_folder and (is_image(name, classes) or (is_bare(name) and is_dicom(path / name))):
                 images.append((path / name, folders))
             else:
-                passed[extension(name)] += 1
+                ignored_counts[extension(name)] += 1
                 if splits and folders and folders[0] not in splits and is_image(name, classes):
-                    beside.add(folders[0])
-    is_export = any(name.lower() == INDEX for name in top)
-    used = {folders[:end] for _, folders in images for end in range(len(folders) + 1)}
-    above = {folders[:-1] for folders, _, _ in tree}
-    empty = sum(folders not in used and folders not in above for folders, _, _ in tree)
-    return Contents(splits, images, passed, tuple(sorted(beside)), is_export, empty)
+                    stray_folders.add(folders[0])
+    is_export = any(name.lower() == DICOMDIR_FILE for name in top_entries)
+    nonempty_folders = {folders[:end] for _, folders in images for end in range(len(folders) + 1)}
+    parent_folders = {folders[:-1] for folders, _, _ in tree}
+    empty_folder_count = sum(
+        folders not in nonempty_folders and folders not in parent_folders for folders, _, _ in tree
+    )
+    return FolderContents(splits, images, ignored_counts, tuple(sorted(stray_folders)), is_export, empty_folder_count)
 
 
-def _require_layout(root: Path, found: Contents, classes: Classes) -> None:
-    if found.is_export:
+def _require_layout(root: Path, contents: FolderContents, classes: Classes) -> None:
+    """Raise an error that explains the layout if the folder has no usable class structure."""
+    if contents.is_dicom_export:
         raise UnreadableData(
             f"{root} is an export of DICOM files (DICOMDIR), whose folders are patients and studies, not classes",
-            remedy=f"let `datavector check {root} --list images.csv` write a table of its images, fill in the column "
-            "label, remove the lines of other images, and give that table in place of the folder",
+            remedy=f"let `datavector check {root} --list images.csv` write a manifest of its images, fill in the "
+            "column label, remove the rows of other images, and give that manifest in place of the folder",
         )
-    if found.beside:
+    if contents.stray_folders:
         raise UnreadableData(
-            f"{root} has folders of splits ({', '.join(found.splits)}), and images in {len(found.beside)} others "
-            "beside them",
-            remedy=f"put all images below train, val and test, {ANOTHER_WAY}",
+            f"{root} has folders of splits ({', '.join(contents.splits)}), and images in "
+            f"{len(contents.stray_folders)} others beside them",
+            remedy=f"put all images below train, val and test, {USE_MANIFEST_REMEDY}",
         )
-    if found.splits and not any(SPLITS[name.lower()] == "train" for name in found.splits):
+    if contents.splits and not any(SPLIT_ALIASES[name.lower()] == "train" for name in contents.splits):
         raise UnreadableData(
-            f"{root} has {', '.join(found.splits)}, but no folder train",
-            remedy=f"put the training images into {root / 'train' / 'LABEL'}, {ANOTHER_WAY}",
+            f"{root} has {', '.join(contents.splits)}, but no folder train",
+            remedy=f"put the training images into {root / 'train' / 'LABEL'}, {USE_MANIFEST_REMEDY}",
         )
-    if found.images:
+    if contents.images:
         return
-    for ends, what, remedy in NOT_READ:
-        unread = [end for end in ends if end not in extensions(classes)]
-        if there := {end: found.passed_over[end] for end in unread if found.passed_over[end]}:
-            names = "" if ends is VOLUMES else f" ({', '.join(there)})"
-            reason = "" if classes.is_case_level else ": a sample is one picture"
+    for suffixes, description, remedy in UNSUPPORTED_FORMATS:
+        unsupported = [suffix for suffix in suffixes if suffix not in supported_extensions(classes)]
+        if counts := {
+            suffix: contents.ignored_counts[suffix] for suffix in unsupported if contents.ignored_counts[suffix]
+        }:
+            names = "" if suffixes is VOLUME_EXTENSIONS else f" ({', '.join(counts)})"
+            reason = "" if classes.is_case_level else ": a sample is one image"
             raise DataError(
-                f"{root} holds {sum(there.values()):,} {what}{names}, which are not read{reason}",
-                remedy=FOR_CASES if classes.is_case_level and remedy is SLICES else remedy,
+                f"{root} holds {sum(counts.values()):,} {description}{names}, which are not read{reason}",
+                remedy=EXPORT_VOLUMES_REMEDY if classes.is_case_level and remedy is EXPORT_SLICES_REMEDY else remedy,
             )
-    loose = sum(found.passed_over[end] for end in extensions(classes))
-    what = f"has {loose} images, but none" if loose else "holds no image"
-    begin = "" if loose else "see whether its drive is mounted, or "
+    loose_count = sum(contents.ignored_counts[suffix] for suffix in supported_extensions(classes))
+    description = f"has {loose_count} images, but none" if loose_count else "holds no image"
+    mount_hint = "" if loose_count else "check that its drive is mounted, or "
     raise DataError(
-        f"{root} {what} in a folder per class",
-        remedy=f"{begin}put images (JPEG, PNG, TIFF, DICOM) into {root / 'LABEL'}, one folder per class, {ANOTHER_WAY}",
+        f"{root} {description} in a folder per class",
+        remedy=f"{mount_hint}put images (JPEG, PNG, TIFF, DICOM) into {root / 'LABEL'}, one folder per class, "
+        f"{USE_MANIFEST_REMEDY}",
     )
 
 
-def _shared_folders(below: set[tuple[str, ...]]) -> int:
-    """The number of folders below the class that all images share, as in `nevus/images/...`. They name no patient."""
-    shared = 0
-    while len({folders[shared : shared + 1] for folders in below}) == 1 and all(len(each) > shared for each in below):
-        shared += 1
-    return shared
+def _shared_folder_depth(subpaths: set[tuple[str, ...]]) -> int:
+    """Count the levels below the class that all images share, as in `nevus/images/...`. They are not patients."""
+    depth = 0
+    while len({folders[depth : depth + 1] for folders in subpaths}) == 1 and all(
+        len(folders) > depth for folders in subpaths
+    ):
+        depth += 1
+    return depth
 
 
-def possible_images(folder: Path, classes: Classes = UNNAMED_CLASSES) -> list[Path]:
-    """The files below a folder that are images by their extension, or may be DICOM without one."""
+def list_candidate_files(folder: Path, classes: Classes = UNNAMED_CLASSES) -> list[Path]:
+    """List the files below a folder that have an image extension, or have none and may be DICOM."""
     return [
         path / name for _, path, names in walk(folder) for name in names if is_image(name, classes) or is_bare(name)
     ]
 
 
 def is_aside(name: str) -> bool:
-    """True for a path in an archive that `walk` would leave out: hidden files, and those that archives add."""
-    return any(re.match(r"\.+[^.]", part) or part.lower() in NO_IMAGES for part in name.split("/"))
+    """Return whether a path in an archive is hidden or inside a system folder, so that `walk` would skip it."""
+    return any(re.match(r"\.+[^.]", part) or part.lower() in SYSTEM_FOLDERS for part in name.split("/"))
 
 
-def _listed(folder: Path) -> dict[str, bool]:
-    """The names in a folder, sorted, each with True if it is a folder. Hidden ones and NO_IMAGES are left out."""
+def _list_entries(folder: Path) -> dict[str, bool]:
+    """Map a folder's sorted entry names to whether each is a folder, skipping hidden entries and SYSTEM_FOLDERS."""
     with os.scandir(folder) as entries:
-        seen = (entry for entry in entries if not entry.name.startswith(".") and entry.name.lower() not in NO_IMAGES)
-        return dict(sorted((entry.name, entry.is_dir()) for entry in seen))
+        visible = (
+            entry for entry in entries if not entry.name.startswith(".") and entry.name.lower() not in SYSTEM_FOLDERS
+        )
+        return dict(sorted((entry.name, entry.is_dir()) for entry in visible))
 
 
 def walk(
-    folder: Path, folders: tuple[str, ...] = (), above: frozenset[tuple[int, int]] = frozenset()
+    folder: Path, folders: tuple[str, ...] = (), ancestors: frozenset[tuple[int, int]] = frozenset()
 ) -> Iterator[tuple[tuple[str, ...], Path, list[str]]]:
-    """Yields a folder and those below it, each as the names that lead to it, its path, and its files.
+    """Yield a folder and all folders below it, each as (folder names from the start, path, file names).
 
-    Links are followed, except in circles.
+    Symbolic links are followed, except in cycles.
 
     Args:
-        folders, above: for the recursion.
+        folders: used by the recursion: the names that lead to `folder`.
+        ancestors: used by the recursion: the device and inode of each folder above.
     """
     status = folder.stat()
-    here = (status.st_dev, status.st_ino)
-    if here in above:
+    inode = (status.st_dev, status.st_ino)
+    if inode in ancestors:
         return
-    names = _listed(folder)
+    names = _list_entries(folder)
     yield folders, folder, [name for name, is_folder in names.items() if not is_folder]
     for name in (name for name, is_folder in names.items() if is_folder):
-        yield from walk(folder / name, (*folders, name), above | {here})
+        yield from walk(folder / name, (*folders, name), ancestors | {inode})

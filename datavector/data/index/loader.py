@@ -1,128 +1,155 @@
-"""Reads the list of a hospital's images from a folder or a table, with the images' classes and patients."""
+"""Index a hospital's images from an image folder or a manifest, and resolve their labels and patients."""
 
 from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from unicodedata import normalize
 
-from datavector.data.index.case_grouping import join_cases, require_series
-from datavector.data.index.dicom_headers import companions, no_pictures, read_headers, tell_kinds, tell_repeated
+from datavector.data.index.case_grouping import group_into_cases, require_series
+from datavector.data.index.dicom_headers import (
+    describe_repeated_positions,
+    find_companion_files,
+    format_kind_counts,
+    no_pictures,
+    read_headers,
+)
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import read_folder
 from datavector.data.index.manifest import read_rows
-from datavector.data.index.multilabel import Tell, label_folders
-from datavector.data.index.patient_ids import tell_apart
+from datavector.data.index.multilabel import AddNote, label_folders
+from datavector.data.index.patient_ids import assign_patients
 from datavector.data.io.dicom import Identity
-from datavector.data.records import MANIFEST, REST, SERIES, TABLES, Record, Table
+from datavector.data.records import (
+    MANIFEST_EXTENSIONS,
+    MANIFEST_FILE,
+    OTHER_LABELS_KEY,
+    SERIES_FILTER_KEY,
+    Record,
+    Table,
+)
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_list
 from datavector.utils.names import alike
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-USUAL = Table()  # known names of columns, and the labels as they stand
-BLANKS = r"\s"  # in labels, other characters may have a meaning
+DEFAULT_OPTIONS = Table()  # standard column names, no label mapping
+WHITESPACE = r"\s"  # only whitespace is ignored in labels, because punctuation may be meaningful
 
 
-def read_records(source: Path, table: Table = USUAL, tell: Tell = log.info) -> list[Record]:
-    """The images of a folder (`datavector.data.index.image_folder`) or of a table (`datavector.data.index.manifest`),
-    sorted.
+def read_records(source: Path, options: Table = DEFAULT_OPTIONS, add_note: AddNote = logger.info) -> list[Record]:
+    """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
 
-    If labels are of cases, there is one record for each case (`datavector.data.index.case_grouping`).
-
-    If a folder has a `manifest.csv`, that table is read instead. A label that differs from a class only in case or
-    spaces becomes that class; if no classes are known, such labels become the most frequent one of them. DICOM files
-    are grouped by the patient in their header (`datavector.data.index.patient_ids`), unless a table says whose they
-    are.
+    A folder that contains a `manifest.csv` is read through that manifest. A label that differs from a class only in
+    case or whitespace becomes that class; without known classes, such variants become the most frequent one. DICOM
+    files are grouped by the patient in their header, unless the manifest names the patient.
 
     Args:
-        tell: takes sentences about what was left out, and which findings are unknown or ignored.
+        add_note: receives messages about skipped files and about unknown or ignored findings.
     Raises:
-        UnreadableData: `source` is absent, not readable, or neither such a folder nor such a table.
-        DataError: `source` has no image.
+        UnreadableData: `source` is missing, unreadable, or neither an image folder nor a manifest.
+        DataError: `source` has no images.
     """
-    in_folders, columns = source.is_dir() and not (source / MANIFEST).is_file(), set[str]()
+    in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
+    columns = set[str]()
     if in_folders:
-        records = read_folder(source, table.classes, tell)
-    elif source.is_dir() or (source.suffix.lower() in TABLES and source.is_file()):
-        rows = read_rows(source / MANIFEST if source.is_dir() else source, table, tell)
-        records, columns = [record for record, _ in rows], {alike(name) for _, row in rows[:1] for name in row}
+        records = read_folder(source, options.classes, add_note)
+    elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
+        rows = read_rows(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
+        records = [record for record, _ in rows]
+        columns = {alike(name) for _, row in rows[:1] for name in row}
     else:
-        give = "give a folder with one folder per class, or a table with the columns file and label"
+        remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
         if not source.exists():
-            raise UnreadableData(f"{source} does not exist", remedy=f"see whether its drive is mounted, or {give}")
-        raise UnreadableData(f"{source} is neither a folder nor a table (.csv, .xlsx)", remedy=give)
-    if not table.classes.is_multilabel:
-        records = _relabelled(records, table)
+            raise UnreadableData(f"{source} does not exist", remedy=f"check that its drive is mounted, or {remedy}")
+        raise UnreadableData(f"{source} is neither a folder nor a manifest (.csv, .xlsx)", remedy=remedy)
+    if not options.classes.is_multilabel:
+        records = _map_labels(records, options)
     elif in_folders:
-        records = label_folders(source, records, table)
-    records = _with_patients(source, list(map(_named, records)), tell, table.classes, in_folders=in_folders)
-    if not records and table.classes.is_multilabel:
-        raise DataError(
-            f"nothing is known of any image of {source}", remedy="name findings that are there, or that are not"
-        )
+        records = label_folders(source, records, options)
+    records = _apply_dicom_headers(
+        source, list(map(_normalize_patient, records)), add_note, options.classes, in_folders=in_folders
+    )
+    if not records and options.classes.is_multilabel:
+        raise DataError(f"no image of {source} has a known finding", remedy="mark findings as present or absent")
     if not records:
         raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
-    if table.classes.is_case_level:
-        series = [value for name, value in table.only.items() if alike(name) == alike(SERIES) not in columns]
+    if options.classes.is_case_level:
+        series = _series_filter(options, columns)
         if not in_folders:
-            records = separate_studies(records, tell)
-        records = join_cases(records, table.classes.pictures, tell, series="".join(series[:1]))
-        require_series(records, "".join(series[:1]))
+            records = separate_studies(records, add_note)
+        records = group_into_cases(records, options.classes.pictures, add_note, series=series)
+        require_series(records, series)
     return sorted(records)
 
 
-def _relabelled(records: Sequence[Record], table: Table) -> list[Record]:
-    """Records with the labels that `table` and the classes give them, without those that `table` leaves out."""
+def _series_filter(options: Table, columns: Set[str]) -> str:
+    """Return the series requested in `options`; "" if there is none, or if the filter applies to a manifest column."""
+    if alike(SERIES_FILTER_KEY) in columns:
+        return ""
+    return next((value for name, value in options.only.items() if alike(name) == alike(SERIES_FILTER_KEY)), "")
+
+
+def _map_labels(records: Sequence[Record], options: Table) -> list[Record]:
+    """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
     counts = Counter(record.label for record in records)
-    mapped = _by_spelling(table.labels)
-    meant = {label: table.labels.get(_spelled(label, mapped), label) for label in counts}
-    named = {_spelled(each, mapped) for each in counts}
-    if idle := {label for label, name in table.labels.items() if not name and label != REST} - named:
-        log.warning("data.labels leaves out %s, and no image has that label", format_list(sorted(map(repr, idle))))
+    mapping_keys = _group_by_spelling(options.labels)
+    targets = {label: options.labels.get(_match_spelling(label, mapping_keys), label) for label in counts}
+    used_keys = {_match_spelling(label, mapping_keys) for label in counts}
+    if (
+        unused_keys := {label for label, name in options.labels.items() if not name and label != OTHER_LABELS_KEY}
+        - used_keys
+    ):
+        logger.warning(
+            "data.labels leaves out %s, and no image has that label", format_list(sorted(map(repr, unused_keys)))
+        )
     # The most frequent spelling of a label comes last, and so replaces the others.
-    common = {alike(meant[label], BLANKS): meant[label] for label, _ in reversed(counts.most_common())}
-    known = _by_spelling(table.classes or common.values())
-    names = {label: _spelled(name, known) for label, name in meant.items()}
-    if REST in table.labels and table.classes:
-        for label, name in names.items():
-            if name not in table.classes and _spelled(label, mapped) not in table.labels:
-                names[label] = table.labels[REST]
+    common_spellings = {
+        alike(targets[label], WHITESPACE): targets[label] for label, _ in reversed(counts.most_common())
+    }
+    class_spellings = _group_by_spelling(options.classes or common_spellings.values())
+    class_by_label = {label: _match_spelling(name, class_spellings) for label, name in targets.items()}
+    if OTHER_LABELS_KEY in options.labels and options.classes:
+        for label, name in class_by_label.items():
+            if name not in options.classes and _match_spelling(label, mapping_keys) not in options.labels:
+                class_by_label[label] = options.labels[OTHER_LABELS_KEY]
     return [
-        record if record.label == names[record.label] else replace(record, labels=(names[record.label],))
+        record
+        if record.label == class_by_label[record.label]
+        else replace(record, labels=(class_by_label[record.label],))
         for record in records
-        if names[record.label]
+        if class_by_label[record.label]
     ]
 
 
-def _by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
-    """Names by what is left of them without case and spaces."""
-    found: defaultdict[str, list[str]] = defaultdict(list)
+def _group_by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
+    """Group names that are equal when case and whitespace are ignored."""
+    spellings: defaultdict[str, list[str]] = defaultdict(list)
     for name in names:
-        found[alike(name, BLANKS)].append(name)
-    return found
+        spellings[alike(name, WHITESPACE)].append(name)
+    return spellings
 
 
-def _spelled(label: str, names: Mapping[str, Sequence[str]]) -> str:
-    """The one of `names` that equals a label but for case and spaces; the label itself if there is none, or several."""
-    same = names.get(alike(label, BLANKS), ())
-    return same[0] if len(same) == 1 else label
+def _match_spelling(label: str, spellings: Mapping[str, Sequence[str]]) -> str:
+    """Return the only name that equals `label` apart from case and whitespace, or else `label` itself."""
+    matches = spellings.get(alike(label, WHITESPACE), ())
+    return matches[0] if len(matches) == 1 else label
 
 
-def _named(record: Record) -> Record:
-    """A record whose patient's name has one form, however its accents and digits were typed."""
+def _normalize_patient(record: Record) -> Record:
+    """Apply Unicode normalization to the patient ID, so that differently typed accents and digits compare equal."""
     return record if record.group.isascii() else replace(record, group=normalize("NFKC", record.group))
 
 
-def _in_study(record: Record, headers: Mapping[Path, Identity], placeholder: str) -> Record:
-    """A record with the study of its header, which may lie in several folders.
+def _with_header_study(record: Record, headers: Mapping[Path, Identity], placeholder: str) -> Record:
+    """Give a record the study of its DICOM header, which may span several folders.
 
-    Instead of a placeholder it has the study of its folder, if it lies in a patient's.
+    If that study is the placeholder, a record in a patient's folder keeps its folder as the study.
     """
     study = headers[record.path].study if record.path in headers else ""
     if study and study == placeholder:
@@ -130,49 +157,53 @@ def _in_study(record: Record, headers: Mapping[Path, Identity], placeholder: str
     return replace(record, study=study) if study else record
 
 
-def _placeholder(records: Sequence[Record], headers: Mapping[Path, Identity]) -> str:
-    """The study that all DICOM files name although their labels differ; "" if there is none. Anonymisers write such."""
-    own = [record for record in records if record.path in headers]
-    studies = {headers[record.path].study for record in own}
-    return studies.pop() if len(studies) == 1 and len({(record.labels, record.split) for record in own}) > 1 else ""
+def _placeholder_study(records: Sequence[Record], headers: Mapping[Path, Identity]) -> str:
+    """Return the study UID that an anonymiser wrote into all files, although their labels or splits differ; else ""."""
+    dicom_records = [record for record in records if record.path in headers]
+    studies = {headers[record.path].study for record in dicom_records}
+    return (
+        studies.pop()
+        if len(studies) == 1 and len({(record.labels, record.split) for record in dicom_records}) > 1
+        else ""
+    )
 
 
-def _with_patients(
-    source: Path, records: list[Record], tell: Tell, classes: Classes, *, in_folders: bool
+def _apply_dicom_headers(
+    source: Path, records: list[Record], add_note: AddNote, classes: Classes, *, in_folders: bool
 ) -> list[Record]:
-    """Gives DICOM files the patient of their header where that tells more, and leaves out those without a picture.
-
-    The lines of a table stand as they are.
+    """Refine the patients from DICOM headers, and drop non-diagnostic files unless a manifest lists them.
 
     Args:
-        in_folders: True if the records are from folders, whose names are their groups.
-        classes: if labels are of cases, the records of folders get the study of their header, too.
+        classes: for case-level labels, records from folders also get the study of their header.
+        in_folders: whether the records come from an image folder, so that their groups are folder names.
     """
     if not in_folders and all(record.group for record in records):
         return records
     headers = read_headers(record.path for record in records)
-    if in_folders and (left_out := no_pictures(headers)):
-        kinds = tell_kinds(left_out.values())
-        records = [record for record in records if record.path not in left_out]
+    if in_folders and (excluded := no_pictures(headers)):
+        kinds = format_kind_counts(excluded.values())
+        records = [record for record in records if record.path not in excluded]
         if not records:
             raise DataError(
-                f"{source} holds no picture to learn from, but {kinds}",
-                remedy="export the images of these studies, too; to learn from such files, list them in a table",
+                f"{source} holds no image to train on, only {kinds}",
+                remedy="export the images of these studies, too; to train on such files, list them in a manifest",
             )
-        tell(f"DICOM files that show nothing to learn from are passed over: {kinds}.")
-    for note in () if classes.is_case_level else tell_repeated(headers):
-        tell(note)
-    placeholder = _placeholder(records, headers) if classes.is_case_level else ""
+        add_note(f"Non-diagnostic DICOM files are skipped: {kinds}.")
+    for note in () if classes.is_case_level else describe_repeated_positions(headers):
+        add_note(note)
+    placeholder = _placeholder_study(records, headers) if classes.is_case_level else ""
     if in_folders and classes.is_case_level:
-        accompany = companions([record.path for record in records], headers, classes, tell)
-        records = [record for record in records if record.path not in accompany]
-        records = [_in_study(record, headers, placeholder) for record in records]
-    records = tell_apart(records, headers, in_folders=in_folders)
-    stands = {record.path for record in records if record.path in headers and record.study in ("", placeholder)}
-    if not (placeholder and (in_folders or stands)):
+        companion_files = find_companion_files([record.path for record in records], headers, classes, add_note)
+        records = [record for record in records if record.path not in companion_files]
+        records = [_with_header_study(record, headers, placeholder) for record in records]
+    records = assign_patients(records, headers, in_folders=in_folders)
+    without_study = {record.path for record in records if record.path in headers and record.study in ("", placeholder)}
+    if not (placeholder and (in_folders or without_study)):
         return records
-    tell("All DICOM files name one study, which is a placeholder: folders, patients or series stand for studies.")
+    add_note("All DICOM files name one study, which is a placeholder: folders, patients or series stand for studies.")
     return [
-        replace(record, study=headers[record.path].series) if record.path in stands and not record.group else record
+        replace(record, study=headers[record.path].series)
+        if record.path in without_study and not record.group
+        else record
         for record in records
     ]

@@ -1,6 +1,6 @@
-"""Finds what a table names: files, folders of them, or patients and studies, as DICOM headers name them.
+"""Resolve the names in a manifest to files: paths of files or folders, or patient and study IDs from DICOM headers.
 
-Paths may be of another machine, without extensions, or with accents as a Mac writes them.
+Paths may come from another machine, lack their extension, or use macOS's decomposed accents.
 """
 
 from __future__ import annotations
@@ -9,242 +9,279 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from datavector.data.index.dicom_headers import pictures_of, read_headers
-from datavector.data.index.image_folder import possible_images, walk
+from datavector.data.index.dicom_headers import list_usable_images, read_headers
+from datavector.data.index.image_folder import list_candidate_files, walk
 from datavector.data.index.study_lookup import find_studies
 from datavector.data.input_errors import (
-    ABSENT,
-    AMBIGUOUS,
-    NO_FILE,
-    NO_IMAGE,
-    NO_NAME,
-    NO_PICTURE,
-    NOBODY,
-    NOT_THERE,
-    SUM,
-    VOLUME,
+    AMBIGUOUS_FILE_NAME,
+    EMPTY_FILE_CELL,
+    EMPTY_FOLDER,
+    EMPTY_ID_CELL,
+    FILE_NOT_FOUND,
+    ID_NOT_FOUND,
+    LIKELY_FOOTER_ROW,
+    NOT_AN_IMAGE,
+    NOT_EXPORTED,
+    UNSUPPORTED_VOLUME,
     Problem,
-    zeros_lost,
+    leading_zeros_problem,
 )
-from datavector.data.io.dicom import Identity, hashed
-from datavector.data.io.formats import VOLUMES, extension, is_bare, is_image, stem
+from datavector.data.io.dicom import Identity, hash_identifier
+from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_bare, is_image, stem
 from datavector.data.records import Picture
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.names import key, plain
 
-SAMPLE = 100  # files that `_cut` looks for
-MOST_SUMS = 3  # lines below a table: a sum, a mean, an empty cell's note
-LONGEST = 16  # characters of a DICOM accession number
-SHORT = re.compile(r"\d{1,8}")  # numbers of files that messages may show; longer ones may be patients'
+PREFIX_SAMPLE_SIZE = 100  # paths that `_strip_foreign_prefix` tries
+MAX_FOOTER_ROWS = 3  # such as a total, a mean and a footnote
+MAX_ACCESSION_LENGTH = 16  # characters, as DICOM defines it
+QUOTABLE_NUMBER = re.compile(r"\d{1,8}")  # longer numbers in file names may be patient IDs
 
 FilesByName = Mapping[str, Sequence[Path]]
-"""Files by `plain(name)`, and images also by their name without the extension."""
+"""Files by normalized name. Images are also listed under their name without the extension."""
 
 
-class MeantFiles(NamedTuple):
-    """What a line of a table means.
+class RowTarget(NamedTuple):
+    """The images that one manifest row refers to.
 
     Attributes:
-        pictures: with the frame 0 for a file, of which the line may name one.
-        many: True if the line names a folder, a patient or a study.
+        pictures: the images. A named file has frame 0, even if the row selects a frame.
+        is_group: whether the row names a folder, patient or study rather than one file.
     """
 
     pictures: Sequence[Picture]
-    many: bool = False
+    is_group: bool = False
 
 
-def find_studied(
-    names: Sequence[str], root: Path, tell: Callable[[str], None], classes: Classes = UNNAMED_CLASSES
-) -> list[MeantFiles | Problem]:
-    """The pictures of the patient, study or folder that each name in a table means.
+def resolve_ids(
+    names: Sequence[str], root: Path, add_note: Callable[[str], None], classes: Classes = UNNAMED_CLASSES
+) -> list[RowTarget | Problem]:
+    """Resolve each patient ID, study ID or folder name to its images, or to a problem.
 
-    Names are ABSENT if others are there, and no patient or study has the same number but for zeros or spaces.
+    An unresolved name is NOT_EXPORTED if other names resolve, and no header has it with different zeros or spaces.
     """
-    found = find_studies(names, root, tell, classes)
-    written = set[str]()
-    if any(found) and not all(found):
-        headers = read_headers(possible_images(root, classes)).values()
-        written = {number for header in headers for number in (header.spelled, header.patient, header.accession)}
+    refs_per_name = find_studies(names, root, add_note, classes)
+    header_ids = set[str]()
+    if any(refs_per_name) and not all(refs_per_name):
+        headers = read_headers(list_candidate_files(root, classes)).values()
+        header_ids = {
+            identifier for header in headers for identifier in (header.spelled, header.patient, header.accession)
+        }
 
-    def lost(name: str) -> Problem:
+    def diagnose(name: str) -> Problem:
         if not name:
-            return NO_NAME
-        longer = (hashed(name.zfill(length)) for length in range(len(name) + 1, LONGEST + 1))
-        return ABSENT if any(found) and written.isdisjoint((hashed(key(name)), *longer)) else NOBODY
+            return EMPTY_ID_CELL
+        zero_padded = (hash_identifier(name.zfill(length)) for length in range(len(name) + 1, MAX_ACCESSION_LENGTH + 1))
+        return (
+            NOT_EXPORTED
+            if any(refs_per_name) and header_ids.isdisjoint((hash_identifier(key(name)), *zero_padded))
+            else ID_NOT_FOUND
+        )
 
-    return [MeantFiles(own, many=True) if own else lost(name) for name, own in zip(names, found, strict=True)]
+    return [
+        RowTarget(image_refs, is_group=True) if image_refs else diagnose(name)
+        for name, image_refs in zip(names, refs_per_name, strict=True)
+    ]
 
 
-def find_pictures(
-    names: Sequence[str], root: Path, tell: Callable[[str], None], *, moved: bool, classes: Classes = UNNAMED_CLASSES
-) -> list[MeantFiles | Problem]:
-    """The picture that each name in a table means, or all those of a folder. `moved` is as for `locate`."""
-    located = locate(names, root, moved=moved, classes=classes)
-    named = {path for paths in located for path in paths}
+def resolve_paths(
+    names: Sequence[str],
+    root: Path,
+    add_note: Callable[[str], None],
+    *,
+    is_relocated: bool,
+    classes: Classes = UNNAMED_CLASSES,
+) -> list[RowTarget | Problem]:
+    """Resolve each path to its image, to all images of its folder, or to a problem.
+
+    Args:
+        is_relocated: whether absolute paths come from another machine, so that `root` replaces their leading folders.
+    """
+    located = locate(names, root, is_relocated=is_relocated, classes=classes)
+    named_paths = {path for paths in located for path in paths}
     folders = {
-        path: possible_images(path, classes) for path in named if not is_image(path.name, classes) and path.is_dir()
+        path: list_candidate_files(path, classes)
+        for path in named_paths
+        if not is_image(path.name, classes) and path.is_dir()
     }
-    inside = list(chain.from_iterable(folders.values()))
-    pictures = pictures_of(inside, read_headers(inside), classes, tell)
+    folder_files = list(chain.from_iterable(folders.values()))
+    refs_by_file = list_usable_images(folder_files, read_headers(folder_files), classes, add_note)
 
-    whole = {
-        folder: MeantFiles([picture for file in files for picture in pictures.get(file, ())], many=True)
+    folder_targets = {
+        folder: RowTarget([image_ref for file in files for image_ref in refs_by_file.get(file, ())], is_group=True)
         for folder, files in folders.items()
     }
 
-    def place(paths: Sequence[Path]) -> MeantFiles | Problem:
+    def resolve(paths: Sequence[Path]) -> RowTarget | Problem:
         if len(paths) != 1:
-            return AMBIGUOUS if paths else NOT_THERE
+            return AMBIGUOUS_FILE_NAME if paths else FILE_NOT_FOUND
         (path,) = paths
-        if path in whole:
-            return whole[path] if whole[path].pictures else NO_PICTURE
+        if path in folder_targets:
+            return folder_targets[path] if folder_targets[path].pictures else EMPTY_FOLDER
         if is_image(path.name, classes) or is_bare(path.name):
-            return MeantFiles(((path, 0),))
-        return VOLUME if extension(path.name) in VOLUMES else NO_IMAGE
+            return RowTarget(((path, 0),))
+        return UNSUPPORTED_VOLUME if extension(path.name) in VOLUME_EXTENSIONS else NOT_AN_IMAGE
 
-    found = [place(paths) if name else NO_FILE for name, paths in zip(names, located, strict=True)]
-    lost = [at for at, each in enumerate(found) if each is NOT_THERE]
-    if lost:
-        why = _why_lost([names[at] for at in lost], root, last=lost[0] == len(names) - len(lost) > 0)
-        for at in lost:
-            found[at] = why
-    return found
+    targets = [resolve(paths) if name else EMPTY_FILE_CELL for name, paths in zip(names, located, strict=True)]
+    missing = [index for index, target in enumerate(targets) if target is FILE_NOT_FOUND]
+    if missing:
+        is_at_end = 0 < missing[0] == len(names) - len(missing)
+        problem = _diagnose_missing_files([names[index] for index in missing], root, is_at_end=is_at_end)
+        for index in missing:
+            targets[index] = problem
+    return targets
 
 
-def narrow(
-    places: Sequence[MeantFiles | Problem], studies: Sequence[str], headers: Mapping[Path, Identity]
-) -> list[MeantFiles | Problem]:
-    """The places of lines that may also name one of a folder's studies, by its UID, accession number or hash.
+def narrow_to_studies(
+    targets: Sequence[RowTarget | Problem], studies: Sequence[str], headers: Mapping[Path, Identity]
+) -> list[RowTarget | Problem]:
+    """Narrow each folder target to the study that its row names by UID, accession number or hash.
 
-    A folder with a single study may be called anything.
+    A folder with a single study matches any study name.
     """
-    inside: dict[int, tuple[Mapping[str, Sequence[Picture]], bool]] = {}  # by place: many lines may name one folder
+    study_index: dict[
+        int, tuple[Mapping[str, Sequence[Picture]], bool]
+    ] = {}  # cached, because many rows may name one folder
 
-    def chosen(place: MeantFiles | Problem, study: str) -> MeantFiles | Problem:
-        if isinstance(place, Problem) or not (place.many and study):
-            return place
-        if id(place) not in inside:
-            own = defaultdict[str, list[Picture]](list)
-            for picture in place.pictures:
-                header = headers.get(picture[0])
+    def narrow_target(target: RowTarget | Problem, study: str) -> RowTarget | Problem:
+        if isinstance(target, Problem) or not (target.is_group and study):
+            return target
+        if id(target) not in study_index:
+            refs_by_study = defaultdict[str, list[Picture]](list)
+            for image_ref in target.pictures:
+                header = headers.get(image_ref[0])
                 for name in {header.study, header.accession} if header else ():
-                    own[name].append(picture)
-            inside[id(place)] = own, len({headers[path].study for path, _ in place.pictures if path in headers}) > 1
-        named, several = inside[id(place)]
-        found = named.get(study) or named.get(hashed(study))
-        return MeantFiles(found, many=True) if found else NOBODY if several else place
+                    refs_by_study[name].append(image_ref)
+            study_uids = {headers[path].study for path, _ in target.pictures if path in headers}
+            study_index[id(target)] = refs_by_study, len(study_uids) > 1
+        study_refs_by_id, has_several_studies = study_index[id(target)]
+        study_refs = study_refs_by_id.get(study) or study_refs_by_id.get(hash_identifier(study))
+        if study_refs:
+            return RowTarget(study_refs, is_group=True)
+        return ID_NOT_FOUND if has_several_studies else target
 
-    return [chosen(place, study) for place, study in zip(places, studies, strict=True)]
+    return [narrow_target(target, study) for target, study in zip(targets, studies, strict=True)]
 
 
-def _why_lost(names: Sequence[str], root: Path, *, last: bool) -> Problem:
-    """The likely reason why files are not there.
+def _diagnose_missing_files(names: Sequence[str], root: Path, *, is_at_end: bool) -> Problem:
+    """Return the most likely reason why the named files do not exist.
 
     Args:
-        last: True if these are the last lines of a table, and all files above are there.
+        is_at_end: whether these are the manifest's last rows, and all files above them exist.
     """
-    if last and len(names) <= MOST_SUMS and not any(is_image(name) or set(name) & {*"/\\"} for name in names):
-        return SUM
-    numbers = {stem(name) for name in names if SHORT.fullmatch(stem(name))}
+    if (
+        is_at_end
+        and len(names) <= MAX_FOOTER_ROWS
+        and not any(is_image(name) or set(name) & {*"/\\"} for name in names)
+    ):
+        return LIKELY_FOOTER_ROW
+    numbers = {stem(name) for name in names if QUOTABLE_NUMBER.fullmatch(stem(name))}
     if numbers:
-        for file in possible_images(root):
+        for file in list_candidate_files(root):
             if file.name.startswith("0") and stem(file.name).lstrip("0") in numbers:
-                return zeros_lost(file.name)
-    return NOT_THERE
+                return leading_zeros_problem(file.name)
+    return FILE_NOT_FOUND
 
 
 def locate(
-    names: Sequence[str], root: Path, *, moved: bool, classes: Classes = UNNAMED_CLASSES
+    names: Sequence[str], root: Path, *, is_relocated: bool, classes: Classes = UNNAMED_CLASSES
 ) -> list[Sequence[Path]]:
-    """The files that each name in a table may mean: exactly one, if all is well. Where no file fits, a folder may.
+    """Find the files that each name may refer to: ideally exactly one. If no file matches, folders are tried.
 
-    If no file is found, and the names have no folders, the files are searched everywhere below `root`.
+    If no name matches and none contains a folder, the whole tree below `root` is searched.
 
     Args:
-        moved: True if absolute paths are of another machine. `root` then replaces the folders with which they begin.
+        is_relocated: whether absolute paths come from another machine, so that `root` replaces their leading folders.
     """
 
     @cache
-    def contents(folder: Path) -> tuple[FilesByName, FilesByName]:
-        """The files and the folders in a folder, whose name may be written another way; none if it is not there."""
+    def list_folder(folder: Path) -> tuple[FilesByName, FilesByName]:
+        """Index a folder's files and subfolders, tolerating another spelling of its name. Empty if it is missing."""
         try:
             with os.scandir(folder) as entries:
-                kinds = [(folder / entry.name, entry.is_dir()) for entry in entries]
+                children = [(folder / entry.name, entry.is_dir()) for entry in entries]
         except (FileNotFoundError, NotADirectoryError):
             if folder.parent == folder:
                 return {}, {}
-            same = _closest(contents(folder.parent)[1], folder.name)
-            return contents(same[0]) if len(same) == 1 and same[0] != folder else ({}, {})
-        files, folders = (
-            _by_name((path for path, is_folder in kinds if is_folder is kind), classes) for kind in (False, True)
-        )
+            matches = _best_matches(list_folder(folder.parent)[1], folder.name)
+            return list_folder(matches[0]) if len(matches) == 1 and matches[0] != folder else ({}, {})
+        files = _index_by_name((path for path, is_folder in children if not is_folder), classes)
+        folders = _index_by_name((path for path, is_folder in children if is_folder), classes)
         return files, folders
 
-    def find(name: str, kind: int = 0) -> Sequence[Path]:
-        """Files (0) or folders (1) of a name."""
-        folder, name = os.path.split(name)
-        return _closest(contents(root / folder)[kind], name)
+    def find_files(name: str) -> Sequence[Path]:
+        parent, name = os.path.split(name)
+        files, _ = list_folder(root / parent)
+        return _best_matches(files, name)
+
+    def find_folders(name: str) -> Sequence[Path]:
+        parent, name = os.path.split(name)
+        _, folders = list_folder(root / parent)
+        return _best_matches(folders, name)
 
     names = [name.replace("\\", "/") for name in names]
-    cut = _cut(names, find) if moved else names
-    found = [find(name) for name in cut]
-    if not any(found) and not any("/" in name for name in cut):
-        everywhere = _by_name((folder / file for _, folder, files in walk(root) for file in files), classes)
-        found = [_closest(everywhere, name) for name in cut]
-    if moved and not any(found):
-        cut = _cut(names, partial(find, kind=1))
-    return [files or find(name.rstrip("/"), kind=1) for files, name in zip(found, cut, strict=True)]
+    relative_names = _strip_foreign_prefix(names, find_files) if is_relocated else names
+    files_per_name = [find_files(name) for name in relative_names]
+    if not any(files_per_name) and not any("/" in name for name in relative_names):
+        all_files = _index_by_name((folder / file for _, folder, files in walk(root) for file in files), classes)
+        files_per_name = [_best_matches(all_files, name) for name in relative_names]
+    if is_relocated and not any(files_per_name):
+        relative_names = _strip_foreign_prefix(names, find_folders)
+    return [files or find_folders(name.rstrip("/")) for files, name in zip(files_per_name, relative_names, strict=True)]
 
 
-def _by_name(paths: Iterable[Path], classes: Classes) -> FilesByName:
-    found: defaultdict[str, list[Path]] = defaultdict(list)
+def _index_by_name(paths: Iterable[Path], classes: Classes) -> FilesByName:
+    files: defaultdict[str, list[Path]] = defaultdict(list)
     for path in paths:
-        found[plain(path.name)].append(path)
+        files[plain(path.name)].append(path)
         if is_image(path.name, classes):
-            found[plain(stem(path.name))].append(path)
-    return found
+            files[plain(stem(path.name))].append(path)
+    return files
 
 
-def _closest(files: FilesByName, name: str) -> Sequence[Path]:
-    """The files that are called most like `name`: letter for letter, without the extension, or but for the case."""
-    same = files.get(plain(name), ())
-    if len(same) > 1:
+def _best_matches(files: FilesByName, name: str) -> Sequence[Path]:
+    """Match `name`: exact, else Unicode-equivalent, else without extension, else ignoring case."""
+    matches = files.get(plain(name), ())
+    if len(matches) > 1:
         composed = normalize("NFC", name)
-        for close in (
-            [path for path in same if path.name == name],
-            [path for path in same if normalize("NFC", path.name) == composed],
-            [path for path in same if normalize("NFC", stem(path.name)) == composed],
+        for closer_matches in (
+            [path for path in matches if path.name == name],
+            [path for path in matches if normalize("NFC", path.name) == composed],
+            [path for path in matches if normalize("NFC", stem(path.name)) == composed],
         ):
-            if close:
-                return close
-    return same
+            if closer_matches:
+                return closer_matches
+    return matches
 
 
-def _cut(names: Sequence[str], find: Callable[[str], Sequence[Path]]) -> list[str]:
-    """Removes leading folders that most absolute paths share: as many as it takes to find the most files.
+def _strip_foreign_prefix(names: Sequence[str], find: Callable[[str], Sequence[Path]]) -> list[str]:
+    """Strip leading folders that most absolute paths share: as many as lets `find` locate the most files.
 
-    Paths that begin otherwise stay as they are.
+    Paths with a different prefix are unchanged.
     """
-    split = [name.split("/") if name.startswith("/") or name[1:2] == ":" else [] for name in names]
-    alike, shared = [parts for parts in split if parts], list[str]()
-    most = len(alike) / 2
-    while folders := Counter(plain(parts[len(shared)]) for parts in alike if len(parts) > len(shared) + 1):
+    parts_per_name = [name.split("/") if name.startswith("/") or name[1:2] == ":" else [] for name in names]
+    matching = [parts for parts in parts_per_name if parts]
+    prefix = list[str]()
+    majority = len(matching) / 2
+    while folders := Counter(plain(parts[len(prefix)]) for parts in matching if len(parts) > len(prefix) + 1):
         folder, count = folders.most_common(1)[0]
-        if count <= most:
+        if count <= majority:
             break
-        alike = [parts for parts in alike if len(parts) > len(shared) + 1 and plain(parts[len(shared)]) == folder]
-        shared.append(folder)
-    if not shared:
+        matching = [parts for parts in matching if len(parts) > len(prefix) + 1 and plain(parts[len(prefix)]) == folder]
+        prefix.append(folder)
+    if not prefix:
         return list(names)
-    sample = alike[:: max(1, len(alike) // SAMPLE)]
-    begin = max(range(1, len(shared) + 1), key=lambda at: sum(bool(find("/".join(each[at:]))) for each in sample))
+    sample = matching[:: max(1, len(matching) // PREFIX_SAMPLE_SIZE)]
+    strip_count = max(
+        range(1, len(prefix) + 1), key=lambda count: sum(bool(find("/".join(parts[count:]))) for parts in sample)
+    )
     return [
-        "/".join(parts[begin:]) if list(map(plain, parts[:begin])) == shared[:begin] else name
-        for name, parts in zip(names, split, strict=True)
+        "/".join(parts[strip_count:]) if list(map(plain, parts[:strip_count])) == prefix[:strip_count] else name
+        for name, parts in zip(names, parts_per_name, strict=True)
     ]

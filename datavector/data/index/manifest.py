@@ -1,19 +1,19 @@
-"""Tables with one line for each image, as spreadsheets and archives write them.
+"""Read and write manifests: CSV files or spreadsheets with one row per image.
 
     file,label,split,group,frame
     scans/7.dcm,melanoma,train,patient 3,
 
-`split` is train, val, test or empty. `group` is the patient. `frame` is the picture's number in a file with several,
-from 1. Only `file` and `label` are needed; instead of `label` there may be a column for each class, with a 1 in one of
-them. `datavector.data.index.subgroups` reads sex, age and device. Other columns are ignored, and so is what stands
-above the
-header. Paths begin in the table's folder, or in `Table.root`; `datavector.data.index.locate_files` finds the files.
-`datavector.data.index.multilabel` reads several labels an image.
+Only `file` and `label` are required; one-hot columns, one per class, may replace `label`. `split` is train, val, test
+or empty. `group` is the patient. `frame` selects a frame of a multi-frame file, starting at 1. Other columns and any
+rows above the header are ignored. Paths are relative to the manifest's folder, or to `ManifestOptions.root`.
 
-Without `file` a line stands for all pictures of a patient or study, as DICOM headers name it, or for those of one day:
+Without `file`, a row labels all images of a patient or study, identified as in the DICOM headers, or those of one day:
 
     patient,date,label
     4711,2026-01-31,melanoma
+
+In this package, `locate_files` resolves the names, `multilabel` parses findings, and `subgroups` reads sex, age and
+device.
 """
 
 from __future__ import annotations
@@ -27,60 +27,61 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
-from datavector.data.index.locate_files import MeantFiles, find_pictures, find_studied, narrow
+from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths
 from datavector.data.index.multilabel import (
     MARKS,
-    NOTHINGS,
-    THERE,
+    NO_FINDING_ALIASES,
+    PRESENT,
     UNCERTAIN,
+    AddNote,
+    Annotation,
     CellTexts,
-    Form,
-    GatheredLabels,
-    Meaning,
+    LabelCollector,
+    LabelFormat,
     NumberedRows,
     Row,
-    Tell,
-    find_form,
-    is_marked,
+    detect_label_format,
+    is_finding_column,
 )
-from datavector.data.index.patient_ids import patients_of
-from datavector.data.index.spreadsheet import BEGIN, Sheet, read_sheets
-from datavector.data.index.study_dates import on_days
-from datavector.data.index.subgroups import Traits, find_traits
+from datavector.data.index.patient_ids import find_patient_ids
+from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, read_sheets
+from datavector.data.index.study_dates import narrow_to_dates
+from datavector.data.index.subgroups import Subgroups, make_subgroup_reader
 from datavector.data.input_errors import (
-    ABSENT,
-    CONTRADICTION,
-    FRAME_OF_MANY,
-    HIDDEN,
-    NO_CLASS,
-    NO_FRAME,
-    NO_LABEL,
-    NO_SPLIT,
-    SHORTENED,
-    TORN,
-    Caution,
+    CONFLICTING_IMAGE_ROWS,
+    CONFLICTING_STUDY_ROWS,
+    FRAME_WITHOUT_FILE,
+    HIDDEN_ROW,
+    INVALID_FRAME,
+    INVALID_SPLIT,
+    MISSING_LABEL,
+    NOT_EXPORTED,
+    NOT_ONE_HOT,
+    ROUNDED_ID,
     Problem,
-    refuse_lines,
-    unmarked,
+    WarningNote,
+    invalid_mark_problem,
+    raise_row_problems,
 )
-from datavector.data.io.dicom import Identity, hashed
-from datavector.data.io.formats import EXTENSIONS, VOLUMES, extensions
-from datavector.data.records import REST, SERIES, SPLITS, Record, Table
+from datavector.data.io.dicom import Identity, hash_identifier
+from datavector.data.io.formats import IMAGE_EXTENSIONS, VOLUME_EXTENSIONS, supported_extensions
+from datavector.data.records import OTHER_LABELS_KEY, SERIES_FILTER_KEY, SPLIT_ALIASES, Record, Table
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import NO_VALUE, alike, key, plain
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-COLUMNS: Mapping[str, tuple[str, ...]] = {  # our name of a column, and the names that tables give it
+COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {  # each standard column, and the header names that are accepted for it
     "file": (
         "file", "filename", "file_name", "path", "file_path", "image", "image_id", "image_name", "image_path",
         "image_index", "imageid", "dicom_id",
@@ -88,7 +89,7 @@ COLUMNS: Mapping[str, tuple[str, ...]] = {  # our name of a column, and the name
     "label": ("label", "labels"),
     "split": ("split",),
     "group": ("patient", "patient_id", "patientid", "subject", "subject_id", "lesion", "lesion_id", "patienten_id",
-        "patientennummer", "group",  # which may also be a ward, so that it counts last: see `choose_patient_column`
+        "patientennummer", "group",  # last, because it may also name a ward: see `choose_patient_column`
     ),
     "frame": ("frame",),
     "reader": ("reader", "rad_id"),
@@ -99,444 +100,549 @@ COLUMNS: Mapping[str, tuple[str, ...]] = {  # our name of a column, and the name
         "untersuchungsdatum", "aufnahmedatum", "datum",
     ),
 }  # fmt: skip
-FINDINGS = ("finding labels", "class name")  # columns that may name several labels an image
-ASK = "ask the aggregation site for a base model with several labels, and check the table with --labels several"
-ONE = f"write a column label with one class for each image, or {ASK}"
-CLASS_MARKS = {  # values of a column that stands for a class, and 1 if the image has it
-    value: str(int(mark == THERE)) for value, mark in MARKS.items() if mark != UNCERTAIN
+MULTILABEL_COLUMN_ALIASES = ("finding labels", "class name")  # accepted as `label` for multi-label data only
+REQUEST_MULTILABEL_MODEL = (
+    "ask the aggregator's operator for a multi-label base model, and check the manifest with --labels multilabel"
+)
+SINGLE_LABEL_REMEDY = f"write a column label with one class for each image, or {REQUEST_MULTILABEL_MODEL}"
+ONE_HOT_VALUES = {  # the accepted cells of a one-hot column, normalized to "0" or "1"
+    value: str(int(mark == PRESENT)) for value, mark in MARKS.items() if mark != UNCERTAIN
 }
 
-CONVERT = (  # public tables that do not name images one by one, by a column of theirs
+LAYOUTS_TO_CONVERT = (  # public datasets without one row per image: a telltale column, the problem, the remedy
     (
         "study id",
-        "it has a line for each study",
+        "it has one row per study",
         "join it with the table that names each study's images, on the column study_id (MIMIC-CXR: dicom_id in "
         "mimic-cxr-2.0.0-metadata.csv)",
     ),
     (
         "left fundus",
-        "it has two images a line, and its columns N to O say what either eye shows",
-        "write a line for each eye: Left-Fundus with Left-Diagnostic Keywords as its label, and the right one likewise",
+        "it has two images per row, and its columns N to O say what either eye shows",
+        "write one row per eye: Left-Fundus with Left-Diagnostic Keywords as its label, and the right one likewise",
     ),
 )
-MOST_ABSENT = 0.2  # share of a list's patients without files, above which a drive may be away
-SCIENTIFIC = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)  # 1,23E+05: so spreadsheets shorten long numbers
-LONG = re.compile(r"\d{16,}")  # of such a number they keep 15 digits, and write zeros for the others
-PATIENT = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
+MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files, a drive may be unmounted
+# 1,23E+05: how spreadsheets shorten long numbers.
+SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)
+LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
+PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
 
 Rows = Sequence[tuple[Record, Row]]
-"""Records with their lines of the table."""
+"""Records, each with its manifest row."""
 
 
 def write_manifest(path: Path, records: Iterable[Record], *, folder: Path) -> None:
-    """Writes records as a table, atomically. Those of cases have a line for each picture, and a column `study`.
+    """Write records as a CSV manifest, atomically. Cases get one row per image, and a column `study`.
 
     Args:
-        folder: images in it get relative paths, so that it can be moved together with the table; others absolute ones.
+        folder: images inside it get relative paths, so that it can be moved together with the manifest. All others
+            get absolute paths.
     """
 
-    def name(image: Path) -> str:
+    def format_path(image: Path) -> str:
         image = image.resolve()
         return os.path.relpath(image, path.parent.resolve()) if image.is_relative_to(folder.resolve()) else str(image)
 
-    text, records = io.StringIO(), list(records)
-    of_cases = any(record.others or record.study for record in records)
+    records = list(records)
+    is_case_level = any(record.others or record.study for record in records)
+    header = ["file", "label", "group", "frame", "split"]
+    text = io.StringIO()
     writer = csv.writer(text)
-    writer.writerow(("file", "label", "group", "frame", "split", *["study"] * of_cases))
-    writer.writerows(
-        (name(path), record.label, record.group, frame or "", record.split, *[record.study or record.path] * of_cases)
-        for record in records
-        for path, frame in record.pictures
-    )
+    writer.writerow([*header, "study"] if is_case_level else header)
+    for record in records:
+        for image_path, frame in record.pictures:
+            cells = [format_path(image_path), record.label, record.group, frame or "", record.split]
+            writer.writerow([*cells, record.study or record.path] if is_case_level else cells)
     with atomic_write(path) as file:
         file.write(text.getvalue().encode())
 
 
-def read_rows(path: Path, table: Table, tell: Tell = log.info) -> Rows:
-    """The records of a table with their lines, in the table's order. Repeated lines count once.
+def read_rows(path: Path, options: Table, add_note: AddNote = logger.info) -> Rows:
+    """Read a manifest's records with their rows, in file order. Duplicate rows count once.
 
-    Records have the table's own labels; several labels an image are those of classes. If lines are wrong, one error
-    names all of them.
+    Single labels are returned as the manifest spells them; findings are already mapped to classes. All invalid rows
+    are reported in one error.
 
     Args:
-        tell: takes sentences about what was left out, or is unknown.
+        add_note: receives messages about skipped rows and unknown findings.
     """
-    where, header, lines, hidden, columns, form = _find_layout(path, table, tell)
-    root, traits, answers = table.root or path.parent, find_traits(where, header, table.by), GatheredLabels(form)
-    names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in lines]
-    places: Sequence[MeantFiles | Problem]
+    location, header, numbered_rows, hidden_rows, columns, label_format = _find_manifest_sheet(path, options, add_note)
+    root = options.root or path.parent
+    read_subgroups = make_subgroup_reader(location, header, options.by)
+    collector = LabelCollector(label_format)
+    names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
+    targets: Sequence[RowTarget | Problem]
     try:
         if columns["file"]:
-            places = find_pictures(names, root, tell, moved=bool(table.root), classes=table.classes)
+            targets = resolve_paths(names, root, add_note, is_relocated=bool(options.root), classes=options.classes)
         else:
-            places = find_studied(names, root, tell, table.classes)
+            targets = resolve_ids(names, root, add_note, options.classes)
     except OSError as error:
         raise UnreadableData(
-            f"a folder of the table's images cannot be listed ({error.strerror})",
-            remedy="give the user that runs DataVector the right to read it",
+            f"a folder of the manifest's images cannot be listed ({error.strerror})",
+            remedy="give the user that runs DataVector permission to read it",
         ) from error
     headers: Mapping[Path, Identity] = {}
-    if table.classes.is_case_level or not columns["file"]:
+    if options.classes.is_case_level or not columns["file"]:
         headers = read_headers(
-            {path for place in places if isinstance(place, MeantFiles) for path, _ in place.pictures}
+            {path for target in targets if isinstance(target, RowTarget) for path, _ in target.pictures}
         )
-    if table.classes.is_case_level and columns["file"]:
-        places = narrow(places, [_given(row, columns["case"]) for _, row in lines], headers)
+    if options.classes.is_case_level and columns["file"]:
+        targets = narrow_to_studies(targets, [_cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
     if not columns["file"]:
-        places = on_days(names, places, [_given(row, columns["date"]) for _, row in lines], headers, tell)
-        lines, names, places = _without_absent(lines, names, places, tell)
-    patients = _patients([row for _, row in lines], names, places, columns, table)
-    studies = [_given(row, columns["case"]) for _, row in lines]
-    shortened = _shortened(patients if columns["file"] else [*patients, *names]) | _shortened(studies)
-    problems: defaultdict[Problem, list[int]] = defaultdict(list)
-    for (line, row), name, place, patient, study in zip(lines, names, places, patients, studies, strict=True):
-        found = _records(row, place, columns, patient, traits(row))
-        if line in hidden:
-            found = HIDDEN
-        elif shortened & {patient, name, study}:
-            found = SHORTENED
-        if table.classes.is_case_level and isinstance(place, MeantFiles) and not isinstance(found, Problem):
-            stands = name if place.many else _given(row, columns["lesion"])
-            found = [_in_study(record, stands, study, headers.get(record.path)) for record in found]
-        if not isinstance(found, Problem):
-            reader = row.get(columns["reader"], "") if table.classes.is_multilabel else ""
-            if all(answers.add(line, record, row, reader) for record in found):
-                continue
-            found = TORN if isinstance(place, MeantFiles) and place.many else CONTRADICTION
-        problems[found].append(line)
-    rows = answers.label(where, table, problems, tell)
-    findings = not table.classes.is_multilabel and (columns["reader"] or set(map(alike, header)) & {*NOTHINGS})
-    wrong = {NO_CLASS, CONTRADICTION} if findings else ()
-    refuse_lines(where, {replace(each, remedy=ONE) if each in wrong else each: at for each, at in problems.items()})
-    _tell_patients([] if table.classes.is_case_level else places, patients, tell)
-    return rows
-
-
-def _without_absent(
-    lines: NumberedRows, names: Sequence[str], places: Sequence[MeantFiles | Problem], tell: Tell
-) -> tuple[NumberedRows, Sequence[str], Sequence[MeantFiles | Problem]]:
-    """Leaves out lines for patients and studies that are not among the files."""
-    there = [place is not ABSENT for place in places]
-    if all(there):
-        return lines, names, places
-    tell(f"{format_count(there.count(False), 'line')} left out, whose patient or study is not among the files.")
-    named = set(names)
-    absent = named - {name for name, is_present in zip(names, there, strict=True) if is_present}
-    if len(absent) > MOST_ABSENT * len(named):
-        text = (
-            f"{len(absent):,} of {len(named):,} patients or studies of the table have no files: see whether all drives "
-            "are mounted, and the export is complete."
+        targets = narrow_to_dates(
+            names, targets, [_cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
-        tell(Caution(text))
-    kept = [each for each, stays in zip(zip(lines, names, places, strict=True), there, strict=True) if stays]
-    return [line for line, _, _ in kept], [name for _, name, _ in kept], [place for _, _, place in kept]
+        numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
+    patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns, options)
+    studies = [_cell_text(row, columns["case"]) for _, row in numbered_rows]
+    rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
+    problems: defaultdict[Problem, list[int]] = defaultdict(list)
+    for (row_number, row), name, target, patient, study in zip(
+        numbered_rows, names, targets, patients, studies, strict=True
+    ):
+        outcome = _row_records(row, target, columns, patient, read_subgroups(row))
+        if row_number in hidden_rows:
+            outcome = HIDDEN_ROW
+        elif rounded_ids & {patient, name, study}:
+            outcome = ROUNDED_ID
+        if options.classes.is_case_level and isinstance(target, RowTarget) and not isinstance(outcome, Problem):
+            fallback_study = name if target.is_group else _cell_text(row, columns["lesion"])
+            outcome = [_with_study(record, fallback_study, study, headers.get(record.path)) for record in outcome]
+        if not isinstance(outcome, Problem):
+            reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
+            if all(collector.add(row_number, record, row, reader) for record in outcome):
+                continue
+            outcome = (
+                CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
+            )
+        problems[outcome].append(row_number)
+    labelled_rows = collector.labelled_rows(location, options, problems, add_note)
+    looks_multilabel = bool(columns["reader"] or set(map(alike, header)) & {*NO_FINDING_ALIASES})
+    needs_multilabel_hint = looks_multilabel and not options.classes.is_multilabel
+    reported: dict[Problem, list[int]] = {}
+    for problem, row_numbers in problems.items():
+        if needs_multilabel_hint and problem in (NOT_ONE_HOT, CONFLICTING_IMAGE_ROWS):
+            reported[replace(problem, remedy=SINGLE_LABEL_REMEDY)] = row_numbers
+        else:
+            reported[problem] = row_numbers
+    raise_row_problems(location, reported)
+    _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
+    return labelled_rows
 
 
-def _patients(
+def _drop_not_exported(
+    numbered_rows: NumberedRows, names: Sequence[str], targets: Sequence[RowTarget | Problem], add_note: AddNote
+) -> tuple[NumberedRows, Sequence[str], Sequence[RowTarget | Problem]]:
+    """Drop the rows of patients and studies that have no files."""
+    is_exported = [target is not NOT_EXPORTED for target in targets]
+    if all(is_exported):
+        return numbered_rows, names, targets
+    add_note(
+        f"{format_count(is_exported.count(False), 'row')} left out, whose patient or study is not among the files."
+    )
+    distinct_names = set(names)
+    missing_names = distinct_names - {name for name, is_present in zip(names, is_exported, strict=True) if is_present}
+    if len(missing_names) > MAX_NOT_EXPORTED_FRACTION * len(distinct_names):
+        text = (
+            f"{len(missing_names):,} of {len(distinct_names):,} patients or studies in the manifest have no files: "
+            "check that all drives are mounted, and the export is complete."
+        )
+        add_note(WarningNote(text))
+    return (
+        list(compress(numbered_rows, is_exported)),
+        list(compress(names, is_exported)),
+        list(compress(targets, is_exported)),
+    )
+
+
+def _patient_ids(
     rows: Sequence[Row],
     names: Sequence[str],
-    places: Sequence[MeantFiles | Problem],
+    targets: Sequence[RowTarget | Problem],
     columns: Mapping[str, str],
-    table: Table,
+    options: Table,
 ) -> list[str]:
-    """The patient of each line: by its column, else by the path, or by the name of a folder or study.
+    """Return each row's patient: from its column, else from its path, else the name of its folder or study.
 
-    Where DICOM headers name patients, that is left to `datavector.data.index.loader`.
+    If DICOM headers identify the patients, the last fallback is left to `datavector.data.index.loader`.
     """
-    found = [_given(row, columns["group"]) for row in rows]
+    patients = [_cell_text(row, columns["group"]) for row in rows]
     if columns["lesion"]:
-        lesions = [_given(row, columns["lesion"]) for row in rows]
-        owners = {lesion: patient for lesion, patient in zip(lesions, found, strict=True) if lesion and patient}
-        found = [patient or owners.get(lesion, lesion) for lesion, patient in zip(lesions, found, strict=True)]
-    if table.classes.is_multilabel:
-        found = [own or "".join(PATIENT.findall(name)[:1]) for own, name in zip(found, names, strict=True)]
-    many = {
-        at: place for at, place in enumerate(places) if isinstance(place, MeantFiles) and place.many and not found[at]
+        lesions = [_cell_text(row, columns["lesion"]) for row in rows]
+        patient_by_lesion = {
+            lesion: patient for lesion, patient in zip(lesions, patients, strict=True) if lesion and patient
+        }
+        patients = [
+            patient or patient_by_lesion.get(lesion, lesion) for lesion, patient in zip(lesions, patients, strict=True)
+        ]
+    if options.classes.is_multilabel:
+        patients = [
+            patient or "".join(PATIENT_FOLDER.findall(name)[:1]) for patient, name in zip(patients, names, strict=True)
+        ]
+    unassigned_groups = {
+        index: target
+        for index, target in enumerate(targets)
+        if isinstance(target, RowTarget) and target.is_group and not patients[index]
     }
-    files = {path for place in many.values() for path, _ in place.pictures}
-    if files - patients_of(read_headers(files)).keys():
-        found = [names[at] if at in many else own for at, own in enumerate(found)]
-    return found
+    files = {path for target in unassigned_groups.values() for path, _ in target.pictures}
+    if files - find_patient_ids(read_headers(files)).keys():
+        patients = [names[index] if index in unassigned_groups else patient for index, patient in enumerate(patients)]
+    return patients
 
 
-def _records(
-    row: Row, place: MeantFiles | Problem, columns: Mapping[str, str], patient: str, traits: Traits
+def _row_records(
+    row: Row, target: RowTarget | Problem, columns: Mapping[str, str], patient: str, subgroups: Subgroups
 ) -> Sequence[Record] | Problem:
-    """The records of a line, without labels, or the line's fault."""
-    if isinstance(place, Problem):
-        return place
-    split, frame = _given(row, columns["split"]), _given(row, columns["frame"])
-    if split and split.lower() not in SPLITS:
-        return NO_SPLIT
-    if frame and place.many:
-        return FRAME_OF_MANY
+    """Return a row's unlabelled records, or its problem."""
+    if isinstance(target, Problem):
+        return target
+    split = _cell_text(row, columns["split"])
+    frame = _cell_text(row, columns["frame"])
+    if split and split.lower() not in SPLIT_ALIASES:
+        return INVALID_SPLIT
+    if frame and target.is_group:
+        return FRAME_WITHOUT_FILE
     if frame and not re.fullmatch(r"0*[1-9][0-9]{0,8}(\.0)?", frame):
-        return NO_FRAME
-    split, chosen = SPLITS[split.lower()] if split else "", int(float(frame or 0))
-    return [Record(file, (), split, patient, number or chosen, traits) for file, number in place.pictures]
+        return INVALID_FRAME
+    split = SPLIT_ALIASES[split.lower()] if split else ""
+    selected_frame = int(float(frame or 0))
+    return [Record(file, (), split, patient, number or selected_frame, subgroups) for file, number in target.pictures]
 
 
-def _in_study(record: Record, name: str, study: str, header: Identity | None) -> Record:
-    """A record with the study that its line names, else that of its header, else the folder or patient of its line."""
-    if header and (not study or header.study in (study, hashed(study))):
+def _with_study(record: Record, fallback: str, study: str, header: Identity | None) -> Record:
+    """Give a record the study from its row, else from its header, else `fallback` (the row's folder or patient)."""
+    if header and (not study or header.study in (study, hash_identifier(study))):
         study = header.study
-    return replace(record, study=study or name)
+    return replace(record, study=study or fallback)
 
 
-def _tell_patients(places: Sequence[MeantFiles | Problem], patients: Sequence[str], tell: Tell) -> None:
-    if whole := [place for place in places if isinstance(place, MeantFiles) and place.many]:
-        pictures = format_count(sum(len(place.pictures) for place in whole), "picture")
-        said = format_count(len(whole), "line")
-        tell(f"{said} for patients, studies or folders: the labels count for all their {pictures}.")
+def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequence[str], add_note: AddNote) -> None:
+    if groups := [target for target in targets if isinstance(target, RowTarget) and target.is_group]:
+        image_count = format_count(sum(len(target.pictures) for target in groups), "image")
+        row_count = format_count(len(groups), "row")
+        add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
     spellings = Counter(key(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""})
-    if twice := sum(count > 1 for count in spellings.values()):
-        tell(
-            f"{format_count(twice, 'patient seems', 'patients seem')} to be written in several ways, such as 0012 and 12, "
-            "or P-1 and p 1. Each way counts as a patient of its own."
+    if ambiguous_count := sum(count > 1 for count in spellings.values()):
+        add_note(
+            f"{format_count(ambiguous_count, 'patient seems', 'patients seem')} to be written in several ways, such "
+            "as 0012 and 12, or P-1 and p 1. Each way counts as a separate patient."
         )
 
 
-def _given(row: Row, column: str) -> str:
-    """A cell's text; "" if the table has no such column, or if the cell has a word for no value."""
+def _cell_text(row: Row, column: str) -> str:
+    """Return a cell's text; "" if the column does not exist, or the cell holds a missing-value word such as "n/a"."""
     value = row.get(column, "")
     return "" if value.lower() in NO_VALUE else value
 
 
-def _shortened(numbers: Iterable[str]) -> Set[str]:
-    """Numbers of patients that a spreadsheet has rounded: `1,23E+05`, or 15 digits and then zeros in all long ones."""
-    given = Counter(numbers)
-    long = {number: count for number, count in given.items() if LONG.fullmatch(number)}
-    most = 2 * sum(long.values()) > given.total() > 1  # a hash may have digits alone, but few do
-    rounded = most and not any(number[15:].strip("0") for number in long)
-    return {number for number in given if SCIENTIFIC.fullmatch(number)} | (long.keys() if rounded else set())
+def _find_rounded_ids(identifiers: Iterable[str]) -> Set[str]:
+    """Find IDs that a spreadsheet has rounded: `1,23E+05`, or 15 digits followed by zeros in all long IDs."""
+    counts = Counter(identifiers)
+    long_counts = {number: count for number, count in counts.items() if LONG_NUMBER.fullmatch(number)}
+    are_mostly_long = 2 * sum(long_counts.values()) > counts.total() > 1  # a few hashes may consist of digits only
+    are_rounded = are_mostly_long and not any(number[15:].strip("0") for number in long_counts)
+    return {number for number in counts if SCIENTIFIC_NOTATION.fullmatch(number)} | (
+        long_counts.keys() if are_rounded else set()
+    )
 
 
-class ListSheet(NamedTuple):
-    """The sheet that has the columns.
+class ManifestSheet(NamedTuple):
+    """The sheet that holds the manifest, parsed.
 
     Attributes:
-        where: its name for messages.
-        hidden: numbers of lines that people do not see.
-        columns: the table's name of each of our columns.
+        location: the file and sheet name, for messages.
+        hidden_rows: the numbers of the rows that are hidden in the spreadsheet.
+        columns: maps each standard column to its name in the header.
     """
 
-    where: str
+    location: str
     header: Sequence[str]
-    lines: NumberedRows
-    hidden: Set[int]
+    rows: NumberedRows
+    hidden_rows: Set[int]
     columns: Mapping[str, str]
-    form: Form
+    label_format: LabelFormat
 
 
-class _Lacks(UnreadableData):
-    """A sheet lacks a column, or lines: another may have them."""
+class _NotAManifest(UnreadableData):
+    """A sheet lacks a required column or has no rows, so the next sheet should be tried."""
 
 
-def _find_layout(path: Path, table: Table, tell: Tell) -> ListSheet:
-    """The first visible sheet that has the columns: others may explain it."""
-    lacking, sheets = [], read_sheets(path)
+def _find_manifest_sheet(path: Path, options: Table, add_note: AddNote) -> ManifestSheet:
+    """Parse the first visible sheet that has the required columns. Other sheets may hold explanations."""
+    errors = []
+    sheets = read_sheets(path)
     for sheet in sheets:
-        said = list[str]()
+        notes = list[str]()
         try:
-            found = _layout(f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}", sheet, table, said.append)
-        except _Lacks as error:
-            lacking.append(error)
+            manifest = _parse_sheet(
+                f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}", sheet, options, notes.append
+            )
+        except _NotAManifest as error:
+            errors.append(error)
             continue
         if sheet.name:
-            left_out = list[str]()
+            similar_sheets = list[str]()
             with suppress(UnreadableData):  # a sheet that is not needed may be damaged, or too large
-                left_out += (
-                    repr(each.name) for each in sheets if found.header in [line for _, line in each.lines[:BEGIN]]
-                )
-            more = f", and {format_list(left_out)} with the same columns left out" if left_out else ""
-            said.insert(0, f"Of several sheets {sheet.name!r} is read{more}.")
-        for sentence in said:
-            tell(sentence)
-        return found
-    raise UnreadableData(lacking[0].message, remedy=lacking[0].remedy)
+                for later_sheet in sheets:
+                    if manifest.header in [cells for _, cells in later_sheet.rows[:SNIFF_ROWS]]:
+                        similar_sheets.append(repr(later_sheet.name))
+            suffix = f", and {format_list(similar_sheets)} with the same columns left out" if similar_sheets else ""
+            notes.insert(0, f"Of several sheets {sheet.name!r} is read{suffix}.")
+        for note in notes:
+            add_note(note)
+        return manifest
+    raise UnreadableData(errors[0].message, remedy=errors[0].remedy)
 
 
-def _layout(where: str, sheet: Sheet, table: Table, tell: Tell) -> ListSheet:
-    header, lines, torn = _read(sheet, table)
-    columns = _columns(where, header, lines, table)
-    columns |= _patient_columns(header, lines, columns["group"], table, tell)
-    if twice := sorted(torn & {*columns.values(), *table.only}):
+def _parse_sheet(location: str, sheet: Sheet, options: Table, add_note: AddNote) -> ManifestSheet:
+    header, numbered_rows, conflicting_names = _split_header(sheet, options)
+    columns = _match_columns(location, header, numbered_rows, options)
+    columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
+    if conflicts := sorted(conflicting_names & {*columns.values(), *options.only}):
         raise DataError(
-            f"{where} has several columns called {twice[0]!r}, which say different things",
-            remedy="give the one that counts a name of its own",
+            f"{location} has several columns called {conflicts[0]!r}, with different values",
+            remedy="give the correct one a unique name",
         )
-    lines = _chosen(where, header, lines, table, tell)
-    if not lines:
-        raise _Lacks(f"{where} lists no image", remedy="add a line file,label for each image")
-    form: Form | None
-    if table.classes.is_multilabel:
-        form = find_form(where, header, lines, columns, table)
+    numbered_rows = _filter_rows(location, header, numbered_rows, options, add_note)
+    if not numbered_rows:
+        raise _NotAManifest(f"{location} lists no image", remedy="add a row file,label for each image")
+    label_format: LabelFormat | None
+    if options.classes.is_multilabel:
+        label_format = detect_label_format(location, header, numbered_rows, columns, options)
     else:
-        classes = [] if columns["label"] else _classes(where, header, lines, columns, table)
-        form = OneLabel(columns["label"], classes, table)
-    if form is None:
-        raise _lacks(where, "label", header, table)
-    return ListSheet(where, header, lines, sheet.hidden, columns, form)
+        classes = [] if columns["label"] else _one_hot_columns(location, header, numbered_rows, columns, options)
+        label_format = SingleLabelFormat(columns["label"], classes, options)
+    if label_format is None:
+        raise _missing_column_error(location, "label", header, options)
+    return ManifestSheet(location, header, numbered_rows, sheet.hidden_rows, columns, label_format)
 
 
-def _chosen(where: str, header: Sequence[str], lines: NumberedRows, table: Table, tell: Tell) -> NumberedRows:
-    """The lines that have the values of `Table.only`."""
-    known = {alike(name): name for name in reversed(header)}
-    for column, value in table.only.items():
-        if alike(column) not in known:
-            if table.classes.is_case_level and alike(column) == alike(SERIES):  # DICOM headers have it
+def _filter_rows(
+    location: str, header: Sequence[str], numbered_rows: NumberedRows, options: Table, add_note: AddNote
+) -> NumberedRows:
+    """Keep the rows that match `ManifestOptions.filters`."""
+    header_names = {alike(name): name for name in reversed(header)}
+    for column, value in options.only.items():
+        if alike(column) not in header_names:
+            # Matched against DICOM headers instead.
+            if options.classes.is_case_level and alike(column) == alike(SERIES_FILTER_KEY):
                 continue
-            raise _lacks(where, column, header, table)
-        name, wanted = known[alike(column)], {plain(each.strip()) for each in value.split(LABEL_SEPARATOR)}
-        kept = [(line, row) for line, row in lines if plain(row[name]) in wanted]
-        if lines and not kept:
+            raise _missing_column_error(location, column, header, options)
+        name = header_names[alike(column)]
+        accepted = {plain(part.strip()) for part in value.split(LABEL_SEPARATOR)}
+        matching = [(row_number, row) for row_number, row in numbered_rows if plain(row[name]) in accepted]
+        if numbered_rows and not matching:
             raise DataError(
-                f"{where} has no line whose {column!r} is {value!r}",
+                f"{location} has no row whose {column!r} is {value!r}",
                 remedy="write a value of that column in data.only, or several with | between them",
             )
-        if len(kept) < len(lines):
-            tell(f"{format_count(len(lines) - len(kept), 'line')} left out, whose {column!r} is not {value!r}.")
-        lines = kept
-    return lines
+        if len(matching) < len(numbered_rows):
+            add_note(
+                f"{format_count(len(numbered_rows) - len(matching), 'row')} left out, whose {column!r} is not "
+                f"{value!r}."
+            )
+        numbered_rows = matching
+    return numbered_rows
 
 
-def _read(sheet: Sheet, table: Table) -> tuple[list[str], NumberedRows, Set[str]]:
-    """The names of the columns, each line with its number, and the names that columns with different values share.
+def _split_header(sheet: Sheet, options: Table) -> tuple[list[str], NumberedRows, Set[str]]:
+    """Return the header, the numbered rows, and the names shared by columns with different values.
 
-    The header is the line with the most known names.
+    The header is the top row with the most recognized column names.
     """
-    known = {alike(name) for names in (*COLUMNS.values(), table.columns.values()) for name in names} - {""}
-    top = [*(values for _, values in sheet.lines[:BEGIN]), [], []]
-    begin = max(range(len(top) - 1), key=lambda at: len(known & set(map(alike, top[at]))))
-    header, second = top[begin : begin + 2]
-    if sum(bool(name) and name == below for name, below in zip(header, second, strict=False)) > 1:
-        begin, header = begin + 1, second  # a header of two lines, in which cells such as file are merged over both
-    # Of several columns with one name the first counts that people see.
-    seen = {name: at for at, name in reversed([*enumerate(header)]) if at not in sheet.unseen}
-    named = {name: seen.get(name, header.index(name)) for name in header if name}
-    others = [
-        (at, named[name]) for at, name in enumerate(header) if name and at not in sheet.unseen and at != named[name]
+    standard_names = {
+        alike(name) for names in (*COLUMN_ALIASES.values(), options.columns.values()) for name in names
+    } - {""}
+    top_rows = [*(values for _, values in sheet.rows[:SNIFF_ROWS]), [], []]
+    header_index = max(
+        range(len(top_rows) - 1), key=lambda index: len(standard_names & set(map(alike, top_rows[index])))
+    )
+    header, next_row = top_rows[header_index : header_index + 2]
+    if sum(bool(name) and name == below for name, below in zip(header, next_row, strict=False)) > 1:
+        # The header spans two rows, with cells such as `file` merged across both.
+        header_index += 1
+        header = next_row
+    # Of several columns with one name the first visible one is used.
+    visible_indices = {
+        name: index for index, name in reversed([*enumerate(header)]) if index not in sheet.hidden_columns
+    }
+    column_indices = {name: visible_indices.get(name, header.index(name)) for name in header if name}
+    duplicates = [
+        (index, column_indices[name])
+        for index, name in enumerate(header)
+        if name and index not in sheet.hidden_columns and index != column_indices[name]
     ]
-    lines = sheet.lines[begin + 1 :]
-    torn = {header[at] for at, first in others if any(_cell(values, at) != _cell(values, first) for _, values in lines)}
-    return header, [(line, {name: _cell(values, at) for name, at in named.items()}) for line, values in lines], torn
+    numbered_rows = sheet.rows[header_index + 1 :]
+    conflicting_names = {
+        header[index]
+        for index, first in duplicates
+        if any(_cell(values, index) != _cell(values, first) for _, values in numbered_rows)
+    }
+    return (
+        header,
+        [
+            (row_number, {name: _cell(values, index) for name, index in column_indices.items()})
+            for row_number, values in numbered_rows
+        ],
+        conflicting_names,
+    )
 
 
-def _cell(values: Sequence[str], at: int) -> str:
-    return values[at] if at < len(values) else ""
+def _cell(values: Sequence[str], index: int) -> str:
+    return values[index] if index < len(values) else ""
 
 
-def _columns(where: str, header: Sequence[str], lines: NumberedRows, table: Table) -> dict[str, str]:
-    """The table's name of each of our columns; "" for those that it lacks, or that `table` switches off.
+def _match_columns(location: str, header: Sequence[str], numbered_rows: NumberedRows, options: Table) -> dict[str, str]:
+    """Map each standard column to its name in the header; "" if it is missing or disabled in `options`.
 
-    One of `file` and `study` is there. The second may be the column of patients.
+    Exactly one of `file` and `study` is set, and identifies a row's images; `study` may be the patient column. The
+    extra key `case` is the column that groups images into cases.
     """
-    if unknown := sorted(name for name in table.columns if not any(name in names for names in COLUMNS.values())):
-        raise UsageError(f"data.columns has no {unknown[0]!r}", remedy=f"map one of {', '.join(COLUMNS)}")
-    known = {alike(name): name for name in reversed(header)}
-    taken = {alike(name) for name in table.columns.values()}  # what somebody has named is free for nothing else
+    if unknown_keys := sorted(
+        name for name in options.columns if not any(name in names for names in COLUMN_ALIASES.values())
+    ):
+        raise UsageError(f"data.columns has no {unknown_keys[0]!r}", remedy=f"map one of {', '.join(COLUMN_ALIASES)}")
+    header_names = {alike(name): name for name in reversed(header)}
+    configured = {alike(name) for name in options.columns.values()}  # a configured column is not used for anything else
     columns = {}
-    usual = {**COLUMNS, "label": (*COLUMNS["label"], *FINDINGS)} if table.classes.is_multilabel else COLUMNS
-    for ours, names in usual.items():
-        usual_names = [name for name in names if alike(name) not in taken]
-        theirs = [table.columns[name] for name in names if name in table.columns] or usual_names
-        columns[ours] = next((known[alike(name)] for name in theirs if alike(name) in known), "")
-    columns["case"] = columns["study"] if table.classes.is_case_level else ""
+    aliases = (
+        {**COLUMN_ALIASES, "label": (*COLUMN_ALIASES["label"], *MULTILABEL_COLUMN_ALIASES)}
+        if options.classes.is_multilabel
+        else COLUMN_ALIASES
+    )
+    for standard_name, names in aliases.items():
+        free_aliases = [name for name in names if alike(name) not in configured]
+        candidates = [options.columns[name] for name in names if name in options.columns] or free_aliases
+        columns[standard_name] = next(
+            (header_names[alike(name)] for name in candidates if alike(name) in header_names), ""
+        )
+    columns["case"] = columns["study"] if options.classes.is_case_level else ""
     columns["study"] = "" if columns["file"] else columns["study"] or columns["group"]
-    if "" not in (table.columns.get("file"), columns["study"]):  # nobody says that files have no column
-        cells = (value.lower() for _, row in lines[:BEGIN] for value in row.values())
-        chosen = any(name in table.columns for name in (*COLUMNS["study"], *COLUMNS["group"]))
-        joined = not chosen and any(mark in known for mark, _, _ in CONVERT)
-        if not lines or joined or any(cell.endswith((*extensions(table.classes), *VOLUMES)) for cell in cells):
-            columns["study"] = ""  # the column of files has another name
-    missing = [name for name in table.columns.values() if name and alike(name) not in known]
+    if "" not in (options.columns.get("file"), columns["study"]):  # the file column was not explicitly disabled
+        cells = (value.lower() for _, row in numbered_rows[:SNIFF_ROWS] for value in row.values())
+        is_id_configured = any(name in options.columns for name in (*COLUMN_ALIASES["study"], *COLUMN_ALIASES["group"]))
+        needs_conversion = not is_id_configured and any(
+            telltale in header_names for telltale, _, _ in LAYOUTS_TO_CONVERT
+        )
+        if (
+            not numbered_rows
+            or needs_conversion
+            or any(cell.endswith((*supported_extensions(options.classes), *VOLUME_EXTENSIONS)) for cell in cells)
+        ):
+            columns["study"] = ""  # there is a file column, under an unrecognized name
+    missing = [name for name in options.columns.values() if name and alike(name) not in header_names]
     if missing or not (columns["file"] or columns["study"]):
-        raise _lacks(where, [*missing, "file"][0], header, table)
+        raise _missing_column_error(location, [*missing, "file"][0], header, options)
     return columns
 
 
 def _patient_columns(
-    header: Sequence[str], lines: NumberedRows, first: str, table: Table, tell: Tell
+    header: Sequence[str], numbered_rows: NumberedRows, default_column: str, options: Table, add_note: AddNote
 ) -> dict[str, str]:
-    """The column of patients as `group`. If it replaces `first`, a column of lesions, that is `lesion`."""
-    patient = first
-    if first and table.columns.keys().isdisjoint(COLUMNS["group"]):
-        taken = {alike(name) for name in table.columns.values()}
-        free = {alike(name): name for name in reversed(header) if alike(name) not in taken}
-        names = [free[alike(name)] for name in COLUMNS["group"] if alike(name) in free]
-        patient = choose_patient_column({name: [_given(row, name) for _, row in lines] for name in names}, tell)
-    return {"group": patient, "lesion": "" if patient == first else first}
+    """Return the patient column as `group`. If it replaces `default_column`, that one is returned as `lesion`."""
+    patient = default_column
+    if default_column and options.columns.keys().isdisjoint(COLUMN_ALIASES["group"]):
+        configured = {alike(name) for name in options.columns.values()}
+        available = {alike(name): name for name in reversed(header) if alike(name) not in configured}
+        names = [available[alike(name)] for name in COLUMN_ALIASES["group"] if alike(name) in available]
+        patient = choose_patient_column(
+            {name: [_cell_text(row, name) for _, row in numbered_rows] for name in names}, add_note
+        )
+    return {"group": patient, "lesion": "" if patient == default_column else default_column}
 
 
-def _classes(
-    where: str, header: Sequence[str], lines: NumberedRows, columns: Mapping[str, str], table: Table
+def _one_hot_columns(
+    location: str, header: Sequence[str], numbered_rows: NumberedRows, columns: Mapping[str, str], options: Table
 ) -> list[str]:
-    """The columns that stand for a class each, in a table without a column of labels.
+    """Find the one-hot class columns of a manifest without a label column.
 
-    They are those that have the name of a class, or else those that have a mark in every line.
+    These are the columns named after classes, or else those that contain only 0/1 marks.
     """
-    others = [name for name in header if name and name not in columns.values()]
-    known = {alike(name) for name in (*table.classes, *table.labels)} - {""}
-    classes = [name for name in others if alike(name) in known]
+    unused_columns = [name for name in header if name and name not in columns.values()]
+    class_names = {alike(name) for name in (*options.classes, *options.labels)} - {""}
+    classes = [name for name in unused_columns if alike(name) in class_names]
     if len(classes) < 2:
-        classes = [name for name in others if {row[name].lower() for _, row in lines} - {""} <= CLASS_MARKS.keys()]
-        classes = [name for name in classes if any(row[name] for _, row in lines)]
+        classes = [
+            name
+            for name in unused_columns
+            if {row[name].lower() for _, row in numbered_rows} - {""} <= ONE_HOT_VALUES.keys()
+        ]
+        classes = [name for name in classes if any(row[name] for _, row in numbered_rows)]
     if len(classes) < 2:
-        findings = [name for name in others if is_marked([row[name].lower() for _, row in lines if row[name]])]
+        findings = [
+            name
+            for name in unused_columns
+            if is_finding_column([row[name].lower() for _, row in numbered_rows if row[name]])
+        ]
         if len(findings) > 1:
             raise UnreadableData(
-                f"{where} marks findings with -1 or blanks, such as {findings[0]!r}, while an image has one label here",
-                remedy=ONE,
+                f"{location} marks findings with -1 or blanks, such as {findings[0]!r}, while an image has one label "
+                "here",
+                remedy=SINGLE_LABEL_REMEDY,
             )
-        raise _lacks(where, "label", header, table)
+        raise _missing_column_error(location, "label", header, options)
     return classes
 
 
-def _lacks(where: str, column: str, header: Sequence[str], table: Table) -> _Lacks:
-    known = {alike(name) for name in (*COLUMNS["file"], *COLUMNS["label"], *table.columns.values())}
-    found = f", found are {format_list(header, 20) or 'none'}"
-    if any(f"{end}{after}" in f"{name.lower()} " for name in header for end in EXTENSIONS for after in " ,;"):
-        found = "; the line names an image"
-    elif header and not known & set(map(alike, header)):  # it may be no header, and hold a patient's name
-        found = ""
-    if column == "label" and (named := [name for name in header if alike(name) in FINDINGS]):
-        return _Lacks(
-            f"{where}, line 1: column 'label' is missing; {named[0]!r} may name several findings an image, while an "
-            "image has one label here",
-            remedy=f"say label = {named[0]!r} below data.columns if it names one, or {ASK}",
+def _missing_column_error(location: str, column: str, header: Sequence[str], options: Table) -> _NotAManifest:
+    standard_names = {
+        alike(name) for name in (*COLUMN_ALIASES["file"], *COLUMN_ALIASES["label"], *options.columns.values())
+    }
+    detail = f", found are {format_list(header, 20) or 'none'}"
+    if any(
+        f"{suffix}{separator}" in f"{name.lower()} "
+        for name in header
+        for suffix in IMAGE_EXTENSIONS
+        for separator in " ,;"
+    ):
+        detail = "; the row names an image"
+    elif header and not standard_names & set(map(alike, header)):  # it may be a data row with a patient's name
+        detail = ""
+    if column == "label" and (
+        multilabel_columns := [name for name in header if alike(name) in MULTILABEL_COLUMN_ALIASES]
+    ):
+        return _NotAManifest(
+            f"{location}, row 1: column 'label' is missing; {multilabel_columns[0]!r} may name several findings per "
+            "image, while an image has one label here",
+            remedy=f"set label = {multilabel_columns[0]!r} under data.columns if it names one, or "
+            f"{REQUEST_MULTILABEL_MODEL}",
         )
-    for mark, what, remedy in CONVERT:
-        if column == "file" and mark in map(alike, header):
-            return _Lacks(f"{where}, line 1: column 'file' is missing: {what}", remedy=remedy)
-    return _Lacks(
-        f"{where}, line 1: column {column!r} is missing{found}",
-        remedy="begin the table with the names of its columns, such as file,label, or say in data.columns which is "
-        "which, as in label = 'COLUMN'",
+    for telltale, problem, remedy in LAYOUTS_TO_CONVERT:
+        if column == "file" and telltale in map(alike, header):
+            return _NotAManifest(f"{location}, row 1: column 'file' is missing: {problem}", remedy=remedy)
+    return _NotAManifest(
+        f"{location}, row 1: column {column!r} is missing{detail}",
+        remedy="begin the manifest with a header row, such as file,label, or map the columns in data.columns, "
+        "as in label = 'COLUMN'",
     )
 
 
-class OneLabel(Form):
-    """One label an image: a column has it, or there is a column for each class."""
+class SingleLabelFormat(LabelFormat):
+    """One label per image, from a label column or from one-hot columns."""
 
-    def __init__(self, column: str, classes: Sequence[str], table: Table) -> None:
-        self._column, self._classes, self._table = column, classes, table
+    def __init__(self, column: str, classes: Sequence[str], options: Table) -> None:
+        self._column = column
+        self._classes = classes
+        self._options = options
 
     def values(self, row: Row) -> CellTexts:
         if self._classes:
-            return tuple([CLASS_MARKS.get(row[name].lower(), row[name]) for name in self._classes])
-        one = re.fullmatch(r"""\[\s*['"]([^'"]*)['"]\s*\]""", row[self._column])  # ['N'], as pandas writes a list
-        return (one[1] if one else row[self._column],)
+            return tuple([ONE_HOT_VALUES.get(row[name].lower(), row[name]) for name in self._classes])
+        singleton = re.fullmatch(r"""\[\s*['"]([^'"]*)['"]\s*\]""", row[self._column])  # ['N'], as pandas writes a list
+        return (singleton[1] if singleton else row[self._column],)
 
-    def meaning(self, values: CellTexts) -> Meaning:
+    def interpret(self, values: CellTexts) -> Annotation:
         label = values[0]
         if self._classes:
             marks = dict(zip(self._classes, values, strict=True))
-            if strange := next((name for name, mark in marks.items() if mark not in ("0", "1")), None):
-                return Meaning({}, problem=unmarked(strange, marks[strange], "0 nor 1"))
+            if invalid_column := next((name for name, mark in marks.items() if mark not in ("0", "1")), None):
+                return Annotation({}, problem=invalid_mark_problem(invalid_column, marks[invalid_column], "0 nor 1"))
             marked = [name for name, mark in marks.items() if mark == "1"]
-            if len(marked) != 1 and REST not in self._table.labels:
-                return Meaning({}, problem=NO_CLASS)
+            if len(marked) != 1 and OTHER_LABELS_KEY not in self._options.labels:
+                return Annotation({}, problem=NOT_ONE_HOT)
             label = LABEL_SEPARATOR.join(marked)
-        if not (label or {"", REST} & set(self._table.labels)):
-            return Meaning({}, problem=NO_LABEL)
-        return Meaning({label: True})
+        if not (label or {"", OTHER_LABELS_KEY} & set(self._options.labels)):
+            return Annotation({}, problem=MISSING_LABEL)
+        return Annotation({label: True})

@@ -1,11 +1,11 @@
-"""Findings in tables whose images have several labels.
+"""Parse the findings of multi-label manifests.
 
     Path,Effusion,Nodule,No Finding         Image Index,Finding Labels         image_id,rad_id,class_name
     1.png,1.0,-1.0,                         1.png,Effusion|Nodule              1,R7,Effusion
     2.png,,,1.0                             2.png,No Finding                   1,R8,No finding
 
-A table has a column for each finding, or one column that lists those that are there. Either may have a line for each
-reader, and a list also a line for each finding. Capitals, blanks and underscores make no other finding.
+A manifest has either one column per finding, or one column that lists the present findings. Both formats may have one
+row per reader, and a list may also have one row per finding. Case, spaces and underscores in names are ignored.
 """
 
 from __future__ import annotations
@@ -20,438 +20,497 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from datavector.data.input_errors import BESIDE, Problem, unmarked
-from datavector.data.records import MOST_LABELS, REST, Answer, Record, Table
+from datavector.data.input_errors import NORMAL_WITH_FINDING, Problem, invalid_mark_problem
+from datavector.data.records import MAX_LABELS_IN_MESSAGE, OTHER_LABELS_KEY, Answer, Record, Table
 from datavector.errors import DataError, UsageError
 from datavector.labels import NEGATIVE_PREFIX
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import NO_VALUE, alike, may_tell, plain, resembles
 
-NOTHING = "No Finding"  # what tables call an image that shows none
-NOTHINGS = ("no finding", "no findings")
-NORMAL = ("normal", "normal fundus")  # likewise, but in tables with one label a class
-DEVICES = "support devices"  # CheXpert and MIMIC-CXR do not count them as a finding beside NOTHING
-NOTHING_KNOWN = "unknown"  # in `Table.labels`: such a label says that nothing is known of the image
+NO_FINDING = "No Finding"  # the conventional label of an image without findings
+NO_FINDING_ALIASES = ("no finding", "no findings")
+NORMAL_ALIASES = ("normal", "normal fundus")  # also mean NO_FINDING, but are ordinary classes in single-label data
+SUPPORT_DEVICES = "support devices"  # CheXpert and MIMIC-CXR allow this label together with NO_FINDING
+UNKNOWN_LABEL = "unknown"  # a target in `ManifestOptions.labels`: all findings of the image are unknown
 
-ABSENT, BLANK, UNCERTAIN, THERE = range(4)  # of two columns for one finding the higher one counts
+ABSENT, BLANK, UNCERTAIN, PRESENT = range(4)  # if two columns map to one finding, the higher mark wins
 MARKS = {
-    "": BLANK, "0": ABSENT, "0.0": ABSENT, "0,0": ABSENT, "false": ABSENT, "1": THERE, "1.0": THERE, "1,0": THERE,
-    "true": THERE, "-1": UNCERTAIN, "-1.0": UNCERTAIN, "-1,0": UNCERTAIN,
+    "": BLANK, "0": ABSENT, "0.0": ABSENT, "0,0": ABSENT, "false": ABSENT, "1": PRESENT, "1.0": PRESENT, "1,0": PRESENT,
+    "true": PRESENT, "-1": UNCERTAIN, "-1.0": UNCERTAIN, "-1,0": UNCERTAIN,
 }  # fmt: skip
 
-AND = re.compile("[,+&]")  # between findings, if all are known. Else it may belong to a name, as in `opacity, other`
-MOSTLY = 0.9  # of a column's cells are marks, if it stands for a finding
+CONJUNCTION = re.compile("[,+&]")  # separates known findings only: it may be part of a name, as in `opacity, other`
+MIN_MARK_FRACTION = 0.9  # a column is a finding if this fraction of its non-empty cells are marks
 
 Row = Mapping[str, str]
-"""The values of a line by the table's own column names, without spaces around them."""
+"""A row's stripped cell values, by the manifest's column names."""
 NumberedRows = Sequence[tuple[int, Row]]
-"""Lines with their numbers."""
+"""Rows with their row numbers."""
 CellTexts = tuple[str, ...]
-"""What a reader says of an image: the cells in the columns of findings, or the findings that are listed."""
-Tell = Callable[[str], None]
-"""Takes a sentence about a table, for people at the hospital."""
+"""One reader's annotation of an image: the cells of the finding columns, or the listed findings."""
+AddNote = Callable[[str], None]
+"""A callback that receives a message about the manifest, for the hospital's staff."""
 
 
 def means_nothing(name: str) -> bool:
-    """True if a name says that an image shows no finding."""
-    return alike(name) in (*NOTHINGS, *NORMAL)
+    """Return whether a label means that an image shows no finding."""
+    return alike(name) in (*NO_FINDING_ALIASES, *NORMAL_ALIASES)
 
 
-class Meaning(NamedTuple):
-    """The findings behind values.
+class Annotation(NamedTuple):
+    """The interpretation of one reader's cells.
 
     Attributes:
-        known: True for those that are there, False for those that are not.
-        uncertain, blank: True if there were such cells.
-        problem: the values' fault.
+        presence: True for each present finding, False for each absent one. Unknown findings are omitted.
+        uncertain: whether a cell was uncertain (-1).
+        blank: whether a cell was blank.
+        problem: set if the cells are invalid.
     """
 
-    known: Mapping[str, bool]
+    presence: Mapping[str, bool]
     uncertain: bool = False
     blank: bool = False
     problem: Problem | None = None
 
 
-class Form:
-    """The way in which a table names what images show.
+class LabelFormat:
+    """The way in which a manifest encodes labels.
 
     Attributes:
-        findings: those that the table knows, by our names.
-        ignored: the table's names of findings that the base model lacks.
-        unused: names in `Table.labels` that the table does not have.
-        near: ignored names, each with the findings that it contains, such as "small effusion". They are unknown there.
-        words: those that count as an empty cell.
-        joins: True if several lines may name findings of one image.
-        guesses: True if findings that an image does not name count as absent, and nobody has said so.
-        rules_out: True if an image that only has `ignored` ones counts as one without the model's findings.
+        findings: the findings that the manifest annotates, by the model's names.
+        ignored: the manifest's findings that the base model lacks.
+        unused_mappings: the keys of `ManifestOptions.labels` that do not occur in the manifest.
+        similar_findings: maps ignored names, such as "small effusion", to the model's findings that they resemble.
+            Those findings are unknown for images with such a label.
+        blank_words: the words that count as an empty cell.
+        merges_rows: whether several rows may list findings of the same image.
+        assumes_complete: whether unlisted findings count as absent although this was not configured.
+        implies_absence: whether an image with only `ignored` findings counts as free of the model's findings.
     """
 
     findings: Sequence[str] = ()
     ignored: Sequence[str] = ()
-    unused: Sequence[str] = ()
-    near: Mapping[str, Sequence[str]] = {}
-    words: Sequence[str] = ()
-    joins = guesses = rules_out = False
+    unused_mappings: Sequence[str] = ()
+    similar_findings: Mapping[str, Sequence[str]] = {}
+    blank_words: Sequence[str] = ()
+    merges_rows: bool = False
+    assumes_complete: bool = False
+    implies_absence: bool = False
 
     def values(self, row: Row) -> CellTexts:
-        """What a line says."""
+        """Extract a row's label cells."""
         raise NotImplementedError
 
-    def meaning(self, values: CellTexts) -> Meaning:
-        """The findings behind the values of all lines of a reader."""
+    def interpret(self, values: CellTexts) -> Annotation:
+        """Interpret the label cells from all rows of one reader."""
         raise NotImplementedError
 
 
-class Columns(Form):
-    """A table's columns of findings, one for each."""
+class ColumnPerFinding(LabelFormat):
+    """One column per finding, with the marks 1, 0, -1 or blank."""
 
-    def __init__(self, names: Mapping[str, str], ignored: Iterable[str], table: Table) -> None:
-        self.findings = tuple(dict.fromkeys(name for name in names.values() if name != NOTHING))
+    def __init__(self, names: Mapping[str, str], ignored: Iterable[str], options: Table) -> None:
+        self.findings = tuple(dict.fromkeys(name for name in names.values() if name != NO_FINDING))
         self.ignored = tuple(ignored)
-        self._names, self._table = names, table
-        self._devices = {ours for theirs, ours in names.items() if alike(theirs) == DEVICES}
+        self._names = names
+        self._options = options
+        self._devices = {finding for manifest_name, finding in names.items() if alike(manifest_name) == SUPPORT_DEVICES}
 
     def values(self, row: Row) -> CellTexts:
         return tuple([row[name].lower() for name in self._names])
 
-    def meaning(self, values: CellTexts) -> Meaning:
+    def interpret(self, values: CellTexts) -> Annotation:
         marks: dict[str, int] = {}
         for (column, name), value in zip(self._names.items(), values, strict=True):
             if value not in MARKS:
-                return Meaning({}, problem=unmarked(column, value, "1, 0, -1 nor empty"))
+                return Annotation({}, problem=invalid_mark_problem(column, value, "1, 0, -1 nor empty"))
             marks[name] = max(marks.get(name, ABSENT), MARKS[value])
-        if marks.pop(NOTHING, BLANK) == THERE:
-            if any(mark == THERE for name, mark in marks.items() if name not in self._devices):
-                return Meaning({}, problem=BESIDE)
+        if marks.pop(NO_FINDING, BLANK) == PRESENT:
+            if any(mark == PRESENT for name, mark in marks.items() if name not in self._devices):
+                return Annotation({}, problem=NORMAL_WITH_FINDING)
             marks = {
                 name: ABSENT if mark == BLANK and name not in self._devices else mark for name, mark in marks.items()
             }
-        answers: dict[int, Answer] = {
-            THERE: "yes", ABSENT: "no", UNCERTAIN: self._table.uncertain, BLANK: self._table.blank
+        meanings: dict[int, Answer] = {
+            PRESENT: "yes", ABSENT: "no", UNCERTAIN: self._options.uncertain, BLANK: self._options.blank
         }  # fmt: skip
-        known = {name: answers[mark] == "yes" for name, mark in marks.items() if answers[mark] in ("yes", "no")}
-        return Meaning(known, UNCERTAIN in marks.values(), BLANK in marks.values())
+        presence = {name: meanings[mark] == "yes" for name, mark in marks.items() if meanings[mark] in ("yes", "no")}
+        return Annotation(presence, UNCERTAIN in marks.values(), BLANK in marks.values())
 
 
-class Listed(Form):
-    """A column that lists the findings that are there, such as `Effusion|Nodule` or `['effusion', 'nodule']`.
+class FindingList(LabelFormat):
+    """One column that lists the present findings, such as `Effusion|Nodule` or `['effusion', 'nodule']`.
 
-    If it also says `no nodule` somewhere, as tables of `datavector check --list` do, what an image does not list is
-    unknown.
+    If any cell has a negation such as `no nodule`, as in the output of `datavector check --list`, unlisted findings are
+    unknown instead of absent.
 
     Args:
-        complete: False if what an image does not list is unknown anyway.
+        is_complete: False if unlisted findings are always unknown.
     """
 
-    joins = True
+    merges_rows = True
 
-    def __init__(self, column: str, lines: NumberedRows, table: Table, *, complete: bool = True) -> None:
-        self._column, self._table = column, table
-        cells = {cell: _parts(cell) for cell in dict.fromkeys(row[column] for _, row in lines)}
-        known = {alike(name) for name in (*table.findings, *table.labels, *NOTHINGS, *NORMAL)} - {""}
-        known |= {alike(part) for parts in cells.values() for part in parts if not AND.search(part)}
+    def __init__(self, column: str, numbered_rows: NumberedRows, options: Table, *, is_complete: bool = True) -> None:
+        self._column = column
+        self._options = options
+        cells = {cell: _split_cell(cell) for cell in dict.fromkeys(row[column] for _, row in numbered_rows)}
+        known_names = {
+            alike(name) for name in (*options.findings, *options.labels, *NO_FINDING_ALIASES, *NORMAL_ALIASES)
+        } - {""}
+        known_names |= {alike(part) for parts in cells.values() for part in parts if not CONJUNCTION.search(part)}
         self._cells = {
-            cell: tuple([each for part in parts for each in _apart(part, known)]) for cell, parts in cells.items()
+            cell: tuple([name for part in parts for name in _split_conjunction(part, known_names)])
+            for cell, parts in cells.items()
         }
-        blanks = {*NO_VALUE} - {plain(name) for name in (*table.labels, *table.findings)}
-        self.words = tuple({word: None for parts in self._cells.values() for word in parts if plain(word) in blanks})
+        missing_value_words = {*NO_VALUE} - {plain(name) for name in (*options.labels, *options.findings)}
+        self.blank_words = tuple(
+            {word: None for parts in self._cells.values() for word in parts if plain(word) in missing_value_words}
+        )
         self._cells = {
-            cell: tuple([each for each in parts if each not in self.words]) for cell, parts in self._cells.items()
+            cell: tuple([name for name in parts if name not in self.blank_words]) for cell, parts in self._cells.items()
         }
-        names = dict.fromkeys(each for parts in self._cells.values() for each in parts)
-        self.names = meant(names, table)
-        self._absent = {
-            name for name, ours in self.names.items() if plain(ours).startswith(NEGATIVE_PREFIX) and ours != NOTHING
+        names = dict.fromkeys(name for parts in self._cells.values() for name in parts)
+        self.names = map_finding_names(names, options)
+        self._negated = {
+            name
+            for name, target in self.names.items()
+            if plain(target).startswith(NEGATIVE_PREFIX) and target != NO_FINDING
         }
-        spelled = {alike(ours): ours for name, ours in self.names.items() if name not in self._absent}
-        for name in self._absent:
+        spellings = {alike(target): target for name, target in self.names.items() if name not in self._negated}
+        for name in self._negated:
             finding = self.names[name][len(NEGATIVE_PREFIX) :]
-            finding = meant([finding], table)[finding]
-            self.names[name] = spelled.get(alike(finding), finding)
-        found = dict.fromkeys(name for name in self.names.values() if name not in ("", NOTHING, NOTHING_KNOWN))
-        looked = dict.fromkeys(meant(table.known, table).values())
-        self.findings = tuple(name for name in looked | found if not table.findings or name in table.findings)
-        self.ignored = tuple(name for name in found if name not in self.findings)
-        near = {
-            name: [finding for finding in table.findings if _words(finding) in _words(name) or resembles(name, finding)]
-            for name, ours in self.names.items()
-            if ours in self.ignored
+            finding = map_finding_names([finding], options)[finding]
+            self.names[name] = spellings.get(alike(finding), finding)
+        listed_findings = dict.fromkeys(
+            name for name in self.names.values() if name not in ("", NO_FINDING, UNKNOWN_LABEL)
+        )
+        annotated = dict.fromkeys(map_finding_names(options.known, options).values())
+        self.findings = tuple(
+            name for name in annotated | listed_findings if not options.findings or name in options.findings
+        )
+        self.ignored = tuple(name for name in listed_findings if name not in self.findings)
+        similar = {
+            name: [
+                finding
+                for finding in options.findings
+                if _padded_words(finding) in _padded_words(name) or resembles(name, finding)
+            ]
+            for name, target in self.names.items()
+            if target in self.ignored
         }
-        self.near = {name: findings for name, findings in near.items() if findings}
-        self.guesses = complete and not self._absent and not looked
-        self._looked = [name for name in self.findings if name in looked or self.guesses]
-        self.rules_out = bool(self._looked)
+        self.similar_findings = {name: findings for name, findings in similar.items() if findings}
+        self.assumes_complete = is_complete and not self._negated and not annotated
+        self._annotated = [name for name in self.findings if name in annotated or self.assumes_complete]
+        self.implies_absence = bool(self._annotated)
 
     def values(self, row: Row) -> CellTexts:
         return self._cells[row[self._column]]
 
-    def meaning(self, values: CellTexts) -> Meaning:
-        there = {self.names[name] for name in values if name not in self._absent}
-        known = {self.names[name]: False for name in values if name in self._absent}
-        known |= {name: True for name in self.findings if name in there}
-        if NOTHING in there and any(known.values()):
-            return Meaning({}, problem=BESIDE)
-        if NOTHING_KNOWN in there:
-            return Meaning({})
-        if not values and self._table.blank != "no":
-            return Meaning({}, blank=True)
-        nothing = NOTHING in there or not values
-        unsure = {finding for name in values for finding in self.near.get(name, ())}
-        absent = [name for name in (self.findings if nothing else self._looked) if name not in unsure]
-        known = dict.fromkeys(absent, False) | known
-        return Meaning({name: known[name] for name in self.findings if name in known}, blank=not values)
+    def interpret(self, values: CellTexts) -> Annotation:
+        present = {self.names[name] for name in values if name not in self._negated}
+        presence = {self.names[name]: False for name in values if name in self._negated}
+        presence |= {name: True for name in self.findings if name in present}
+        if NO_FINDING in present and any(presence.values()):
+            return Annotation({}, problem=NORMAL_WITH_FINDING)
+        if UNKNOWN_LABEL in present:
+            return Annotation({})
+        if not values and self._options.blank != "no":
+            return Annotation({}, blank=True)
+        is_normal = NO_FINDING in present or not values
+        ambiguous = {finding for name in values for finding in self.similar_findings.get(name, ())}
+        absent = [name for name in (self.findings if is_normal else self._annotated) if name not in ambiguous]
+        presence = dict.fromkeys(absent, False) | presence
+        return Annotation({name: presence[name] for name in self.findings if name in presence}, blank=not values)
 
 
-def _parts(cell: str) -> CellTexts:
-    """The findings that a cell lists."""
-    parts = re.findall(r"""'([^']*)'|"([^"]*)\"""", cell) if cell.startswith("[") else [(cell, "")]
-    found = [each for one, other in parts for each in re.split(r"[|;\uff0c\r\n]", one or other)]
-    return tuple(filter(None, map(str.strip, found)))
+def _split_cell(cell: str) -> CellTexts:
+    """Split a cell into the findings that it lists."""
+    quoted = re.findall(r"""'([^']*)'|"([^"]*)\"""", cell) if cell.startswith("[") else [(cell, "")]
+    names = [
+        name
+        for single_quoted, double_quoted in quoted
+        for name in re.split(r"[|;\uff0c\r\n]", single_quoted or double_quoted)
+    ]
+    return tuple(filter(None, map(str.strip, names)))
 
 
-def _words(name: str) -> str:
+def _padded_words(name: str) -> str:
+    """Return a name's words joined and surrounded by spaces, so that `in` matches whole words only."""
     return " ".join(["", *re.findall(r"\w+", alike(name)), ""])
 
 
-def _apart(part: str, known: Set[str]) -> Sequence[str]:
-    """The findings between signs for "and"."""
-    pieces = list(filter(None, map(str.strip, AND.split(part))))
-    return pieces if alike(part) not in known and {*map(alike, pieces)} <= known else [part]
+def _split_conjunction(part: str, known_names: Set[str]) -> Sequence[str]:
+    """Split a name at "," "+" and "&" if all pieces are known findings, and the whole name is not."""
+    pieces = list(filter(None, map(str.strip, CONJUNCTION.split(part))))
+    return pieces if alike(part) not in known_names and {*map(alike, pieces)} <= known_names else [part]
 
 
-def meant(names: Iterable[str], table: Table) -> dict[str, str]:
-    """Our name for each of a table's names of findings: "" for one that is left out, NOTHING for no finding."""
-    mapped = {alike(theirs): ours for theirs, ours in table.labels.items() if theirs != REST}
-    ours = {alike(name): name for name in table.findings} | dict.fromkeys((*NOTHINGS, *NORMAL), NOTHING)
+def map_finding_names(names: Iterable[str], options: Table) -> dict[str, str]:
+    """Map the manifest's names to the model's findings: "" for a skipped name, NO_FINDING for a normal image."""
+    mapped = {
+        alike(manifest_name): target
+        for manifest_name, target in options.labels.items()
+        if manifest_name != OTHER_LABELS_KEY
+    }
+    canonical = {alike(name): name for name in options.findings} | dict.fromkeys(
+        (*NO_FINDING_ALIASES, *NORMAL_ALIASES), NO_FINDING
+    )
     labels = {name: mapped.get(alike(name), name) for name in names}
-    return {name: ours.setdefault(alike(label), label) if label else "" for name, label in labels.items()}
+    return {name: canonical.setdefault(alike(label), label) if label else "" for name, label in labels.items()}
 
 
-def find_form(
-    where: str, header: Sequence[str], lines: NumberedRows, columns: Mapping[str, str], table: Table
-) -> Form | None:
-    """The way in which a table names findings; None if it names none.
+def detect_label_format(
+    location: str, header: Sequence[str], numbered_rows: NumberedRows, columns: Mapping[str, str], options: Table
+) -> LabelFormat | None:
+    """Detect how a manifest encodes findings; None if it has none.
 
     Args:
-        columns: the table's name of each of our columns.
+        columns: maps each standard column to its name in the header.
     Raises:
-        DataError: the table has both forms, or none of the base model's findings.
+        DataError: the manifest has both formats, or none of the base model's findings.
     """
-    others = [name for name in header if name and name not in columns.values()]
-    _require_meanings(table)
-    names = meant(others, table)
-    known = {*table.findings, NOTHING}
-    listing = Listed(columns["label"], lines, table) if columns["label"] else None
-    if listing:
-        both = [name for name in others if names[name] in {*known, *listing.findings}]
-        if both and not any(table.columns.get(each) for each in ("label", "labels")):
+    unused_columns = [name for name in header if name and name not in columns.values()]
+    _require_valid_mapping(options)
+    names = map_finding_names(unused_columns, options)
+    model_findings = {*options.findings, NO_FINDING}
+    finding_list = FindingList(columns["label"], numbered_rows, options) if columns["label"] else None
+    if finding_list:
+        finding_columns = [name for name in unused_columns if names[name] in {*model_findings, *finding_list.findings}]
+        if finding_columns and not any(options.columns.get(name) for name in ("label", "labels")):
             raise DataError(
-                f"{where} has a column {columns['label']!r}, which lists findings, and columns of findings, such as "
-                f"{both[0]!r}",
-                remedy=f"say which counts, below [data.columns]: label = {columns['label']!r}, or label = '' for the "
-                "others",
+                f"{location} has a column {columns['label']!r}, which lists findings, and columns of findings, such as "
+                f"{finding_columns[0]!r}",
+                remedy=f"choose one under [data.columns]: label = {columns['label']!r}, or label = '' for the others",
             )
-        form: Form = listing
+        label_format: LabelFormat = finding_list
     else:
-        marked = [name for name in others if is_marked([row[name].lower() for _, row in lines if row[name]])]
-        chosen = [name for name in others if names[name] in known] if table.findings else marked
+        marked = [
+            name
+            for name in unused_columns
+            if is_finding_column([row[name].lower() for _, row in numbered_rows if row[name]])
+        ]
+        chosen = [name for name in unused_columns if names[name] in model_findings] if options.findings else marked
         chosen = [name for name in dict.fromkeys(chosen) if names[name]]
-        if not chosen and not (marked and table.findings):
+        if not chosen and not (marked and options.findings):
             return None
-        form = Columns(
+        label_format = ColumnPerFinding(
             {name: names[name] for name in chosen},
-            [each for each in marked if each not in chosen and names[each]],
-            table,
+            [name for name in marked if name not in chosen and names[name]],
+            options,
         )
-    _require_findings(where, form, table)
-    seen = {alike(name) for name in (*others, *(listing.names if listing else ()))}
-    form.unused = tuple(name for name in table.labels if name not in ("", REST) and alike(name) not in seen)
-    return form
+    _require_findings(location, label_format, options)
+    manifest_names = {alike(name) for name in (*unused_columns, *(finding_list.names if finding_list else ()))}
+    label_format.unused_mappings = tuple(
+        name for name in options.labels if name not in ("", OTHER_LABELS_KEY) and alike(name) not in manifest_names
+    )
+    return label_format
 
 
-def _require_meanings(table: Table) -> None:
-    """Raises UsageError if `Table.labels` names a finding that the base model lacks."""
-    known = {*map(alike, table.findings), *NOTHINGS, *NORMAL, NOTHING_KNOWN, ""}
-    for theirs, ours in table.labels.items():
-        if table.findings and alike(ours).removeprefix(NEGATIVE_PREFIX) not in known and alike(ours) not in known:
+def _require_valid_mapping(options: Table) -> None:
+    """Raise UsageError if `ManifestOptions.labels` maps to a finding that the base model lacks."""
+    valid_targets = {*map(alike, options.findings), *NO_FINDING_ALIASES, *NORMAL_ALIASES, UNKNOWN_LABEL, ""}
+    for manifest_name, finding in options.labels.items():
+        if (
+            options.findings
+            and alike(finding).removeprefix(NEGATIVE_PREFIX) not in valid_targets
+            and alike(finding) not in valid_targets
+        ):
             raise UsageError(
-                f"data.labels has {theirs!r} = {ours!r}, and the model has no such finding",
-                remedy=f"write {format_list(table.findings, MOST_LABELS)}, or '' to ignore {theirs!r}",
+                f"data.labels has {manifest_name!r} = {finding!r}, and the model has no such finding",
+                remedy=f"write {format_list(options.findings, MAX_LABELS_IN_MESSAGE)}, or '' to ignore "
+                f"{manifest_name!r}",
             )
 
 
-def is_marked(cells: Sequence[str]) -> bool:
-    """True if these are a finding's cells, of which few may be wrong."""
-    return bool(cells) and sum(cell in MARKS for cell in cells) >= MOSTLY * len(cells)
+def is_finding_column(cells: Sequence[str]) -> bool:
+    """Return whether nearly all cells are valid marks, so that the column stands for a finding."""
+    return bool(cells) and sum(cell in MARKS for cell in cells) >= MIN_MARK_FRACTION * len(cells)
 
 
-def _require_findings(source: Path | str, form: Form, table: Table) -> None:
-    """Raises DataError if a table or folder has none of the base model's findings."""
-    if form.findings:
+def _require_findings(source: Path | str, label_format: LabelFormat, options: Table) -> None:
+    """Raise DataError if a manifest or folder has none of the base model's findings."""
+    if label_format.findings:
         return
-    told = [name for name in form.ignored if may_tell(name, table.findings)]
-    names = [] if len(form.ignored) > MOST_LABELS else told  # they may be patients' names
+    quotable = [name for name in label_format.ignored if may_tell(name, options.findings)]
+    names = [] if len(label_format.ignored) > MAX_LABELS_IN_MESSAGE else quotable  # they may be patients' names
     raise DataError(
-        f"{source} has none of the model's findings ({format_list(table.findings, MOST_LABELS)})"
-        + (f", but {format_list(names, MOST_LABELS)}" if names else "")
-        + "; each image of this base model has several labels",
-        remedy="say in a TOML file given with --config which name means which finding: [data.labels], and below that a "
-        "line for each, such as 'Pleural Effusion' = 'effusion'",
+        f"{source} has none of the model's findings ({format_list(options.findings, MAX_LABELS_IN_MESSAGE)})"
+        + (f", but {format_list(names, MAX_LABELS_IN_MESSAGE)}" if names else "")
+        + "; this base model is multi-label",
+        remedy="map the names to findings under [data.labels] in a TOML file given with --config, "
+        "such as 'Pleural Effusion' = 'effusion'",
     )
 
 
-def label_folders(source: Path, records: Sequence[Record], table: Table) -> list[Record]:
-    """Records with several labels, of images in folders for classes. A folder tells of one finding.
+def label_folders(source: Path, records: Sequence[Record], options: Table) -> list[Record]:
+    """Convert folder labels to multi-label ones. Each class folder marks one finding as present.
 
-    Those that `Table.known` names are not there in the folders of others. Without it, nothing is known of others.
+    Findings in `ManifestOptions.annotated_findings` are absent in the other folders. All others are unknown there.
     """
-    names = meant({record.label for record in records}, table)
-    form = Listed("label", [(0, {"label": name}) for name in names], table, complete=False)
-    _require_findings(source, form, table)
-    labels = {
-        # A folder that is no finding keeps its name, which `require_known` refuses.
-        name: _labels(form.meaning(form.values({"label": name})).known) or ((name,) if ours in form.ignored else ())
-        for name, ours in names.items()
-    }
+    names = map_finding_names({record.label for record in records}, options)
+    label_format = FindingList("label", [(0, {"label": name}) for name in names], options, is_complete=False)
+    _require_findings(source, label_format, options)
+    labels = {}
+    for name, finding in names.items():
+        annotation = label_format.interpret(label_format.values({"label": name}))
+        labels[name] = _to_classes(annotation.presence)
+        if not labels[name] and finding in label_format.ignored:
+            labels[name] = (name,)  # not a finding: `require_known_labels` rejects it later
     return [replace(record, labels=labels[record.label]) for record in records if labels[record.label]]
 
 
-def _labels(known: Mapping[str, bool]) -> tuple[str, ...]:
-    """The classes of findings that are there (True) or not."""
-    return tuple([name if there else NEGATIVE_PREFIX + name for name, there in known.items()])
+def _to_classes(presence: Mapping[str, bool]) -> tuple[str, ...]:
+    """Convert present (True) and absent (False) findings to class names."""
+    return tuple([name if is_present else NEGATIVE_PREFIX + name for name, is_present in presence.items()])
 
 
-class GatheredLabels:
-    """The labels of images, gathered line by line."""
+class LabelCollector:
+    """Collects the annotations of each image row by row, and combines those of several readers."""
 
-    def __init__(self, form: Form) -> None:
-        self._form = form
+    def __init__(self, label_format: LabelFormat) -> None:
+        self._format = label_format
         self._images: dict[tuple[Path, int], tuple[Record, Row, dict[str, tuple[CellTexts, int]]]] = {}
 
-    def add(self, line: int, record: Record, row: Row, reader: str) -> bool:
-        """Takes a line, whose record has no label yet. False if an earlier line says something else of the image."""
-        values = self._form.values(row)
-        known, _, said = self._images.setdefault((record.path, record.frame), (record, row, {}))
-        before, first = said.get(reader, (values, line))
-        if (known is not record and (known, known.study) != (record, record.study)) or (
-            before != values and not self._form.joins
-        ):
+    def add(self, row_number: int, record: Record, row: Row, reader: str) -> bool:
+        """Add a row with its unlabelled record. Return False if it contradicts an earlier row for the image."""
+        values = self._format.values(row)
+        first_record, _, by_reader = self._images.setdefault((record.path, record.frame), (record, row, {}))
+        previous_values, first_row_number = by_reader.get(reader, (values, row_number))
+        if first_record is not record and (first_record != record or first_record.study != record.study):
             return False
-        said[reader] = (before if before == values else before + values, first)
+        if previous_values != values:
+            if not self._format.merges_rows:
+                return False
+            values = previous_values + values
+        by_reader[reader] = (values, first_row_number)
         return True
 
-    def label(
-        self, where: str, table: Table, problems: defaultdict[Problem, list[int]], tell: Tell
+    def labelled_rows(
+        self, location: str, options: Table, problems: defaultdict[Problem, list[int]], add_note: AddNote
     ) -> list[tuple[Record, Row]]:
-        """The images of which something is known, with their labels, and with the first line of each.
+        """Return the labelled record and first row of each image that has at least one known finding.
 
         Args:
-            problems: takes the lines of further faults.
+            problems: the row numbers of each problem so far. Problems with labels are added to it.
         Raises:
-            DataError: nobody has said what -1 or a blank cell means.
+            DataError: the meaning of -1 or of a blank cell is not configured.
         """
-        order = {name: place for place, name in enumerate(table.findings or sorted(self._form.findings))}
-        counted_as, found, of_cases = defaultdict[str, set[object]](set), [], table.classes.is_case_level
+        order = {name: position for position, name in enumerate(options.findings or sorted(self._format.findings))}
+        samples_by_flag = defaultdict[str, set[object]](set)
+        labelled = []
+        is_case_level = options.classes.is_case_level
 
         @cache
-        def judged(readers: tuple[CellTexts, ...]) -> tuple[tuple[str, ...], Sequence[str], Sequence[Problem | None]]:
-            """The labels on which readers agree, what to count of the image, and the fault of each reader's values."""
-            meanings = list(map(self._form.meaning, readers))
-            known: dict[str, bool] = {}
-            torn = set()
-            for meaning in meanings:
-                for name, there in meaning.known.items():
-                    if known.setdefault(name, there) != there:
-                        torn.add(name)
-            names = sorted(known.keys() - torn, key=lambda name: order.get(name, 0))
-            seen = {
-                "uncertain": any(each.uncertain for each in meanings),
-                "blank": any(each.blank for each in meanings),
-                "torn": bool(torn),
-                "not one": any(sum(each.known.values()) != 1 for each in meanings),
-                "nothing": not names,
+        def combine_readers(
+            readers: tuple[CellTexts, ...],
+        ) -> tuple[tuple[str, ...], Sequence[str], Sequence[Problem | None]]:
+            """Return the labels on which the readers agree, the flags to count, and each reader's problem."""
+            annotations = list(map(self._format.interpret, readers))
+            presence: dict[str, bool] = {}
+            disputed = set()
+            for annotation in annotations:
+                for name, is_present in annotation.presence.items():
+                    if presence.setdefault(name, is_present) != is_present:
+                        disputed.add(name)
+            names = sorted(presence.keys() - disputed, key=lambda name: order.get(name, 0))
+            flags = {
+                "uncertain": any(annotation.uncertain for annotation in annotations),
+                "blank": any(annotation.blank for annotation in annotations),
+                "disputed": bool(disputed),
+                "not one finding": any(sum(annotation.presence.values()) != 1 for annotation in annotations),
+                "all unknown": not names,
             }
-            faults = [each.problem for each in meanings]
-            labels = _labels({name: known[name] for name in names})
-            return labels, [name for name, there in seen.items() if there], faults if any(faults) else ()
+            reader_problems = [annotation.problem for annotation in annotations]
+            labels = _to_classes({name: presence[name] for name in names})
+            raised_flags = [flag for flag, is_raised in flags.items() if is_raised]
+            return labels, raised_flags, reader_problems if any(reader_problems) else ()
 
         for record, row, readers in self._images.values():
-            labels, seen, faults = judged(tuple([values for values, _ in readers.values()]))
-            for name in seen:
-                of_case = of_cases and record.study
-                counted_as[name].add((record.group, record.study) if of_case else (record.path, record.frame))
-            for (_, line), fault in zip(readers.values(), faults, strict=False):
-                if fault:
-                    problems[fault].append(line)
+            labels, flags, reader_problems = combine_readers(tuple([values for values, _ in readers.values()]))
+            is_case = is_case_level and record.study
+            for flag in flags:
+                samples_by_flag[flag].add((record.group, record.study) if is_case else (record.path, record.frame))
+            for (_, row_number), problem in zip(readers.values(), reader_problems, strict=False):
+                if problem:
+                    problems[problem].append(row_number)
             if labels:
-                of = record.split, record.group, record.frame, record.traits, record.study
-                found.append((Record(record.path, labels, *of), row))
-        counts = Counter({name: len(units) for name, units in counted_as.items()})
+                other_fields = record.split, record.group, record.frame, record.traits, record.study
+                labelled.append((Record(record.path, labels, *other_fields), row))
+        counts = Counter({name: len(samples) for name, samples in samples_by_flag.items()})
         if not problems:
-            _require_answers(where, table, counts, self._form.words)
-            if self._form.guesses and found and not counts["not one"]:
+            _require_cell_meanings(location, options, counts, self._format.blank_words)
+            if self._format.assumes_complete and labelled and not counts["not one finding"]:
                 raise DataError(
-                    f"{where} names one finding of each image, and never 'No Finding', while images of this base model "
-                    "may show several",
-                    remedy="name the findings that readers looked for on every image, in a TOML file given with "
-                    "--config: [data], and below that known = ['effusion', 'nodule']",
+                    f"{location} names one finding of each image, and never 'No Finding', while images of this base "
+                    "model may show several",
+                    remedy="list the findings that were annotated on every image under [data] in a TOML file given "
+                    "with --config: known = ['effusion', 'nodule']",
                 )
-            self._tell(table, counts, tell)
-        return found
+            self._add_notes(options, counts, add_note)
+        return labelled
 
-    def _tell(self, table: Table, counts: Counter[str], tell: Tell) -> None:
-        """Says what became of the table."""
-        form, unit = self._form, table.classes.unit
-        for name, what in (("uncertain", "an uncertain finding (-1)"), ("blank", "a blank finding")):
-            if counts[name]:
-                answer = {"yes": "there", "no": "not there", "unknown": "unknown"}[getattr(table, name)]
-                images = format_count(counts[name], f"{unit} has", f"{unit}s have")
-                tell(f"{images} {what}, which counts as {answer} (data.{name}).")
-        if counts["torn"]:
-            images = format_count(counts["torn"], unit)
-            tell(f"Readers disagree about {images}: the findings on which they do are unknown there.")
-        if counts["nothing"]:
-            tell(
-                f"{format_count(counts['nothing'], f'{unit} is', f'{unit}s are')} left out, as nothing is known of them."
+    def _add_notes(self, options: Table, counts: Counter[str], add_note: AddNote) -> None:
+        """Report how the manifest was interpreted. `counts` has the number of samples with each flag."""
+        label_format = self._format
+        unit = options.classes.unit
+        for setting, description in (("uncertain", "an uncertain finding (-1)"), ("blank", "a blank finding")):
+            if counts[setting]:
+                meaning = {"yes": "present", "no": "absent", "unknown": "unknown"}[getattr(options, setting)]
+                subject = format_count(counts[setting], f"{unit} has", f"{unit}s have")
+                add_note(f"{subject} {description}, which counts as {meaning} (data.{setting}).")
+        if counts["disputed"]:
+            add_note(
+                f"Readers disagree about {format_count(counts['disputed'], unit)}: the disputed findings count as "
+                "unknown."
             )
-        if absent := [name for name in table.findings if name not in form.findings]:
-            tell(f"The table does not know {format_list(absent, MOST_LABELS)}: unknown for all its {unit}s.")
-        if form.unused:
-            tell(f"Below [data.labels] stands {format_list(form.unused, MOST_LABELS)}, which the table does not have.")
-        if (others := [name for name in form.ignored if name not in form.near]) and table.findings:
-            counts_as = "this counts as none of the model's findings" if form.rules_out else "ignored"
-            tell(f"The model lacks {format_list(others, MOST_LABELS)}: {counts_as}.")
-        if form.near:
-            name, (finding, *_) = next(iter(form.near.items()))
-            tell(
-                f"The table has {format_list(list(form.near), MOST_LABELS)}: the finding in such a name is unknown there. "
-                f"Say below [data.labels] what is meant: {name!r} = {finding!r}, {NEGATIVE_PREFIX + finding!r}, or '' for "
-                "neither."
+        if counts["all unknown"]:
+            subject = format_count(counts["all unknown"], f"{unit} is", f"{unit}s are")
+            add_note(f"{subject} left out, because all findings are unknown.")
+        missing = [name for name in options.findings if name not in label_format.findings]
+        if missing:
+            add_note(
+                f"The manifest does not annotate {format_list(missing, MAX_LABELS_IN_MESSAGE)}: unknown for all its "
+                f"{unit}s."
             )
-        if absent and others and table.findings:
-            pairs = product(others, absent)
-            near = max(pairs, key=lambda pair: SequenceMatcher(None, alike(pair[0]), alike(pair[1])).ratio())
-            tell(f"If two names mean one finding, say so below [data.labels], as in {near[0]!r} = {near[1]!r}.")
+        if label_format.unused_mappings:
+            add_note(
+                f"[data.labels] maps {format_list(label_format.unused_mappings, MAX_LABELS_IN_MESSAGE)}, which the "
+                "manifest does not have."
+            )
+        extra = [name for name in label_format.ignored if name not in label_format.similar_findings]
+        if extra and options.findings:
+            treatment = "this counts as none of the model's findings" if label_format.implies_absence else "ignored"
+            add_note(f"The model lacks {format_list(extra, MAX_LABELS_IN_MESSAGE)}: {treatment}.")
+        if label_format.similar_findings:
+            name, (finding, *_) = next(iter(label_format.similar_findings.items()))
+            add_note(
+                f"The manifest has {format_list(list(label_format.similar_findings), MAX_LABELS_IN_MESSAGE)}: the "
+                f"finding in such a name counts as unknown. Map it under [data.labels]: {name!r} = {finding!r}, "
+                f"{NEGATIVE_PREFIX + finding!r}, or '' for neither."
+            )
+        if missing and extra and options.findings:
+            pairs = product(extra, missing)
+            name, finding = max(pairs, key=lambda pair: SequenceMatcher(None, alike(pair[0]), alike(pair[1])).ratio())
+            add_note(f"If two names mean one finding, map them under [data.labels], as in {name!r} = {finding!r}.")
 
 
-def _require_answers(where: str, table: Table, counts: Counter[str], words: Sequence[str]) -> None:
-    """Raises DataError if cells are neither yes nor no, and nobody has said what they mean."""
-    unit = table.classes.unit
-    asked = {
-        "uncertain": (
-            f"{format_count(counts['uncertain'], unit)} with uncertain findings (-1)",
-            "unknown, yes or no",
-        ),
-        "blank": (
-            f"{format_count(counts['blank'], unit)} with blank findings{f' (also {format_list(words)})' * bool(words)}",
-            "unknown or no",
-        ),
-    }
-    asked = {name: each for name, each in asked.items() if counts[name] and not getattr(table, name)}
-    if asked:
-        raise DataError(
-            f"{where} has {' and '.join(what for what, _ in asked.values())}, and nobody has said what that means",
-            remedy="give "
-            + ", and ".join(f"--{name} {choices}" for name, (_, choices) in asked.items())
-            + f"; in an agent's settings {' and '.join(f'data.{name}' for name in asked)}",
-        )
+def _require_cell_meanings(location: str, options: Table, counts: Counter[str], blank_words: Sequence[str]) -> None:
+    """Raise DataError if there are uncertain or blank cells whose meaning is not configured."""
+    unit = options.classes.unit
+    descriptions = []
+    choices = {}
+    if counts["uncertain"] and not options.uncertain:
+        descriptions.append(f"{format_count(counts['uncertain'], unit)} with uncertain findings (-1)")
+        choices["uncertain"] = "unknown, yes or no"
+    if counts["blank"] and not options.blank:
+        also = f" (also {format_list(blank_words)})" if blank_words else ""
+        descriptions.append(f"{format_count(counts['blank'], unit)} with blank findings{also}")
+        choices["blank"] = "unknown or no"
+    if not descriptions:
+        return
+    flags = ", and ".join(f"--{name} {values}" for name, values in choices.items())
+    settings = " and ".join(f"data.{name}" for name in choices)
+    raise DataError(
+        f"{location} has {' and '.join(descriptions)}, and their meaning is not configured",
+        remedy=f"give {flags}; in an agent's settings {settings}",
+    )

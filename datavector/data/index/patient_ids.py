@@ -1,7 +1,7 @@
-"""Tells patients apart: by a table's column, else by DICOM headers, else by folders.
+"""Identify patients: from a manifest column, else from DICOM headers, else from folders.
 
-All images of a patient train, or all validate. So a patient taken for two makes every figure too good, while two taken
-for one do little harm. Where signs contradict each other, and nothing decides, images stay together.
+All images of a patient go into one split. Mistaking one patient for two leaks data and inflates every metric, while
+merging two patients does little harm. When the evidence is contradictory, images therefore stay together.
 """
 
 from __future__ import annotations
@@ -13,131 +13,149 @@ from pathlib import Path
 from typing import NamedTuple
 
 from datavector.data.io.dicom import Identity
-from datavector.data.io.formats import PICTURES, extension
+from datavector.data.io.formats import RASTER_EXTENSIONS, extension
 from datavector.data.records import Record
 
-PEOPLE = 3  # with so many dates of birth an ID, or a folder, is not one patient's: two may be a correction
-VISITS = 20  # an ID on most files is a placeholder if it has so many studies: no patient comes so often
-PLACES = 5  # so few folders are no patients if each has several patients and labels
-CROSSING = 0.1  # a larger share of the patients in shared folders comes back in others if folders are no patients
+MIN_PEOPLE_FOR_SHARED_ID = 3  # an ID or folder with this many birth dates is not one patient; two may be a correction
+MIN_PLACEHOLDER_STUDIES = 20  # an ID on most files is a placeholder if it has this many studies
+MAX_NON_PATIENT_FOLDERS = 5  # this few folders are not patients if each has several patients and labels
+MAX_RECURRING_FRACTION = (
+    0.1  # folders are not patients if more of the patients in shared folders also occur in other folders
+)
 
 
 class Owner(NamedTuple):
-    """The patient or study that a file belongs to, by its header."""
+    """The hashed patient ID of a file, or its hashed study UID if the patient is unknown."""
 
     name: str
     is_patient: bool
 
 
-def patients_of(headers: Mapping[Path, Identity]) -> dict[Path, str]:
-    """The hashed PatientID of each file, without placeholders: IDs that stand for several people."""
-    people, studies = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
-    files = Counter(header.patient for header in headers.values() if header.patient)
+def find_patient_ids(headers: Mapping[Path, Identity]) -> dict[Path, str]:
+    """Map each file to its hashed PatientID, omitting placeholder IDs that stand for several people."""
+    people = defaultdict[str, set[str]](set)
+    studies = defaultdict[str, set[str]](set)
+    file_counts = Counter(header.patient for header in headers.values() if header.patient)
     for header in headers.values():
         people[header.patient].add(header.person)
         studies[header.patient].add(header.study)
     placeholders = {
         patient
-        for patient, count in files.items()
-        if len(people[patient] - {""}) >= PEOPLE
-        or (2 * count > len(headers) and (len(files) == 1 or len(studies[patient] - {""}) >= VISITS))
+        for patient, count in file_counts.items()
+        if len(people[patient] - {""}) >= MIN_PEOPLE_FOR_SHARED_ID
+        or (
+            2 * count > len(headers)
+            and (len(file_counts) == 1 or len(studies[patient] - {""}) >= MIN_PLACEHOLDER_STUDIES)
+        )
     }
     return {path: header.patient for path, header in headers.items() if header.patient not in {"", *placeholders}}
 
 
-def owners_of(headers: Mapping[Path, Identity]) -> dict[Path, Owner]:
-    """The owner of each file that has one: its patient, or its study if the PatientID is a placeholder or absent.
+def find_owners(headers: Mapping[Path, Identity]) -> dict[Path, Owner]:
+    """Map each file to its patient, or to its study if the PatientID is missing or a placeholder.
 
     A study has one patient, but a patient may have several studies.
     """
-    patients = patients_of(headers)
-    rest = {path: header.study for path, header in headers.items() if path not in patients and header.study}
-    files = Counter(rest.values())
+    patients = find_patient_ids(headers)
+    study_by_path = {path: header.study for path, header in headers.items() if path not in patients and header.study}
+    file_counts = Counter(study_by_path.values())
     # A study with all files is a placeholder, too.
-    studies = {path: Owner(study, is_patient=False) for path, study in rest.items() if 1 < files[study] < len(headers)}
+    studies = {
+        path: Owner(study, is_patient=False)
+        for path, study in study_by_path.items()
+        if 1 < file_counts[study] < len(headers)
+    }
     return {path: Owner(patient, is_patient=True) for path, patient in patients.items()} | studies
 
 
-def tell_apart(records: Sequence[Record], headers: Mapping[Path, Identity], *, in_folders: bool) -> list[Record]:
-    """Gives records the patient of their header, where that tells more than their group.
+def assign_patients(records: Sequence[Record], headers: Mapping[Path, Identity], *, in_folders: bool) -> list[Record]:
+    """Give records the patient from their DICOM header, where that is more informative than their group.
 
     Args:
-        in_folders: True if groups are names of folders, which may stand for patients, studies, days, views or sides.
-            In a table a header only says which lines are of one patient, where the column is not filled in.
+        in_folders: whether the groups are folder names, which may stand for patients, studies, days, views or sides.
+            For a manifest, headers only fill in empty patient cells.
     """
     headers = {record.path: headers[record.path] for record in records if record.path in headers}
-    owners = owners_of(headers)
+    owners = find_owners(headers)
     if not owners:
         return list(records)
-    return _in_folders(records, headers, owners) if in_folders else _in_table(records, owners)
+    return _assign_in_folders(records, headers, owners) if in_folders else _assign_in_manifest(records, owners)
 
 
-def _in_table(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Record]:
-    names = defaultdict[Owner, set[str]](set)
+def _assign_in_manifest(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Record]:
+    groups_by_owner = defaultdict[Owner, set[str]](set)
     for record in records:
         if record.group and record.path in owners:
-            names[owners[record.path]].add(record.group)
+            groups_by_owner[owners[record.path]].add(record.group)
 
     def group(record: Record) -> str:
         if record.group or record.path not in owners:
             return record.group
         owner = owners[record.path]
-        known = names.get(owner, {owner.name})
-        return min(known) if len(known) == 1 else ""  # one ID for several patients tells nothing
+        candidates = groups_by_owner.get(owner, {owner.name})
+        return min(candidates) if len(candidates) == 1 else ""  # an ID shared by several patients is useless
 
-    return _grouped(records, map(group, records))
+    return _with_groups(records, map(group, records))
 
 
-def _in_folders(
+def _assign_in_folders(
     records: Sequence[Record], headers: Mapping[Path, Identity], owners: Mapping[Path, Owner]
 ) -> list[Record]:
-    # The owners, dates of birth and labels in each folder, and the folders of each owner.
-    inside, folders = defaultdict[str, set[Owner]](set), defaultdict[Owner, set[str]](set)
-    people, labels = defaultdict[str, set[str]](set), defaultdict[str, set[tuple[str, ...]]](set)
+    owners_by_folder = defaultdict[str, set[Owner]](set)
+    folders_by_owner = defaultdict[Owner, set[str]](set)
+    people_by_folder = defaultdict[str, set[str]](set)  # hashes of birth date and sex
+    labels_by_folder = defaultdict[str, set[tuple[str, ...]]](set)
     for record in records:
         if owner := owners.get(record.path):
-            inside[record.group].add(owner)
-            folders[owner].add(record.group)
+            owners_by_folder[record.group].add(owner)
+            folders_by_owner[owner].add(record.group)
         if header := headers.get(record.path):
-            people[record.group].add(header.person)
-            labels[record.group].add(record.labels)
-    inside.pop("", None)
-    agree = _agree(records, owners)
-    # Folders may be patients although headers name several in some, as anonymisers may give each study an ID. They are
-    # views, series or days if patients come back in others, if they have dates of birth of several people, or if there
-    # are only a few, with images of several classes.
-    shared = [folder for folder, own in inside.items() if len(own) > 1]
-    among = set().union(*(inside[folder] for folder in shared))
-    come_back = sum(len(folders[owner]) > 1 for owner in among) > CROSSING * len(among)
-    of_several = 2 * sum(len(people[folder] - {""}) >= PEOPLE for folder in shared) > len(shared)
-    few = len(inside) <= PLACES and all(len(labels[each]) > 1 and len(inside[each]) >= PEOPLE for each in shared)
-    are_patients = not (come_back or of_several or few)
+            people_by_folder[record.group].add(header.person)
+            labels_by_folder[record.group].add(record.labels)
+    owners_by_folder.pop("", None)
+    headers_match_folders = _has_one_id_per_folder(records, owners)
+    # A folder with several IDs may still be one patient, because anonymisers may give each study a new ID. Folders
+    # are views, series or days instead if patients recur across them, if they hold several people's birth dates, or
+    # if there are only a few of them, each with several classes.
+    shared_folders = [folder for folder, folder_owners in owners_by_folder.items() if len(folder_owners) > 1]
+    shared_owners = set().union(*(owners_by_folder[folder] for folder in shared_folders))
+    owners_recur = sum(len(folders_by_owner[owner]) > 1 for owner in shared_owners) > MAX_RECURRING_FRACTION * len(
+        shared_owners
+    )
+    have_several_people = 2 * sum(
+        len(people_by_folder[folder] - {""}) >= MIN_PEOPLE_FOR_SHARED_ID for folder in shared_folders
+    ) > len(shared_folders)
+    are_few_and_mixed = len(owners_by_folder) <= MAX_NON_PATIENT_FOLDERS and all(
+        len(labels_by_folder[folder]) > 1 and len(owners_by_folder[folder]) >= MIN_PEOPLE_FOR_SHARED_ID
+        for folder in shared_folders
+    )
+    folders_are_patients = not (owners_recur or have_several_people or are_few_and_mixed)
 
     def group(record: Record) -> str:
-        own = inside.get(record.group, set())
-        if len(own) > 1 and are_patients:
+        folder_owners = owners_by_folder.get(record.group, set())
+        if len(folder_owners) > 1 and folders_are_patients:
             return record.group
-        owner = owners.get(record.path) or (next(iter(own)) if len(own) == 1 else None)
+        owner = owners.get(record.path) or (next(iter(folder_owners)) if len(folder_owners) == 1 else None)
         if not owner:
-            return "" if own else record.group
-        # Splits follow from names, so a folder keeps its own, unless all headers name one patient a folder.
-        same = own == {owner} and len(folders[owner]) == 1
-        return record.group if same and not (agree and owner.is_patient) else owner.name
+            return "" if folder_owners else record.group
+        # Splits depend on group names, so the folder name is kept unless every folder has exactly one PatientID.
+        is_one_to_one = folder_owners == {owner} and len(folders_by_owner[owner]) == 1
+        return record.group if is_one_to_one and not (headers_match_folders and owner.is_patient) else owner.name
 
-    return _grouped(records, map(group, records))
+    return _with_groups(records, map(group, records))
 
 
-def _agree(records: Sequence[Record], owners: Mapping[Path, Owner]) -> bool:
-    """True if each folder has files of a single PatientID, or none with any."""
-    named = defaultdict[str, set[str]](set)
+def _has_one_id_per_folder(records: Sequence[Record], owners: Mapping[Path, Owner]) -> bool:
+    """Return whether the files of each folder all have the same PatientID, or all have none."""
+    ids_by_folder = defaultdict[str, set[str]](set)
     for record in records:
-        if record.group and extension(record.path.name) not in PICTURES:
+        if record.group and extension(record.path.name) not in RASTER_EXTENSIONS:
             owner = owners.get(record.path)
-            named[record.group].add(owner.name if owner and owner.is_patient else "")
-    return all(len(own) == 1 for own in named.values())
+            ids_by_folder[record.group].add(owner.name if owner and owner.is_patient else "")
+    return all(len(ids) == 1 for ids in ids_by_folder.values())
 
 
-def _grouped(records: Sequence[Record], groups: Iterable[str]) -> list[Record]:
+def _with_groups(records: Sequence[Record], groups: Iterable[str]) -> list[Record]:
     return [
         record if record.group == group else replace(record, group=group)
         for record, group in zip(records, groups, strict=True)

@@ -1,8 +1,8 @@
-"""The series of studies: what each shows, and which of several the cases have.
+"""Classify the series of each study, and select the one that represents its case.
 
-Studies of one hospital have the same kinds of series, such as T1 and T2 FLAIR. If each case had its largest one, wards
-with other protocols would have other kinds, and a model would learn the kind instead of the finding. So all cases have
-the kind that most studies have, unless somebody names another.
+A hospital's studies share the same kinds of series, such as T1 and T2 FLAIR. If each case used its largest series,
+wards with different protocols would contribute different kinds, and a model could learn the kind instead of the
+finding. All cases therefore use the most common kind, unless the user names another.
 """
 
 from __future__ import annotations
@@ -15,19 +15,20 @@ from datavector.data.io.dicom import Identity
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import plain
 
-LARGE = 0.5  # a series with a smaller share of the pictures of a case's largest one is no choice
-SHARED = 3  # patients with one description: what fewer have may be a patient's name, and is in no message
-PLANES = ("sagittal", "coronal", "axial")  # by the axis along which the slices lie
-STRAIGHT = 0.9  # cosine with an axis, from which on a plane has its name
+MIN_RELATIVE_SERIES_SIZE = 0.5  # series smaller than this fraction of a case's largest one are never selected
+MIN_PATIENTS_TO_QUOTE = 3  # a rarer description may contain a patient's name, so messages omit it
+PLANES = ("sagittal", "coronal", "axial")  # by the axis of the slice normal
+MIN_AXIS_COSINE = 0.9  # a plane whose normal is further from every axis is oblique
 
 
-class Kind(NamedTuple):
-    """What a series shows.
+class SeriesKind(NamedTuple):
+    """The type of a series.
 
     Attributes:
-        modality, plane: such as MR and axial; "" if nothing says it.
-        name: its description, in the form in which names are compared.
-        description: the same as it is written.
+        modality: such as MR; "" if unknown.
+        plane: such as axial; "" if unknown.
+        name: the SeriesDescription, normalized for comparison.
+        description: the SeriesDescription as written.
     """
 
     modality: str = ""
@@ -36,11 +37,13 @@ class Kind(NamedTuple):
     description: str = ""
 
     @classmethod
-    def of(cls, header: Identity | None, description: str) -> Kind:
+    def from_header(cls, header: Identity | None, description: str) -> SeriesKind:
         if header is None:
             return cls(name=plain(description), description=description)
-        along = [abs(each) >= STRAIGHT for each in header.normal]
-        plane = PLANES[along.index(True)] if any(along) else "oblique" if along else ""
+        is_along_axis = [abs(component) >= MIN_AXIS_COSINE for component in header.normal]
+        plane = "oblique" if header.normal else ""
+        if any(is_along_axis):
+            plane = PLANES[is_along_axis.index(True)]
         return cls(header.modality, plane, plain(description), description)
 
     def __str__(self) -> str:
@@ -48,80 +51,86 @@ class Kind(NamedTuple):
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """The same for all series of a kind."""
+        """The identity of the kind, which ignores how the description is spelled."""
         return self[:3]
 
 
-ALL_VIEWS = Kind(name="views", description="views")  # single pictures of any series
+VIEWS_KIND = SeriesKind(name="views", description="views")  # the projection views of all series together
 
 Content = TypeVar("Content", bound=Sized)
-Series = Sequence[tuple[Kind, Content]]
-"""The series of a case."""
+CaseSeries = Sequence[tuple[SeriesKind, Content]]
+"""The series of one case, each with its kind."""
 
 
-def choose(cases: Sequence[Series[Content]]) -> list[tuple[Kind, Content] | None]:
-    """The series that each case has: of the kind that most cases have, then of the kind with most pictures.
+def select_series(cases: Sequence[CaseSeries[Content]]) -> list[tuple[SeriesKind, Content] | None]:
+    """Select a series for each case: the kind that most cases have, then the kind with the most images.
 
-    None for a case without any.
+    A case without any series gets None.
     """
-    common, pictures = Counter[tuple[str, str, str]](), Counter[tuple[str, str, str]]()
-    able = [_large(series) for series in cases]
-    for series in able:
-        common.update({kind.key for kind, _ in series})
-        for kind, own in series:
-            pictures[kind.key] += len(own)
+    case_counts = Counter[tuple[str, str, str]]()
+    image_counts = Counter[tuple[str, str, str]]()
+    eligible = [_drop_small_series(series) for series in cases]
+    for series in eligible:
+        case_counts.update({kind.key for kind, _ in series})
+        for kind, content in series:
+            image_counts[kind.key] += len(content)
 
-    def rank(series: tuple[Kind, Content]) -> tuple[int, int, tuple[str, str, str], int]:
-        kind, own = series
-        return -common[kind.key], -pictures[kind.key], kind.key, -len(own)
+    def rank(series: tuple[SeriesKind, Content]) -> tuple[int, int, tuple[str, str, str], int]:
+        kind, content = series
+        return -case_counts[kind.key], -image_counts[kind.key], kind.key, -len(content)
 
-    return [min(series, key=rank, default=None) for series in able]
-
-
-def _large(series: Series[Content]) -> Series[Content]:
-    most = max((len(own) for _, own in series), default=0)
-    return [each for each in series if len(each[1]) >= LARGE * most]
+    return [min(series, key=rank, default=None) for series in eligible]
 
 
-def names_of(kinds: Iterable[tuple[object, Kind]]) -> Mapping[tuple[str, str, str], str]:
-    """The name of each kind for messages, such as "MR axial T1". Rare descriptions are left out: see SHARED.
+def _drop_small_series(series: CaseSeries[Content]) -> CaseSeries[Content]:
+    largest = max((len(content) for _, content in series), default=0)
+    return [(kind, content) for kind, content in series if len(content) >= MIN_RELATIVE_SERIES_SIZE * largest]
+
+
+def name_series_kinds(kinds: Iterable[tuple[object, SeriesKind]]) -> Mapping[tuple[str, str, str], str]:
+    """Name each kind for messages, such as "MR axial T1". Rare descriptions are omitted, as they may name a patient.
 
     Args:
-        kinds: each with its patient.
+        kinds: pairs of a patient and the kind of one of their series.
     """
-    found = set(kinds)
-    patients = Counter(name for _, name in {(patient, kind.name) for patient, kind in found})
+    distinct = set(kinds)
+    patient_counts = Counter(name for _, name in {(patient, kind.name) for patient, kind in distinct})
     return {
-        kind.key: str(kind if patients[kind.name] >= SHARED else kind._replace(description="")) for _, kind in found
+        kind.key: str(kind if patient_counts[kind.name] >= MIN_PATIENTS_TO_QUOTE else kind._replace(description=""))
+        for _, kind in distinct
     }
 
 
-def tell_choice(
-    cases: Sequence[Series[Content]], chosen: Sequence[Kind | None], names: Mapping[tuple[str, str, str], str]
+def describe_series_selection(
+    cases: Sequence[CaseSeries[Content]], chosen: Sequence[SeriesKind | None], names: Mapping[tuple[str, str, str], str]
 ) -> list[str]:
-    """Sentences on which kinds of series cases have, and which not.
+    """Return notes on which kinds of series were selected and which were not.
 
     Args:
-        names: of the kinds, as `names_of` returns them.
+        chosen: the selected kind of each case.
+        names: the display name of each kind, by its key.
     """
-    several = sum(len(series) > 1 for series in cases)
-    taken, left, all_kinds = Counter[str](), Counter[str](), Counter[str]()
-    for series, own in zip(cases, chosen, strict=True):
-        if own:
-            all_kinds[names[own.key]] += 1
-        if own and len(series) > 1:
-            taken[names[own.key]] += 1
-            left.update({names[kind.key] for kind, _ in series} - {names[own.key]})
-    said = []
-    if several:
-        instead = f", not {_counts(left)}" if left else ""
-        said.append(
-            f"{format_count(several, 'case has', 'cases have')} several series. Taken: {_counts(taken)}{instead}."
+    multi_series_count = sum(len(series) > 1 for series in cases)
+    selected = Counter[str]()
+    rejected = Counter[str]()
+    all_kinds = Counter[str]()
+    for series, chosen_kind in zip(cases, chosen, strict=True):
+        if chosen_kind:
+            all_kinds[names[chosen_kind.key]] += 1
+        if chosen_kind and len(series) > 1:
+            selected[names[chosen_kind.key]] += 1
+            rejected.update({names[kind.key] for kind, _ in series} - {names[chosen_kind.key]})
+    notes = []
+    if multi_series_count:
+        instead = f", not {_format_counts(rejected)}" if rejected else ""
+        notes.append(
+            f"{format_count(multi_series_count, 'case has', 'cases have')} several series. Taken: "
+            f"{_format_counts(selected)}{instead}."
         )
     if len(all_kinds) > 1:
-        said.append(f"Cases show different kinds of pictures: {_counts(all_kinds)}.")
-    return said
+        notes.append(f"Cases show different kinds of images: {_format_counts(all_kinds)}.")
+    return notes
 
 
-def _counts(kinds: Counter[str]) -> str:
+def _format_counts(kinds: Counter[str]) -> str:
     return format_list([f"{name} ({count})" for name, count in kinds.most_common()], 5)

@@ -13,17 +13,17 @@ from datavector.data.io.dicom import Plane
 
 Key = TypeVar("Key")
 
-PARALLEL = 0.985  # cosine of 10 degrees
-SAME_PLANE = 0.5  # cosine of 60 degrees: slabs angled to the discs of a spine differ by less
-SIMILAR_SIZE = 0.75  # of the largest stack; among such stacks the plane decides, so that all studies agree
-POSITION_TOLERANCES = (0.5, 0.05, 0.001)  # mm; time points move a little, and thin slices lie close together
-SAME_STATION = 30.0  # mm between the origins of images that show the same region
+MIN_PARALLEL_COSINE = 0.985  # cosine of 10 degrees
+MIN_SAME_PLANE_COSINE = 0.5  # cosine of 60 degrees: slabs angled to the discs of a spine differ by less
+SIMILAR_SIZE_FRACTION = 0.75  # of the largest stack; among such stacks the plane decides, so that all studies agree
+POSITION_TOLERANCES_MM = (0.5, 0.05, 0.001)  # time points move a little, and thin slices lie close together
+MAX_STATION_OFFSET_MM = 30.0  # between the origins of images that show the same region
 
 
-def main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
-    """The images of a series without those in another plane, such as a localizer. The order is kept.
+def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
+    """Drop the images of a series that lie in another plane, such as a localizer. The order is preserved.
 
-    A series without a stack, such as rotating projections, stays whole. So does one that mostly lacks geometry.
+    A series without a stack, such as rotating projections, is returned complete. So is one that mostly lacks geometry.
     """
     located = {key: plane for key, plane in planes.items() if plane}
     if 2 * len(located) <= len(planes):
@@ -32,7 +32,8 @@ def main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
     if len(counts) == 1:
         return list(located)
     parallel = {
-        normal: [plane for plane in located.values() if _cosine(normal, plane.normal) >= PARALLEL] for normal in counts
+        normal: [plane for plane in located.values() if _cosine(normal, plane.normal) >= MIN_PARALLEL_COSINE]
+        for normal in counts
     }
     depths = {
         normal: len({round(plane.position) for plane in parallel[normal] if plane.normal == normal})
@@ -41,50 +42,56 @@ def main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
     stacks = [normal for normal in counts if depths[normal] > 1 or 2 * len(parallel[normal]) > len(located)]
     if not stacks:
         return list(planes)
-    sizes = {normal: sum(counts[other] for other in stacks if _cosine(normal, other) > SAME_PLANE) for normal in stacks}
-    large = [normal for normal in stacks if sizes[normal] >= SIMILAR_SIZE * max(sizes.values())]
-    main = max(large, key=lambda normal: (_axis(normal), sizes[normal], counts[normal]))  # axial, coronal, sagittal
+    sizes = {
+        normal: sum(counts[other] for other in stacks if _cosine(normal, other) > MIN_SAME_PLANE_COSINE)
+        for normal in stacks
+    }
+    large_stacks = [normal for normal in stacks if sizes[normal] >= SIMILAR_SIZE_FRACTION * max(sizes.values())]
+    # Axial, coronal, sagittal.
+    main = max(large_stacks, key=lambda normal: (_dominant_axis(normal), sizes[normal], counts[normal]))
     is_straight = 2 * len(parallel[main]) > len(located)
 
     def belongs(normal: tuple[float, ...]) -> bool:
         is_lone = is_straight and len(parallel[normal]) == 1
-        return _cosine(main, normal) > SAME_PLANE and not is_lone
+        return _cosine(main, normal) > MIN_SAME_PLANE_COSINE and not is_lone
 
     return [key for key, plane in located.items() if belongs(plane.normal)]
 
 
-def by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
-    """Group the images that show the same place. An image without geometry is a group of its own."""
+def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
+    """Group the images that show the same location. An image without geometry forms its own group."""
     groups = [[key] for key, plane in planes.items() if not plane]
     orientations = defaultdict[tuple[float, ...], dict[Key, Plane]](dict)
     for key, plane in planes.items():
         if plane:
-            close = (normal for normal in orientations if dist(normal, plane.normal) < 0.02)  # rounding
-            orientations[next(close, plane.normal)][key] = plane
+            similar = (normal for normal in orientations if dist(normal, plane.normal) < 0.02)  # rounding
+            orientations[next(similar, plane.normal)][key] = plane
     for parallel in orientations.values():
-        for level in _levels(parallel):
+        for level in _group_into_levels(parallel):
             stations = defaultdict[tuple[float, ...], list[Key]](list)
             for key in level:
                 origin = parallel[key].origin
-                stations[next((known for known in stations if dist(known, origin) < SAME_STATION), origin)].append(key)
+                stations[
+                    next((station for station in stations if dist(station, origin) < MAX_STATION_OFFSET_MM), origin)
+                ].append(key)
             groups += stations.values()
     return groups
 
 
-def _levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
+def _group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
     """Group parallel images by position, with the widest tolerance that leaves narrow groups far apart."""
     ordered = sorted(planes, key=lambda key: planes[key].position)
-    for tolerance in POSITION_TOLERANCES:
+    for tolerance in POSITION_TOLERANCES_MM:
         levels = [[ordered[0]]]
-        is_clear = True
-        for before, after in pairwise(ordered):
-            step = planes[after].position - planes[before].position
+        is_well_separated = True
+        for previous, current in pairwise(ordered):
+            step = planes[current].position - planes[previous].position
             if step > tolerance:
                 levels.append([])
-            levels[-1].append(after)
-            width = planes[after].position - planes[levels[-1][0]].position
-            is_clear &= width <= tolerance and not tolerance < step < 4 * tolerance
-        if is_clear:
+            levels[-1].append(current)
+            width = planes[current].position - planes[levels[-1][0]].position
+            is_well_separated &= width <= tolerance and not tolerance < step < 4 * tolerance
+        if is_well_separated:
             break
     return levels
 
@@ -93,5 +100,5 @@ def _cosine(first: Sequence[float], second: Sequence[float]) -> float:
     return abs(float(sum(map(operator.mul, first, second))))
 
 
-def _axis(normal: Sequence[float]) -> int:
+def _dominant_axis(normal: Sequence[float]) -> int:
     return max(range(3), key=lambda axis: abs(normal[axis]))

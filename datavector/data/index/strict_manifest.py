@@ -1,12 +1,10 @@
-"""The table of a guest: each line says all about its files, and nothing is concluded from other lines.
+"""Read the manifest of a DP-only participant (guest), in which every row is interpreted on its own.
 
     file,label,patient
     a/1.png,melanoma,7
 
-A guarantee is for one patient among others. So no patient may change how the others are read: neither who is a patient,
-nor what a label means. Other tables may leave such questions open (`datavector.data.index.manifest`), as all lines
-together
-answer them.
+Patient-level differential privacy requires that no patient influences how the others are read: neither who counts as a
+patient, nor what a label means. The ordinary reader (`datavector.data.index.manifest`) infers both from all rows.
 """
 
 from __future__ import annotations
@@ -19,138 +17,160 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from datavector.data.index.case_grouping import join_cases, require_series
-from datavector.data.index.dicom_headers import pictures_of, read_headers
+from datavector.data.index.case_grouping import group_into_cases, require_series
+from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.group_columns import separate_studies
-from datavector.data.index.image_folder import possible_images
+from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.spreadsheet import refuse_large
-from datavector.data.records import REST, SERIES, SPLITS, UNSURE, Record, Table
+from datavector.data.records import (
+    AMBIGUOUS_PATIENT_SUFFIX,
+    OTHER_LABELS_KEY,
+    SERIES_FILTER_KEY,
+    SPLIT_ALIASES,
+    Record,
+    Table,
+)
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import NO_VALUE
 
-NEEDED, OTHERS = ("file", "label", "patient"), ("split", "frame", "study")
-LINES = 5  # that a message names
+REQUIRED_COLUMNS = ("file", "label", "patient")
+OPTIONAL_COLUMNS = ("split", "frame", "study")
+MAX_ROWS_IN_MESSAGE = 5
 
-Line = Mapping[Any, Any]
-"""The text in a line by the table's own names."""
+RawRow = Mapping[Any, Any]
+"""A row's cells, by the manifest's column names."""
 
 
-def read_alone(path: Path, table: Table, tell: Callable[[str], None]) -> list[Record]:
-    """The images, or cases, of a table whose lines do not depend on each other; sorted.
+def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], None]) -> list[Record]:
+    """Read the sorted records of a manifest whose rows must not depend on each other.
 
     Args:
-        table: its classes must be known. `uncertain`, `blank` and `known` do not count: a line names what is known.
-        tell: takes sentences about what was left out.
+        options: must have the classes. The options for uncertain, blank and annotated findings are ignored, because
+            each row lists exactly what is known.
+        add_note: receives a message about skipped rows.
     Raises:
-        UnreadableData, DataError: the table, or a line of it, leaves something open. The message names lines by number.
+        UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
-    names, rows = _lines(path, table)
-    found, faults, left_out = list[Record](), dict[str, list[str]](), 0
+    names, rows = _read_csv(path, options)
+    records = list[Record]()
+    problems = dict[str, list[str]]()
+    skipped_count = 0
     for number, row in enumerate(rows, 2):
-        if any(row[column].strip() not in wanted.split(LABEL_SEPARATOR) for column, wanted in _chosen(table).items()):
-            left_out += 1
+        if any(
+            row[column].strip() not in accepted.split(LABEL_SEPARATOR)
+            for column, accepted in _column_filters(options).items()
+        ):
+            skipped_count += 1
             continue
-        given = {ours: row.get(theirs, "").strip() for ours, theirs in names.items()}
-        given = {ours: "" if value.lower() in NO_VALUE else value for ours, value in given.items()}
+        cells = {standard_name: row.get(header_name, "").strip() for standard_name, header_name in names.items()}
+        cells = {standard_name: "" if value.lower() in NO_VALUE else value for standard_name, value in cells.items()}
         try:
-            records = _records(given, (table.root or path.parent) / given["file"], table)
+            row_records = _row_records(cells, (options.root or path.parent) / cells["file"], options)
         except ValueError as error:
-            faults.setdefault(str(error), []).append(str(number))
+            problems.setdefault(str(error), []).append(str(number))
             continue
-        found += records
-        left_out += not records
-    for fault, lines in faults.items():
+        records += row_records
+        if not row_records:
+            skipped_count += 1
+    for problem, row_numbers in problems.items():
         raise DataError(
-            f"{path}, line {format_list(lines, LINES)}: {fault}", remedy="correct the table; lines count from 1"
+            f"{path}, row {format_list(row_numbers, MAX_ROWS_IN_MESSAGE)}: {problem}",
+            remedy="correct the manifest; the header is row 1",
         )
-    if not found:
-        raise DataError(
-            f"{path} has no line that counts", remedy="give a table with images, some of them not for tests"
-        )
-    if left_out:
-        tell(f"{format_count(left_out, 'line')} left out.")
-    if table.classes.is_case_level:
+    if not records:
+        raise DataError(f"{path} has no usable row", remedy="give a manifest with images outside the test split")
+    if skipped_count:
+        add_note(f"{format_count(skipped_count, 'row')} left out.")
+    if options.classes.is_case_level:
         patients = defaultdict[str, list[Record]](list)
-        for record in found:
+        for record in records:
             patients[record.group].append(record)
-        series, most = table.only.get(SERIES, ""), table.classes.pictures
+        series = options.only.get(SERIES_FILTER_KEY, "")
+        max_images = options.classes.pictures
         separated = [separate_studies(images, lambda _: None) for images in patients.values()]
-        found = [case for images in separated for case in join_cases(images, most, lambda _: None, series=series)]
-        require_series(found, series)
-    return sorted(found)
+        records = [
+            case for images in separated for case in group_into_cases(images, max_images, lambda _: None, series=series)
+        ]
+        require_series(records, series)
+    return sorted(records)
 
 
-def _lines(path: Path, table: Table) -> tuple[Mapping[str, str], Sequence[Line]]:
-    """The table's names of our columns, and its lines. Only the first line says how columns are separated."""
-    write = "let `datavector check IMAGES --list images.csv` write the table, and look at its columns"
+def _read_csv(path: Path, options: Table) -> tuple[Mapping[str, str], Sequence[RawRow]]:
+    """Return each standard column's name in the header, and the rows. Only the header determines the delimiter."""
+    remedy = "let `datavector check IMAGES --list images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
-        raise DataError(f"visits.guarantee needs a table as CSV, and {path} is none", remedy=write)
+        raise DataError(f"visits.guarantee needs a CSV manifest, and {path} is not one", remedy=remedy)
     refuse_large(path)
     try:
         text = path.read_bytes().decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise UnreadableData(f"{path} is not in UTF-8", remedy="save it as CSV UTF-8") from error
-    begin = text.partition("\n")[0]
+    header_line = text.partition("\n")[0]
     try:
-        table_of = csv.DictReader(io.StringIO(text, newline=""), delimiter=max(",;\t", key=begin.count), restval="")
-        header, rows = table_of.fieldnames or (), [*table_of]
+        reader = csv.DictReader(io.StringIO(text, newline=""), delimiter=max(",;\t", key=header_line.count), restval="")
+        header = reader.fieldnames or ()
+        rows = [*reader]
     except csv.Error as error:
-        raise UnreadableData(f"{path} is no table ({error})", remedy=write) from error
-    names = {name: table.columns.get(name, name) for name in (*NEEDED, *OTHERS)}
-    wanted = [*(names[name] for name in NEEDED), *table.columns.values(), *_chosen(table)]
-    if missing := [name for name in dict.fromkeys(wanted) if header.count(name) != 1]:
+        raise UnreadableData(f"{path} is not valid CSV ({error})", remedy=remedy) from error
+    names = {name: options.columns.get(name, name) for name in (*REQUIRED_COLUMNS, *OPTIONAL_COLUMNS)}
+    required = [*(names[name] for name in REQUIRED_COLUMNS), *options.columns.values(), *_column_filters(options)]
+    if missing := [name for name in dict.fromkeys(required) if header.count(name) != 1]:
         raise DataError(
-            f"{path} needs one column {format_list(missing)}", remedy=f"{write}; data.columns has other names"
+            f"{path} needs one column {format_list(missing)}", remedy=f"{remedy}; data.columns has other names"
         )
     return names, rows
 
 
-def _chosen(table: Table) -> Mapping[str, str]:
-    """The columns of `Table.only`. Where labels are of cases, headers have the series."""
+def _column_filters(options: Table) -> Mapping[str, str]:
+    """Return the filters that apply to columns. For case-level labels, the series filter applies to DICOM headers."""
     return {
-        column: wanted
-        for column, wanted in table.only.items()
-        if not (table.classes.is_case_level and column == SERIES)
+        column: accepted
+        for column, accepted in options.only.items()
+        if not (options.classes.is_case_level and column == SERIES_FILTER_KEY)
     }
 
 
-def _records(given: Mapping[str, str], place: Path, table: Table) -> list[Record]:
-    """The records of a line; none if it is for tests, or its label leaves it out.
+def _row_records(cells: Mapping[str, str], path: Path, options: Table) -> list[Record]:
+    """Return a row's records; none if the row is in the test split or its label is skipped.
 
     Raises:
-        ValueError: the line leaves something open.
+        ValueError: the row is invalid or ambiguous.
     """
-    if not given["file"] or not os.path.exists(place):  # noqa: PTH110  False also for what cannot be a name
+    if not cells["file"] or not os.path.exists(path):  # noqa: PTH110  also False for an invalid path
         raise ValueError("there is no such file")
-    if not given["patient"]:
-        raise ValueError("nobody says whose image it is")
-    if given["patient"].endswith(UNSURE):
+    if not cells["patient"]:
+        raise ValueError("the patient is missing")
+    if cells["patient"].endswith(AMBIGUOUS_PATIENT_SUFFIX):
         raise ValueError("its patient ends with a question mark: give different people different names, and remove it")
-    if given["split"].lower() not in ("", *SPLITS) or not (given["frame"] or "0").isdecimal():
-        raise ValueError("its split is none of train, val and test, or its frame is no number")
-    labels = _labels(given["label"], table)
-    if not labels or SPLITS.get(given["split"].lower()) == "test":
+    if cells["split"].lower() not in ("", *SPLIT_ALIASES) or not (cells["frame"] or "0").isdecimal():
+        raise ValueError("its split is not train, val or test, or its frame is not a number")
+    labels = _parse_labels(cells["label"], options)
+    if not labels or SPLIT_ALIASES.get(cells["split"].lower()) == "test":
         return []
-    files = [place]
-    if place.is_dir():
-        if not table.classes.is_case_level:
+    files = [path]
+    if path.is_dir():
+        if not options.classes.is_case_level:
             raise ValueError("it names a folder")
-        inside = possible_images(place, table.classes)
-        files = [*pictures_of(inside, read_headers(inside), table.classes)]
-    study = (given["study"] or str(place)) if table.classes.is_case_level else ""
-    return [Record(file, labels, "train", given["patient"], int(given["frame"] or 0), study=study) for file in files]
+        candidates = list_candidate_files(path, options.classes)
+        files = [*list_usable_images(candidates, read_headers(candidates), options.classes)]
+    study = (cells["study"] or str(path)) if options.classes.is_case_level else ""
+    return [Record(file, labels, "train", cells["patient"], int(cells["frame"] or 0), study=study) for file in files]
 
 
-def _labels(text: str, table: Table) -> tuple[str, ...]:
-    """The classes that a label means: one, or of findings those that it says are there, or are not."""
-    classes, meant = table.classes, table.labels
+def _parse_labels(text: str, options: Table) -> tuple[str, ...]:
+    """Map a label cell to classes: one class, or one for each finding that it marks as present or absent."""
+    classes = options.classes
+    mapping = options.labels
     parts = text.split(LABEL_SEPARATOR) if classes.is_multilabel else [text]
-    named = [meant.get(part, part if part in classes else meant.get(REST, part)) for part in map(str.strip, parts)]
-    labels = tuple(dict.fromkeys(label for label in named if label))
+    mapped = [
+        mapping.get(part, part if part in classes else mapping.get(OTHER_LABELS_KEY, part))
+        for part in map(str.strip, parts)
+    ]
+    labels = tuple(dict.fromkeys(label for label in mapped if label))
     if any(label not in classes for label in labels):
-        raise ValueError("its label is no class of the model")
+        raise ValueError("its label is not a class of the model")
     if classes.is_multilabel and max(Counter(classes.index(label) // 2 for label in labels).values(), default=0) > 1:
-        raise ValueError("it has a finding, and does not have it")
+        raise ValueError("it marks a finding as both present and absent")
     return labels

@@ -1,4 +1,4 @@
-"""Finds the studies that the days in a list mean: a diagnosis is of one examination, and follow-ups have others."""
+"""Match manifest rows to studies by date. A diagnosis belongs to one examination; follow-ups may have another."""
 
 from __future__ import annotations
 
@@ -6,75 +6,81 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from datavector.data.index.locate_files import MeantFiles
-from datavector.data.input_errors import ABSENT, Problem
-from datavector.data.io.dicom import Identity, hashed
+from datavector.data.index.locate_files import RowTarget
+from datavector.data.input_errors import NOT_EXPORTED, Problem
+from datavector.data.io.dicom import Identity, hash_identifier
 from datavector.data.records import Picture
 from datavector.utils.console import format_count
 
-WRITTEN = ("ymd", "dmy", "mdy")  # orders of year, month and day
-FULL = len("20260131")
+DATE_ORDERS = ("ymd", "dmy", "mdy")  # orders of year, month and day
+DICOM_DATE_LENGTH = len("20260131")
 
 Headers = Mapping[Path, Identity]
 
 
-def on_days(
+def narrow_to_dates(
     names: Sequence[str],
-    places: Sequence[MeantFiles | Problem],
-    days: Sequence[str],
+    targets: Sequence[RowTarget | Problem],
+    date_cells: Sequence[str],
     headers: Headers,
-    tell: Callable[[str], None],
-) -> list[MeantFiles | Problem]:
-    """The places of a list's lines. Where a line names a patient and a day, only the studies of that day are left.
+    add_note: Callable[[str], None],
+) -> list[RowTarget | Problem]:
+    """Narrow the target of each row that has a patient and a date to the studies of that date.
 
-    Days count if at least half of the patients were examined on one of theirs: lists also have days of birth, or of
-    reports. Of the ways to write a day that one counts that fits the most lines.
+    Dates are used only if at least half of the patients have a study on one of theirs, because the column may hold
+    birth or report dates instead. The date format that matches the most rows is used.
 
     Args:
-        names: the patient, study or folder of each line.
+        names: the patient, study or folder of each row.
     """
-    examined = [_examined(name, place, headers) for name, place in zip(names, places, strict=True)]
-    numbers = [re.findall(r"\d+", day)[:3] for day in days]
-    wanted = max(
-        ([_day(each, order) for each in numbers] for order in WRITTEN),
-        key=lambda found: sum(day in dates for day, dates in zip(found, examined, strict=True)),
+    study_dates = [_patient_study_dates(name, target, headers) for name, target in zip(names, targets, strict=True)]
+    numbers = [re.findall(r"\d+", date)[:3] for date in date_cells]
+    row_dates = max(
+        ([_to_dicom_date(fields, order) for fields in numbers] for order in DATE_ORDERS),
+        key=lambda parsed: sum(date in dates for date, dates in zip(parsed, study_dates, strict=True)),
     )
-    able = {name for name, dates in zip(names, examined, strict=True) if dates}
-    fitting = {name for name, day, dates in zip(names, wanted, examined, strict=True) if day in dates}
-    found = list(places)
-    if fitting and 2 * len(fitting) >= len(able):
-        for at, (place, day, dates) in enumerate(zip(places, wanted, examined, strict=True)):
-            if isinstance(place, MeantFiles) and day and dates:
-                there = [each for each in place.pictures if each[0] in headers and headers[each[0]].date == day]
-                found[at] = MeantFiles(there, many=True) if there else ABSENT
-    if left := len(_pictures(places) - _pictures(found)):
-        tell(f"{format_count(left, 'picture')} left out, of days that the table does not name.")
-    if many := sum(isinstance(place, MeantFiles) and len(_studies(place, headers)) > 1 for place in found):
-        said = format_count(many, "line means", "lines mean")
-        tell(
-            f"{said} several studies each, and the label counts for all of them, also for earlier ones and follow-ups: "
-            "name the right ones in a column StudyDate, StudyInstanceUID or AccessionNumber."
+    dated_patients = {name for name, dates in zip(names, study_dates, strict=True) if dates}
+    matched_patients = {name for name, date, dates in zip(names, row_dates, study_dates, strict=True) if date in dates}
+    narrowed = list(targets)
+    if matched_patients and 2 * len(matched_patients) >= len(dated_patients):
+        for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
+            if isinstance(target, RowTarget) and date and dates:
+                same_day = [
+                    (path, frame) for path, frame in target.pictures if path in headers and headers[path].date == date
+                ]
+                narrowed[index] = RowTarget(same_day, is_group=True) if same_day else NOT_EXPORTED
+    if skipped_count := len(_all_images(targets) - _all_images(narrowed)):
+        add_note(f"{format_count(skipped_count, 'image')} left out, of days that the manifest does not name.")
+    if multi_study_count := sum(
+        isinstance(target, RowTarget) and len(_studies(target, headers)) > 1 for target in narrowed
+    ):
+        subject = format_count(multi_study_count, "row matches", "rows match")
+        add_note(
+            f"{subject} several studies each, and the label counts for all of them, also for earlier ones and "
+            "follow-ups: name the right ones in a column StudyDate, StudyInstanceUID or AccessionNumber."
         )
-    return found
+    return narrowed
 
 
-def _examined(name: str, place: MeantFiles | Problem, headers: Headers) -> set[str]:
-    """The days on which a patient was examined; none if the name is that of a study or folder."""
-    own = [headers[path] for path, _ in place.pictures if path in headers] if isinstance(place, MeantFiles) else []
-    return {header.date for header in own if header.patient in (name, hashed(name))} - {""}
+def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Headers) -> set[str]:
+    """Return the dates of a patient's studies; none if `name` is a study or folder."""
+    target_headers = (
+        [headers[path] for path, _ in target.pictures if path in headers] if isinstance(target, RowTarget) else []
+    )
+    return {header.date for header in target_headers if header.patient in (name, hash_identifier(name))} - {""}
 
 
-def _pictures(places: Sequence[MeantFiles | Problem]) -> set[Picture]:
-    return {picture for place in places if isinstance(place, MeantFiles) for picture in place.pictures}
+def _all_images(targets: Sequence[RowTarget | Problem]) -> set[Picture]:
+    return {image_ref for target in targets if isinstance(target, RowTarget) for image_ref in target.pictures}
 
 
-def _studies(place: MeantFiles, headers: Headers) -> set[str]:
-    return {headers[path].study for path, _ in place.pictures if path in headers}
+def _studies(target: RowTarget, headers: Headers) -> set[str]:
+    return {headers[path].study for path, _ in target.pictures if path in headers}
 
 
-def _day(numbers: Sequence[str], order: str) -> str:
-    """A day as headers have it, such as 20260131, from its numbers in an order such as "dmy"; "" if it is none."""
-    if numbers and len(numbers[0]) == FULL:
+def _to_dicom_date(numbers: Sequence[str], order: str) -> str:
+    """Build a DICOM date, such as 20260131, from numbers in an order such as "dmy"; "" if they are not a date."""
+    if numbers and len(numbers[0]) == DICOM_DATE_LENGTH:
         return numbers[0]
     year, month, day = (dict(zip(order, numbers, strict=False)).get(part, "") for part in "ymd")
     if len(year) == 2:

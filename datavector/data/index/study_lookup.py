@@ -1,4 +1,4 @@
-"""Finds the pictures of a patient or a study, which a table may name in place of files."""
+"""Look up the images of the patients or studies that a manifest names instead of files."""
 
 from __future__ import annotations
 
@@ -7,65 +7,74 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from unicodedata import normalize
 
-from datavector.data.index.dicom_headers import pictures_of, read_headers
-from datavector.data.index.image_folder import possible_images
-from datavector.data.io.dicom import hashed
+from datavector.data.index.dicom_headers import list_usable_images, read_headers
+from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.io.dicom import hash_identifier
 from datavector.data.records import Picture
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count
 
 FOLDER = "folder"
-KINDS = ("patient", "study", "accession", FOLDER)
+ID_KINDS = ("patient", "study", "accession", FOLDER)
 
 
 def find_studies(
-    names: Sequence[str], root: Path, tell: Callable[[str], None] = lambda _: None, classes: Classes = UNNAMED_CLASSES
+    names: Sequence[str],
+    root: Path,
+    add_note: Callable[[str], None] = lambda _: None,
+    classes: Classes = UNNAMED_CLASSES,
 ) -> list[Sequence[Picture]]:
-    """The pictures below `root` of each name, sorted; none if nobody has that name.
+    """Return the sorted images below `root` for each name; none for a name that matches nothing.
 
-    A name is a PatientID, a StudyInstanceUID or an AccessionNumber, as DICOM headers have it or as the hash that
-    `datavector check --list` writes, or a folder's path below `root`. All names are of one kind: what most of them are.
-    A patient's number may be another one's accession number. Scouts, reports and the like are left out.
+    A name is a PatientID, StudyInstanceUID or AccessionNumber, either plain or hashed as by `datavector check --list`,
+    or a folder path below `root`. All names are read as the kind that matches most of them, because one patient's ID
+    may be another's accession number. Scouts, reports and similar files are skipped.
 
     Args:
-        tell: takes a sentence about patients whom no name means.
+        add_note: receives messages about images that no name matches.
     """
-    files = possible_images(root, classes)
+    files = list_candidate_files(root, classes)
     headers = read_headers(files)
-    found = {kind: defaultdict[str, list[Picture]](list) for kind in KINDS}
-    for path, pictures in pictures_of(sorted(files), headers, classes, tell).items():
+    refs_by_id = {kind: defaultdict[str, list[Picture]](list) for kind in ID_KINDS}
+    for path, image_refs in list_usable_images(sorted(files), headers, classes, add_note).items():
         for folder in path.relative_to(root).parents:
-            found[FOLDER][_plain(folder.as_posix())] += pictures
-        for kind in KINDS[:-1] if path in headers else ():
-            found[kind][getattr(headers[path], kind)] += pictures
+            refs_by_id[FOLDER][_normalize_folder(folder.as_posix())] += image_refs
+        for kind in ID_KINDS[:-1] if path in headers else ():
+            refs_by_id[kind][getattr(headers[path], kind)] += image_refs
 
-    def of(kind: str, name: str) -> Sequence[Picture]:
+    def look_up(kind: str, name: str) -> Sequence[Picture]:
         if not name.strip():
             return ()
-        key = _plain(name) if kind == FOLDER else hashed(name)
-        return found[kind].get(key, ()) or found[kind].get(name.strip(), ())
+        key = _normalize_folder(name) if kind == FOLDER else hash_identifier(name)
+        return refs_by_id[kind].get(key, ()) or refs_by_id[kind].get(name.strip(), ())
 
-    common = max(KINDS, key=lambda kind: sum(bool(of(kind, name)) for name in names))
-    chosen = [of(common, name) for name in names]
-    meant = {path for pictures in chosen for path, _ in pictures}
-    nobodys = sum(path not in meant for path, _ in found["patient"].pop("", ()))
-    unnamed = partly = patients = 0
-    for own in found["patient"].values():
-        left = sum(path not in meant for path, _ in own)
-        if left == len(own):
-            unnamed, patients = unnamed + left, patients + 1
+    id_kind = max(ID_KINDS, key=lambda kind: sum(bool(look_up(kind, name)) for name in names))
+    refs_per_name = [look_up(id_kind, name) for name in names]
+    matched_paths = {path for image_refs in refs_per_name for path, _ in image_refs}
+    anonymous_count = sum(path not in matched_paths for path, _ in refs_by_id["patient"].pop("", ()))
+    unlisted_patient_images = unlisted_study_images = unlisted_patients = 0
+    for patient_refs in refs_by_id["patient"].values():
+        unmatched_count = sum(path not in matched_paths for path, _ in patient_refs)
+        if unmatched_count == len(patient_refs):
+            unlisted_patient_images += unmatched_count
+            unlisted_patients += 1
         else:
-            partly += left
-    if patients:
-        left_out = format_count(unnamed, "picture")
-        tell(f"The table does not name {format_count(patients, 'patient')} of the files: {left_out} left out.")
-    if partly:
-        tell(f"{format_count(partly, 'picture')} left out, of studies that the table does not name.")
-    if nobodys:
-        tell(f"{format_count(nobodys, 'picture')} left out whose header names no patient.")
-    return chosen
+            unlisted_study_images += unmatched_count
+    if unlisted_patients:
+        left_out = format_count(unlisted_patient_images, "image")
+        add_note(
+            f"The manifest does not name {format_count(unlisted_patients, 'patient')} of the files: {left_out} left "
+            "out."
+        )
+    if unlisted_study_images:
+        add_note(
+            f"{format_count(unlisted_study_images, 'image')} left out, of studies that the manifest does not name."
+        )
+    if anonymous_count:
+        add_note(f"{format_count(anonymous_count, 'image')} left out whose header names no patient.")
+    return refs_per_name
 
 
-def _plain(folder: str) -> str:
-    """A folder's path, however it was typed."""
+def _normalize_folder(folder: str) -> str:
+    """Normalize a folder path's separators, accents and surrounding characters."""
     return normalize("NFC", folder.strip().replace("\\", "/").removeprefix("./").strip("/"))

@@ -1,7 +1,7 @@
-"""Reads DICOM files: their pixels, and hashes that tell their patients apart.
+"""Read DICOM files: their pixels, and hashed identifiers of their patient, study and series.
 
-pydicom, of the extra `dicom`, is imported only when a DICOM file is read. Text of a header is never in a message or a
-log. Section numbers such as C.11.1 are of https://dicom.nema.org/medical/dicom/current/output/html/part03.html.
+pydicom (extra `dicom`) is imported lazily. Identifying header text never appears in a message or log. Section numbers
+such as C.11.1 refer to https://dicom.nema.org/medical/dicom/current/output/html/part03.html.
 """
 
 from __future__ import annotations
@@ -27,51 +27,55 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.input_errors import ASK_FOR_MEASURED, file_error, refuse_file, wrong_frame
-from datavector.data.io.dicom_lut import Lookup, read_lookup
-from datavector.data.io.resize import BILINEAR, square_size, to_greys, without_gaps
+from datavector.data.input_errors import REQUEST_MEASURED_MODEL, check_frame_number, file_error, raise_file_problems
+from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
+from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.names import key
 
-DIRECTORY = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
-TAGS = [
+DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
+INFO_TAGS = [
     "PatientID", "StudyInstanceUID", "SeriesInstanceUID", "AccessionNumber", "NumberOfFrames", "Rows", "Columns",
     "SOPClassUID", "Modality", "ImageType", "SeriesDescription", "InstanceNumber", "PatientBirthDate", "PatientSex",
     "StudyDate", "Manufacturer", "SpecificCharacterSet",
 ]  # fmt: skip
-PLANE = ("ImagePositionPatient", "ImageOrientationPatient")
-NOBODY = re.compile(  # a PatientID that anonymisers write into all files
+PLANE_TAGS = ("ImagePositionPatient", "ImageOrientationPatient")
+PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into all files
     r"(?:anonym[a-z]*|anon|(?:anonym[a-z]* )?patient|patient ?id|de-?identified|unknown|unnamed|no ?name|none|null|nil|"
     r"n/?a|removed|redacted|deleted|hidden|masked|blank|test|dummy|default|[0x*_.?-]{2,})",
     re.IGNORECASE,
 )
-SCOUTS, SCREENS, CAPTURES = "scout", "dose or summary screen", "secondary capture"
-RAW = "raw detector image"  # "For Processing": a negative, as a rule
-BESIDE = frozenset({SCOUTS, SCREENS, CAPTURES, RAW})  # they count as pictures where their study has no others
-KINDS = {  # of files that are no ordinary pictures, by modality, a word in the SOP class's name, or image type
+SCOUTS = "scout"
+SCREENS = "dose or summary screen"
+CAPTURES = "secondary capture"
+RAW_IMAGE_KIND = "raw detector image"  # "For Processing": usually inverted
+AUXILIARY_KINDS = frozenset({SCOUTS, SCREENS, CAPTURES, RAW_IMAGE_KIND})  # used only if their study has no other images
+KIND_BY_KEYWORD = {  # non-diagnostic objects, by modality, a word of the SOP class name, or image type
     "SR": "structured report", "KO": "structured report", "PR": "presentation state", "State": "presentation state",
     "DOC": "document", "Encapsulated": "document", "SEG": "mask", "Segmentation": "mask",
     "RTSTRUCT": "radiotherapy object", "RTPLAN": "radiotherapy object", "RTDOSE": "radiotherapy object",
     "RTRECORD": "radiotherapy object", "LOCALIZER": SCOUTS, "REF_SURVIEW": SCOUTS, "DOSE_INFO": SCREENS,
     "PATIENT_INFO": SCREENS, "RESULTS": SCREENS, "SCREEN SAVE": SCREENS, "Secondary": CAPTURES,
-    "Processing": RAW,
+    "Processing": RAW_IMAGE_KIND,
 }  # fmt: skip
 VIEWS = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")  # modalities without slices
-NO_PICTURE = "waveform or other object"
-MAKER, ANSWER = "DataVector", "model's answer"  # as `datavector.pacs` writes them into studies
+NON_IMAGE_KIND = "waveform or other object"
+MAKER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
+PREDICTION_KIND = "model prediction"
 PALETTE = "PALETTE COLOR"
-HEADER = 1 << 16  # bytes that nearly all headers fit into
-LONGEST_VALUE = 64  # bytes of a binary attribute that may tell stacks apart; longer ones are protocols
-ESCAPE = b"\x1b"  # begins text of another character set, whose bytes look like ASCII
-ITEM = b"\xfe\xff\x00\xe0"  # compressed pixels begin with it
+HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
+MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are protocol dumps, which do not distinguish stacks
+ESCAPE = b"\x1b"  # switches to another character set, whose bytes may look like ASCII
+ENCAPSULATED_ITEM_TAG = b"\xfe\xff\x00\xe0"  # compressed pixel data starts with it
 
 
 class Plane(NamedTuple):
-    """Where an image lies in the patient (C.7.6.2.1.1).
+    """The position and orientation of an image in patient coordinates (C.7.6.2.1.1).
 
     Attributes:
-        position: along the normal, in mm.
-        origin: the centre of its first pixel, in mm.
+        normal: the plane's normal vector, rounded to two decimals.
+        position: the offset along the normal, in mm.
+        origin: the centre of the first pixel, in mm.
     """
 
     normal: tuple[float, ...]
@@ -81,24 +85,27 @@ class Plane(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Hashes of a file's patient, study, series and accession number, each "" if the header has none.
+    """The header fields that indexing needs. Identifiers are hashed, and missing text fields are "".
 
     Attributes:
-        patient: "" also for a placeholder such as ANONYMOUS.
-        frames: pictures in the file; 0 for a report, a plan and the like.
-        size: width and height of a picture.
-        kind: what the file is if it is no ordinary picture, such as "scout"; else "".
-        person: hash of the date of birth and the sex; "" if either is missing.
-        description: the series description, for the hospital alone.
-        number: the slice's number in its series; "" if the header has none.
-        spelled: hash of the PatientID in the form that all ways to write it share, such as 0012 and 12.
+        patient: hash of the PatientID; "" for a placeholder such as ANONYMOUS.
+        study: hash of the StudyInstanceUID.
+        series: hash of the SeriesInstanceUID.
+        accession: hash of the AccessionNumber.
+        frames: the number of frames; 0 for reports, plans and other non-image objects.
+        size: the width and height of a frame.
+        kind: the type of a non-diagnostic object, such as "scout"; "" for an ordinary image.
+        person: hash of the birth date and sex; "" if either is missing.
+        description: the SeriesDescription, which must not leave the hospital.
+        number: the InstanceNumber.
+        spelled: hash of the normalized PatientID, which is equal for spellings such as 0012 and 12.
         modality: such as CT.
-        normal: of the slice's plane; () if the header does not say where the slice lies.
-        position: of the slice along the normal, in mm.
-        date: the day of the study, such as 20260131; "" if the header has none.
-        planes: of each picture in the file; None where it has none, and () if the file does not tell them.
-        own: "study" or "series" if the header gave this slice one of its own: see
-        `datavector.data.index.dicom_headers`.
+        normal: the normal of the image plane; () if the header has no geometry.
+        position: the offset along the normal, in mm.
+        date: the StudyDate, such as 20260131.
+        planes: the plane of each frame, or None for a frame without one; () if the file has no per-frame geometry.
+        merged_uid: "study" or "series" if each slice had a separate UID at this level, which was replaced by a shared
+            one (`datavector.data.index.dicom_headers.merge_split_series`).
     """
 
     patient: str
@@ -117,115 +124,126 @@ class Identity:
     position: float = 0
     date: str = ""
     planes: tuple[Plane | None, ...] = ()
-    own: str = ""
+    merged_uid: str = ""
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The numbers of several pictures, from 1, in the order of their positions; () if they are not all parallel."""
+        """The frame numbers, starting at 1, sorted by position; () unless there are several frames, all parallel."""
         planes = [plane for plane in self.planes if plane]
         if len(planes) < max(2, len(self.planes)) or len({plane.normal for plane in planes}) > 1:
             return ()
         return tuple(index + 1 for index in sorted(range(len(planes)), key=lambda index: planes[index].position))
 
     def plane(self, frame: int) -> Plane | None:
-        """The plane of a picture, numbered from 1; 0 is the only one."""
+        """Return the plane of a frame. Frames start at 1; 0 means the only frame."""
         index = max(frame, 1) - 1
         return self.planes[index] if index < len(self.planes) else None
 
 
 def is_dicom(path: Path) -> bool:
-    """True if a file's content is DICOM, but not a DICOMDIR, which has no pictures."""
+    """Return whether a file's content is DICOM. A DICOMDIR does not count, because it has no images."""
     try:
         with path.open("rb") as file:
-            begin = file.read(512)
+            prefix = file.read(512)
     except OSError:  # decoding the file will raise it again, and explain it
         return False
-    return (begin[128:132] == b"DICM" or _is_bare(begin)) and DIRECTORY not in begin
+    return (prefix[128:132] == b"DICM" or _starts_without_preamble(prefix)) and DICOMDIR_UID not in prefix
 
 
-def _is_bare(begin: bytes) -> bool:
-    """True if content begins as DICOM does without its first 132 bytes: with a short element of the group 2 or 8."""
-    group, number, size = (int.from_bytes(begin[at:end], "little") for at, end in ((0, 2), (2, 4), (4, 8)))
-    return group in (2, 8) and number < 0x100 and (size < 0x100 or (begin[4:6].isalpha() and begin[4:6].isupper()))
+def _starts_without_preamble(prefix: bytes) -> bool:
+    """Return whether the bytes look like DICOM without its 132-byte preamble: a short element of group 2 or 8."""
+    group, element, length = (int.from_bytes(prefix[start:end], "little") for start, end in ((0, 2), (2, 4), (4, 8)))
+    return group in (2, 8) and element < 0x100 and (length < 0x100 or (prefix[4:6].isalpha() and prefix[4:6].isupper()))
 
 
 def identify(path: Path) -> Identity:
-    """Reads a file's identity from its header.
+    """Read the fields that indexing needs from a file's header.
 
     Raises:
-        UnreadableData: the extra `dicom` is missing, or the header is damaged.
+        UnreadableData: the extra `dicom` is not installed, or the header is damaged.
     """
-    header = _read_begin(path)
-    text = {name: _text(header, name) for name in TAGS[:4] + TAGS[7:-1]}
-    patient = "" if NOBODY.fullmatch(text["PatientID"].strip()) else text["PatientID"]
-    study, series, accession = (hashed(text[name]) for name in TAGS[1:4])
-    birth, sex = text["PatientBirthDate"].strip(), text["PatientSex"].strip()
-    frames = _frames(header)
-    plane = _plane(header)
-    planes = _frame_planes(path) if frames and "Enhanced" in _class(text) else ()
+    header = _read_info_tags(path)
+    text = {name: _element_text(header, name) for name in INFO_TAGS[:4] + INFO_TAGS[7:-1]}
+    patient = "" if PLACEHOLDER_PATIENT_ID.fullmatch(text["PatientID"].strip()) else text["PatientID"]
+    study, series, accession = (hash_identifier(text[name]) for name in INFO_TAGS[1:4])
+    birth = text["PatientBirthDate"].strip()
+    sex = text["PatientSex"].strip()
+    frames = _frame_count(header)
+    plane = _parse_plane(header)
+    planes = _frame_planes(path) if frames and "Enhanced" in _sop_class_words(text) else ()
     return Identity(
-        hashed(patient),
-        study,
-        series,
-        accession,
-        frames,
-        (int(header.get("Columns") or 0), int(header.get("Rows") or 0)),
-        _kind(text, frames),
-        hashed(f"{birth} {sex}") if birth and sex else "",
-        intern(text["SeriesDescription"].strip()),
-        text["InstanceNumber"].strip(),
-        hashed(key(patient)),
-        intern(text["Modality"].strip()),
-        plane.normal if plane else (),
-        plane.position if plane else 0,
-        intern(text["StudyDate"].strip()),
-        planes or ((plane,) if frames == 1 else ()),
+        patient=hash_identifier(patient),
+        study=study,
+        series=series,
+        accession=accession,
+        frames=frames,
+        size=(int(header.get("Columns") or 0), int(header.get("Rows") or 0)),
+        kind=_classify_object(text, frames),
+        person=hash_identifier(f"{birth} {sex}") if birth and sex else "",
+        description=intern(text["SeriesDescription"].strip()),
+        number=text["InstanceNumber"].strip(),
+        spelled=hash_identifier(key(patient)),
+        modality=intern(text["Modality"].strip()),
+        normal=plane.normal if plane else (),
+        position=plane.position if plane else 0,
+        date=intern(text["StudyDate"].strip()),
+        planes=planes or ((plane,) if frames == 1 else ()),
     )
 
 
-def _read_begin(path: Path) -> Any:
-    """The elements of TAGS, from a single read where that is enough: threads then hardly wait for each other."""
-    with suppress(Exception):  # the header is longer or damaged, or a package is missing, which the next lines tell
+def _read_info_tags(path: Path) -> Any:
+    """Read INFO_TAGS and PLANE_TAGS, with a single read if possible, so that threads rarely block each other."""
+    with suppress(Exception):  # the header is longer or damaged, or a package is missing, which the fallback reports
         with path.open("rb") as file:
-            begin = file.read(HEADER)
-        header = _pydicom().dcmread(BytesIO(begin), force=True, specific_tags=[*TAGS, *PLANE], stop_before_pixels=True)
-        if len(begin) < HEADER or "Columns" in header:  # the last element of TAGS in a file
-            _frames(header)
+            prefix = file.read(HEADER_PREFIX_BYTES)
+        header = _pydicom().dcmread(
+            BytesIO(prefix), force=True, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True
+        )
+        if len(prefix) < HEADER_PREFIX_BYTES or "Columns" in header:  # the last of these tags in file order
+            _frame_count(header)
             return header
-    return _read_header(path, specific_tags=[*TAGS, *PLANE], stop_before_pixels=True)
+    return _read_header(path, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True)
 
 
-def _plane(header: Any) -> Plane | None:
-    """The plane of a slice; None if the header does not say where it lies."""
-    with suppress(ValueError, TypeError):  # damaged numbers say nothing
-        place, axes = (_numbers(header, name) for name in PLANE)
-        if len(place) == 3 and len(axes) == 6 and isfinite(sum(place) + sum(axes)):
-            (a, b, c), (d, e, f) = axes[:3], axes[3:]
-            normal = b * f - c * e, c * d - a * f, a * e - b * d
+def _parse_plane(header: Any) -> Plane | None:
+    """Parse the image plane; None if the header has no valid geometry."""
+    with suppress(ValueError, TypeError):  # malformed numbers count as missing
+        origin, axes = (_element_numbers(header, name) for name in PLANE_TAGS)
+        if len(origin) == 3 and len(axes) == 6 and isfinite(sum(origin) + sum(axes)):
+            row_x, row_y, row_z, column_x, column_y, column_z = axes
+            normal = (  # the cross product of the row and column directions
+                row_y * column_z - row_z * column_y,
+                row_z * column_x - row_x * column_z,
+                row_x * column_y - row_y * column_x,
+            )
             rounded = tuple(round(component, 2) + 0.0 for component in normal)
-            return Plane(rounded, sum(map(operator.mul, normal, place)), tuple(place))
+            return Plane(rounded, sum(map(operator.mul, normal, origin)), tuple(origin))
     return None
 
 
-def _text(header: Any, name: str) -> str:
-    """An element as text; several values are joined by a backslash, as in the file."""
+def _element_text(header: Any, name: str) -> str:
+    """Return an element as text. Multiple values are joined by a backslash, as in the file."""
     raw = getattr(header.get_item(name), "value", None)
     if isinstance(raw, bytes) and raw.isascii() and ESCAPE not in raw:  # saves parsing, which takes half of the time
         return raw.decode("ascii").rstrip("\0 ")
     value = header.get(name)
-    return "" if value is None else str(value) if isinstance(value, str) else "\\".join(map(str, np.atleast_1d(value)))
+    if value is None:
+        return ""
+    return str(value) if isinstance(value, str) else "\\".join(map(str, np.atleast_1d(value)))
 
 
-def _class(text: Mapping[str, str]) -> list[str]:
-    """The words of a file's SOP class, such as "CT Image Storage"."""
+def _sop_class_words(text: Mapping[str, str]) -> list[str]:
+    """Return the words of the SOP class name, such as "CT Image Storage"."""
     return str(_pydicom().uid.UID(text["SOPClassUID"]).name).split()
 
 
 def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
-    """The plane of each picture in an enhanced multi-frame file."""
-    with suppress(Exception):  # a file that says less has its pictures in stored order
+    """Read the plane of each frame of an enhanced multi-frame file."""
+    with suppress(Exception):  # without geometry, the frames stay in stored order
         name = "FunctionalGroupsSequence"
-        header = _read_header(path, specific_tags=[*PLANE, f"Shared{name}", f"PerFrame{name}"], stop_before_pixels=True)
+        header = _read_header(
+            path, specific_tags=[*PLANE_TAGS, f"Shared{name}", f"PerFrame{name}"], stop_before_pixels=True
+        )
         planes = []
         for groups in header[f"PerFrame{name}"].value:
             frame = _pydicom().Dataset()
@@ -234,18 +252,22 @@ def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
                 for sequence in ("PlanePositionSequence", "PlaneOrientationSequence"):
                     for item in part.get(sequence) or []:
                         frame.update(item)
-            planes.append(_plane(frame))
+            planes.append(_parse_plane(frame))
         return tuple(planes)
     return ()
 
 
-def read_attributes(pictures: Iterable[tuple[Path, int]]) -> dict[tuple[Path, int], dict[str, str]]:
-    """The short attributes of pictures as text, with those of their functional groups, by keyword or private tag."""
+def read_attributes(image_refs: Iterable[tuple[Path, int]]) -> dict[tuple[Path, int], dict[str, str]]:
+    """Read each image's short attributes as text, including its functional groups, keyed by keyword or private tag."""
     attributes = dict[tuple[Path, int], dict[str, str]]()
-    last_path, common, per_frame = None, dict[str, str](), list[Any]()
-    for path, frame in sorted(pictures):
+    last_path = None
+    common = dict[str, str]()
+    per_frame = list[Any]()
+    for path, frame in sorted(image_refs):
         if path != last_path:
-            last_path, common, per_frame = path, {}, []
+            last_path = path
+            common = {}
+            per_frame = []
             with suppress(UnreadableData):  # decoding the file reports it
                 header = read_header(path)
                 per_frame = header.get("PerFrameFunctionalGroupsSequence") or []
@@ -257,135 +279,153 @@ def read_attributes(pictures: Iterable[tuple[Path, int]]) -> dict[tuple[Path, in
 
 
 def _flatten(dataset: Any) -> dict[str, str]:
-    """The attributes of a data set, and of the first item of each sequence in it."""
+    """Return the attributes of a dataset, merged with those of the first item of each nested sequence."""
     attributes = dict[str, str]()
     for tag in list(dataset.keys()):
-        with suppress(Exception):  # a damaged element tells nothing apart
+        with suppress(Exception):  # damaged elements are skipped
             element = dataset[tag]
             if element.VR == "SQ":
                 attributes = _flatten(element.value[0]) | attributes
-            elif not (element.is_empty or (isinstance(element.value, bytes) and len(element.value) > LONGEST_VALUE)):
+            elif not (
+                element.is_empty
+                or (isinstance(element.value, bytes) and len(element.value) > MAX_BINARY_ATTRIBUTE_BYTES)
+            ):
                 values = element.value if element.VM > 1 else [element.value]
                 texts = (f"{value:.10g}" if isinstance(value, float) else str(value) for value in values)
                 attributes[element.keyword or str(tag)] = "\\".join(texts)
     return attributes
 
 
-def _kind(text: Mapping[str, str], frames: int) -> str:
-    """What a file is that shows no patient, or not as a picture to learn from; "" for all others."""
-    stored = _class(text)
-    types = [each.strip().upper() for each in text["ImageType"].split("\\")]
-    if text["Manufacturer"].strip() == MAKER:  # no model learns from another one, or answers about its answer
-        return ANSWER
-    kind = next((KINDS[word] for word in (text["Modality"].strip(), *stored, *types) if word in KINDS), "")
-    return kind or (NO_PICTURE if stored and not frames and "Image" not in stored else "")  # else it is damaged
+def _classify_object(text: Mapping[str, str], frames: int) -> str:
+    """Return the kind of a non-diagnostic object, such as "scout"; "" for an ordinary image."""
+    sop_class_words = _sop_class_words(text)
+    types = [value.strip().upper() for value in text["ImageType"].split("\\")]
+    if text["Manufacturer"].strip() == MAKER:  # predictions are never used as training or inference input
+        return PREDICTION_KIND
+    kind = next(
+        (
+            KIND_BY_KEYWORD[word]
+            for word in (text["Modality"].strip(), *sop_class_words, *types)
+            if word in KIND_BY_KEYWORD
+        ),
+        "",
+    )
+    # An image without frames is damaged.
+    return kind or (NON_IMAGE_KIND if sop_class_words and not frames and "Image" not in sop_class_words else "")
 
 
 def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: Any = None) -> FloatArray:
-    """The measured values of a picture: float32, shape (height, width), after the modality LUT (C.11.1).
+    """Decode a frame's values after the modality LUT (C.11.1): float32, shape (height, width).
 
-    Padding gets the lowest value of the picture (C.7.5.1.1.2).
+    Padding pixels get the frame's lowest value (C.7.5.1.1.2).
 
-    In MONOCHROME1 pictures low values are bright. They are inverted within the range of their bits, so that high values
-    are bright in every file. Hounsfield units are never inverted: they mean the same in every file.
+    MONOCHROME1 images, in which low values are bright, are inverted within the range of their bit depth, so that high
+    values are bright in every file. Hounsfield units are never inverted, because they mean the same in every file.
 
     Args:
-        frame: as in `datavector.data.decode.decode`.
-        reserve: called with the number of pixels before they are decoded.
-        header: of `read_header`, which saves time where several pictures of a file are read.
+        frame: the frame number, starting at 1; 0 requires a single-frame file.
+        reserve: called with the pixel count before decoding.
+        header: the result of `read_header`, to avoid parsing it again for each frame.
     """
-    header, stored = _read(path, frame, reserve, header)
+    header, stored = _read_frame(path, frame, reserve, header)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
         raise file_error(
             path,
             DataErrorCode.DICOM_IN_COLOUR,
             "has colours, and the base model takes measured values",
-            remedy="remove it, or take a base model of colour images",
+            remedy="remove it, or use a base model of colour images",
         )
-    values = _measured(header, stored)
-    hounsfield = header.get("Modality") == "CT" or header.get("RescaleType") == "HU"
-    if header.PhotometricInterpretation == "MONOCHROME1" and not hounsfield:
+    values = _apply_modality_lut(header, stored)
+    is_hounsfield = header.get("Modality") == "CT" or header.get("RescaleType") == "HU"
+    if header.PhotometricInterpretation == "MONOCHROME1" and not is_hounsfield:
         values *= -1
-        values += np.float32(_range(header).sum())
-    without_gaps(values)
+        values += np.float32(_value_range(header).sum())
+    fill_non_finite(values)
     size = _square_size(header)
     return values if size is None else np.array(Image.fromarray(values).resize(size, BILINEAR))
 
 
-def read_picture(path: Path, frame: int, reserve: Callable[[int], None], header: Any = None) -> Image.Image:
-    """A picture as a viewer shows it, through the file's own window: 8 bits, mode L or RGB.
+def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], header: Any = None) -> Image.Image:
+    """Render a frame as a viewer does, with the file's VOI window: 8 bits, mode L or RGB.
 
     Args:
-        frame, reserve, header: as in `read_values`.
+        frame: the frame number, starting at 1; 0 requires a single-frame file.
+        reserve: called with the pixel count before decoding.
+        header: the result of `read_header`, to avoid parsing it again for each frame.
     """
-    header, stored = _read(path, frame, reserve, header)
+    header, stored = _read_frame(path, frame, reserve, header)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
-        colours, bits = (stored, int(header.BitsStored)) if stored.ndim == 3 else _through_palette(header, stored)
+        colours, bits = (stored, int(header.BitsStored)) if stored.ndim == 3 else _apply_palette(header, stored)
         pixels = colours >> max(bits - 8, 0)
     else:
-        greys = np.rint(_through_own_window(path, header, _measured(header, stored)))
+        greys = np.rint(_apply_voi_window(path, header, _apply_modality_lut(header, stored)))
         pixels = np.nan_to_num(255 - greys if header.PhotometricInterpretation == "MONOCHROME1" else greys)
-    image, size = Image.fromarray(np.ascontiguousarray(pixels, dtype=np.uint8)), _square_size(header)
+    image = Image.fromarray(np.ascontiguousarray(pixels, dtype=np.uint8))
+    size = _square_size(header)
     return image if size is None else image.resize(size, BILINEAR)
 
 
 def read_header(path: Path) -> Any:
-    """All of a file but its pixels."""
+    """Read all elements of a file except the pixel data."""
     return _read_header(path, stop_before_pixels=True)
 
 
-def _read(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -> tuple[Any, NDArray[Any]]:
-    """The header, completed for this picture, and the stored values: shape (height, width), or (height, width, 3)."""
-    if header:  # the next picture needs it as it is
-        header, elements = copy(header), header._dict
+def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -> tuple[Any, NDArray[Any]]:
+    """Return the header with this frame's attributes, and the stored values: shape (height, width[, 3])."""
+    if header:  # copy it, because the next frame needs the original
+        elements = header._dict
+        header = copy(header)
         header._dict = dict(elements)
     else:
         header = read_header(path)
-    if not (frames := _frames(header)):
+    if not (frames := _frame_count(header)):
         raise file_error(
             path,
             DataErrorCode.DICOM_NOT_AN_IMAGE,
-            "is a DICOM file without a picture",
-            remedy="remove it, or its line in the table",
+            "is a DICOM file without an image",
+            remedy="remove it, or its row in the manifest",
         )
-    refuse_file(path, wrong_frame(frames, frame))
+    raise_file_problems(path, check_frame_number(frames, frame))
     index = max(frame, 1) - 1
-    _describe_frame(header, index)
+    _apply_functional_groups(header, index)
     reserve(int(header.Rows) * int(header.Columns))
     from pydicom.pixels.utils import pixel_array
 
-    # A file with one picture is read as a whole, because pydicom then tolerates more mistakes in it.
-    source = path if frames > 1 and header.preamble else _completed(path, _pydicom().dcmread(path, force=True))
+    # A single-frame file is parsed completely, because pydicom then tolerates more encoding errors.
+    source = (
+        path if frames > 1 and header.preamble else _ensure_transfer_syntax(path, _pydicom().dcmread(path, force=True))
+    )
     try:
         with path.open("rb") as file:  # pydicom does not find a file in memory by its path
             return header, pixel_array(file if source is path else source, index=index)
     except (NotImplementedError, RuntimeError) as error:  # no decoder is installed, or all have failed
-        if (stored := _jpeg_of_12_bits(header, source, index)) is not None:
+        if (stored := _decode_12bit_jpeg(header, source, index)) is not None:
             return header, stored
         raise file_error(
             path,
             DataErrorCode.DICOM_UNSUPPORTED_COMPRESSION,
             f"cannot be decompressed here ({header.file_meta.TransferSyntaxUID.name})",
-            remedy="let the PACS export it uncompressed",
+            remedy="export it uncompressed from the PACS",
         ) from error
 
 
-def _jpeg_of_12_bits(header: Any, source: Any, index: int) -> NDArray[Any] | None:
-    """The stored greys of a JPEG with 12 bits, which pydicom never gives to GDCM; None for any other picture.
+def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | None:
+    """Decode a 12-bit greyscale JPEG, which pydicom never passes to GDCM; None for any other image.
 
-    GDCM is told the precision. If it has to find out, it writes to the process's standard error.
+    The precision is set explicitly, because GDCM writes to standard error when it has to detect it.
     """
     pydicom = _pydicom()
-    syntax, bits = header.file_meta.TransferSyntaxUID, int(header.BitsStored)
-    grey = int(header.get("SamplesPerPixel") or 1) == 1 and int(header.BitsAllocated) == 16
-    if syntax != pydicom.uid.JPEGExtended12Bit or not grey:
+    syntax = header.file_meta.TransferSyntaxUID
+    bits = int(header.BitsStored)
+    is_greyscale = int(header.get("SamplesPerPixel") or 1) == 1 and int(header.BitsAllocated) == 16
+    if syntax != pydicom.uid.JPEGExtended12Bit or not is_greyscale:
         return None
     try:
         import gdcm
     except ImportError:
         return None
     file = pydicom.dcmread(source, force=True) if isinstance(source, Path) else source
-    content = pydicom.encaps.get_frame(file.PixelData, index, number_of_frames=_frames(header))
+    content = pydicom.encaps.get_frame(file.PixelData, index, number_of_frames=_frame_count(header))
     compressed, pixels = (gdcm.DataElement(gdcm.Tag(0x7FE0, 0x0010)) for _ in range(2))
     compressed.SetByteStringValue(content)
     codec = gdcm.JPEGCodec()
@@ -406,8 +446,8 @@ def _jpeg_of_12_bits(header: Any, source: Any, index: int) -> NDArray[Any] | Non
     return stored.reshape(int(header.Rows), int(header.Columns))
 
 
-def _completed(path: Path, file: Any) -> Any:
-    """A whole file, with the transfer syntax that it should name."""
+def _ensure_transfer_syntax(path: Path, file: Any) -> Any:
+    """Check that a parsed file has pixel data, and infer its transfer syntax if that is missing."""
     if not any(name in file for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData")):
         raise file_error(
             path,
@@ -416,7 +456,7 @@ def _completed(path: Path, file: Any) -> Any:
             remedy="export it again, with its pixels",
         )
     if not file.file_meta.get("TransferSyntaxUID"):
-        if bytes(file.PixelData[:4]) == ITEM:
+        if bytes(file.PixelData[:4]) == ENCAPSULATED_ITEM_TAG:
             raise file_error(
                 path,
                 DataErrorCode.DICOM_NO_TRANSFER_SYNTAX,
@@ -432,7 +472,7 @@ def _completed(path: Path, file: Any) -> Any:
 def _read_header(path: Path, **options: Any) -> Any:
     try:
         header = _pydicom().dcmread(path, force=True, **options)
-        _frames(header)  # pydicom parses numbers only when they are used, so this finds damaged ones
+        _frame_count(header)  # pydicom parses numbers only when they are used, so this finds damaged ones
         return header
     except MemoryError:
         raise
@@ -450,10 +490,10 @@ def _read_header(path: Path, **options: Any) -> Any:
         ) from error
 
 
-def _describe_frame(header: Any, index: int) -> None:
-    """Copies one picture's scale and window to the top of the header, where files with a single picture have them."""
-    shared, each = (header.get(f"{kind}FunctionalGroupsSequence") or [] for kind in ("Shared", "PerFrame"))
-    for groups in (*shared[:1], *each[index : index + 1]):
+def _apply_functional_groups(header: Any, index: int) -> None:
+    """Copy a frame's rescale, window and spacing attributes to the top level, where single-frame files have them."""
+    shared, per_frame = (header.get(f"{kind}FunctionalGroupsSequence") or [] for kind in ("Shared", "PerFrame"))
+    for groups in (*shared[:1], *per_frame[index : index + 1]):
         for name in ("PixelValueTransformationSequence", "FrameVOILUTSequence", "PixelMeasuresSequence"):
             for item in groups.get(name) or []:
                 header.update(item)
@@ -461,7 +501,7 @@ def _describe_frame(header: Any, index: int) -> None:
 
 @cache
 def _pydicom() -> Any:
-    """The package, silenced, because its warnings quote headers."""
+    """Import pydicom and silence it, because its warnings quote header values."""
     import pydicom
 
     logging.getLogger("pydicom").setLevel(logging.CRITICAL + 1)
@@ -470,59 +510,60 @@ def _pydicom() -> Any:
     return pydicom
 
 
-def _frames(header: Any) -> int:
+def _frame_count(header: Any) -> int:
     return int(header.get("NumberOfFrames") or 1) if header.get("Rows") else 0
 
 
-def hashed(text: str) -> str:
-    """A digest that stands for a name in a header; "" for none."""
+def hash_identifier(text: str) -> str:
+    """Return the pseudonym of a DICOM identifier: a truncated SHA-256; "" for an empty one."""
     return intern(hashlib.sha256(text.strip().encode()).hexdigest()[:16]) if text.strip() else ""
 
 
-def _numbers(header: Any, name: str) -> list[float]:
-    """The numbers of an element that is text; none if it is absent or empty. They may have a decimal comma."""
+def _element_numbers(header: Any, name: str) -> list[float]:
+    """Parse a decimal string element, accepting decimal commas; [] if it is missing or empty."""
     value = getattr(header.get_item(name), "value", None)
     if isinstance(value, bytes):  # pydicom has not parsed it yet, and would refuse a comma
         value = [part for part in value.decode("ascii").strip("\0 ").replace(",", ".").split("\\") if part.strip()]
-    return [] if value is None or value == "" else [float(each) for each in np.atleast_1d(value)]
+    return [] if value is None or value == "" else [float(number) for number in np.atleast_1d(value)]
 
 
-def _lookup(header: Any, name: str, *, signed: bool) -> Lookup | None:
-    """The first table of a sequence, if there is one that is not empty."""
+def _first_lut(header: Any, name: str, *, signed: bool) -> LookupTable | None:
+    """Return the first non-empty lookup table of a sequence, if there is one."""
     item = next((item for item in header.get(name) or [] if item.get("LUTDescriptor") and item.get("LUTData")), None)
     if item is None:
         return None
-    return read_lookup(item.LUTDescriptor, item.LUTData, signed=signed, big_endian=_is_big_endian(header))
+    return parse_lookup_table(item.LUTDescriptor, item.LUTData, signed=signed, big_endian=_is_big_endian(header))
 
 
 def _is_big_endian(header: Any) -> bool:
     return header.original_encoding[1] is False
 
 
-def _through_palette(header: Any, stored: NDArray[Any]) -> tuple[NDArray[np.uint16], int]:
-    """Colours, and their bits (C.7.9)."""
+def _apply_palette(header: Any, stored: NDArray[Any]) -> tuple[NDArray[np.uint16], int]:
+    """Map stored values through the palette, and return the colours and their bit depth (C.7.9)."""
     from pydicom.pixels.processing import _expand_segmented_lut
 
-    tables, big_endian = [], _is_big_endian(header)
+    tables = []
+    big_endian = _is_big_endian(header)
     for colour in ("Red", "Green", "Blue"):
         name = f"{colour}PaletteColorLookupTable"
-        descriptor, content = header[f"{name}Descriptor"].value, header.get(f"{name}Data")
+        descriptor = header[f"{name}Descriptor"].value
+        content = header.get(f"{name}Data")
         if content is None:
-            packed = np.frombuffer(
-                header[f"Segmented{name}Data"].value, "u1" if descriptor[2] == 8 else ">u2" if big_endian else "<u2"
-            )
+            word_dtype = ">u2" if big_endian else "<u2"
+            packed = np.frombuffer(header[f"Segmented{name}Data"].value, "u1" if descriptor[2] == 8 else word_dtype)
             content = _expand_segmented_lut(tuple(packed.tolist()), "B" if descriptor[2] == 8 else "H")
         signed = bool(header.get("PixelRepresentation"))
-        tables.append(read_lookup(descriptor, content, signed=signed, big_endian=big_endian))
+        tables.append(parse_lookup_table(descriptor, content, signed=signed, big_endian=big_endian))
     return np.stack([table(stored) for table in tables], axis=-1), max(table.bits for table in tables)
 
 
-def _measured(header: Any, stored: NDArray[Any]) -> FloatArray:
-    """Values after the modality LUT; NaN where there is padding."""
-    if table := _lookup(header, "ModalityLUTSequence", signed=bool(header.get("PixelRepresentation"))):
+def _apply_modality_lut(header: Any, stored: NDArray[Any]) -> FloatArray:
+    """Apply the modality LUT or the rescale, and set padding pixels to NaN."""
+    if table := _first_lut(header, "ModalityLUTSequence", signed=bool(header.get("PixelRepresentation"))):
         values = table(stored).astype(np.float32)
     else:
-        slope, intercept = _scale(header)
+        slope, intercept = _rescale_parameters(header)
         values = np.asarray(stored * np.float64(slope) + intercept, dtype=np.float32)
     padding = [header.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")]
     if isinstance(padding[0], int):
@@ -531,52 +572,56 @@ def _measured(header: Any, stored: NDArray[Any]) -> FloatArray:
     return values
 
 
-def _scale(header: Any) -> tuple[float, float]:
+def _rescale_parameters(header: Any) -> tuple[float, float]:
     """The rescale slope and intercept."""
-    slope, intercept = (_numbers(header, name) for name in ("RescaleSlope", "RescaleIntercept"))
+    slope, intercept = (_element_numbers(header, name) for name in ("RescaleSlope", "RescaleIntercept"))
     return (slope or [1.0])[0] or 1.0, (intercept or [0.0])[0]
 
 
-def _range(header: Any) -> NDArray[np.float64]:
-    """The lowest and the highest value that a file's bits can hold, after its modality LUT."""
+def _value_range(header: Any) -> NDArray[np.float64]:
+    """Return the lowest and highest value that the file's bit depth allows, after the modality LUT."""
     signed = bool(header.get("PixelRepresentation"))
-    if table := _lookup(header, "ModalityLUTSequence", signed=signed):
+    if table := _first_lut(header, "ModalityLUTSequence", signed=signed):
         return np.array([0, 2**table.bits - 1], dtype=np.float64)
     bits = int(header.BitsStored)
     ends = np.array([0, 2**bits - 1], dtype=np.float64) - (2 ** (bits - 1) if signed else 0)
-    slope, intercept = _scale(header)
+    slope, intercept = _rescale_parameters(header)
     return ends * slope + intercept
 
 
 def _square_size(header: Any) -> tuple[int, int] | None:
-    """The width and height that make a picture's pixels square, fewer than it has (C.7.6.3.1.7); None if they are."""
+    """Return the reduced width and height that make the pixels square (C.7.6.3.1.7); None if they already are."""
     names = ("PixelAspectRatio", "PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing")
-    high, wide = next((found for name in names if len(found := _numbers(header, name)) == 2), (1.0, 1.0))
-    return square_size((int(header.get("Columns")), int(header.get("Rows"))), high, wide)
+    pixel_height, pixel_width = next(
+        (spacing for name in names if len(spacing := _element_numbers(header, name)) == 2), (1.0, 1.0)
+    )
+    return size_for_square_pixels((int(header.get("Columns")), int(header.get("Rows"))), pixel_height, pixel_width)
 
 
-def _through_own_window(path: Path, header: Any, values: FloatArray) -> FloatArray:
-    """Greys from 0 to 255 (C.11.2)."""
-    centres, widths = (_numbers(header, name) for name in ("WindowCenter", "WindowWidth"))
+def _apply_voi_window(path: Path, header: Any, values: FloatArray) -> FloatArray:
+    """Apply the file's window or VOI LUT, giving grey levels from 0 to 255 (C.11.2)."""
+    centres, widths = (_element_numbers(header, name) for name in ("WindowCenter", "WindowWidth"))
     if not (centres and widths and widths[0] > 0):
-        if table := _lookup(header, "VOILUTSequence", signed=_range(header)[0] < 0):
-            greys = to_greys(table(np.nan_to_num(values)).astype(np.float32), 0, 2**table.used_bits - 1)
+        if table := _first_lut(header, "VOILUTSequence", signed=_value_range(header)[0] < 0):
+            greys = apply_window(table(np.nan_to_num(values)).astype(np.float32), 0, 2**table.used_bits - 1)
             greys[np.isnan(values)] = np.nan
             return greys
         if int(header.BitsStored) > 8:
             raise file_error(
                 path,
                 DataErrorCode.DICOM_NO_WINDOW,
-                "has values of more than 8 bits and no window: nothing says what is white",
-                remedy=f"export it with a window, or {ASK_FOR_MEASURED}",
+                "has values of more than 8 bits and no window: the white point is unknown",
+                remedy=f"export it with a window, or {REQUEST_MEASURED_MODEL}",
             )
-        return to_greys(values, *_range(header))
-    centre, width = centres[0], widths[0]
+        return apply_window(values, *_value_range(header))
+    centre = centres[0]
+    width = widths[0]
     function = str(header.get("VOILUTFunction") or "LINEAR")
     if function == "SIGMOID":
         return np.asarray(255 / (1 + np.exp(-4 * (values - np.float32(centre)) / np.float32(width))), dtype=np.float32)
     if function == "LINEAR":
-        centre, width = centre - 0.5, width - 1
+        centre -= 0.5
+        width -= 1
         if width <= 0:
             return np.where(np.isnan(values), values, np.float32(255) * (values > centre))
-    return to_greys(values, centre - width / 2, centre + width / 2)
+    return apply_window(values, centre - width / 2, centre + width / 2)

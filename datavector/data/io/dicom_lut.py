@@ -1,6 +1,6 @@
-"""Lookup tables of DICOM files: palettes, and tables from stored to measured values and from these to greys.
+"""DICOM lookup tables (LUTs): palettes, modality LUTs and VOI LUTs.
 
-pydicom's own functions compute the place in a table with the type of its entries, so that places wrap at 256.
+pydicom's functions compute table indices in the dtype of the entries, so their indices wrap around at 256.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from numpy.typing import NDArray
 
 
 @dataclass(frozen=True)
-class Lookup:
-    """A table, which is applied as a function.
+class LookupTable:
+    """A callable lookup table.
 
     Attributes:
-        entries: the value for `first`, the next one, and so on. Lower values get the first entry, higher ones the last.
-        bits: of the highest entry that there may be.
+        entries: the outputs for the inputs `first`, `first + 1` and so on. Inputs outside this range are clamped.
+        first: the first input value that is mapped.
+        bits: the declared bit depth of the entries.
     """
 
     entries: NDArray[np.uint16]
@@ -28,25 +29,25 @@ class Lookup:
 
     @property
     def used_bits(self) -> int:
-        """The bits that the entries span: `bits`, unless they exceed it, or stay below a quarter of its range."""
+        """The effective bit depth: `bits`, unless the entries exceed it or stay below a quarter of its range."""
         needed = int(self.entries.max()).bit_length()
         return self.bits if 0 <= self.bits - needed <= 1 else max(needed, 8)
 
     def __call__(self, values: NDArray[Any]) -> NDArray[np.uint16]:
-        places = np.clip(values, self.first, self.first + len(self.entries) - 1).astype(np.int32) - self.first
-        found: NDArray[np.uint16] = self.entries[places]
-        return found
+        indices = np.clip(values, self.first, self.first + len(self.entries) - 1).astype(np.int32) - self.first
+        mapped: NDArray[np.uint16] = self.entries[indices]
+        return mapped
 
 
-def read_lookup(
+def parse_lookup_table(
     descriptor: Sequence[int], content: bytes | int | Sequence[int], *, signed: bool, big_endian: bool
-) -> Lookup:
-    """A table as the standard stores it (C.11.1.1, C.7.6.3.1.5).
+) -> LookupTable:
+    """Parse a lookup table from its descriptor and data elements (C.11.1.1, C.7.6.3.1.5).
 
     Args:
-        descriptor: the number of entries, where 0 means 65,536; the first value; and the bits of an entry.
-        content: entries of 16 bits, or two entries of 8 bits in each.
-        signed: True if the values that are looked up can be negative, and so the first one.
+        descriptor: the number of entries (0 means 65,536), the first mapped input value, and the bits per entry.
+        content: 16-bit words, each holding one 16-bit entry or two 8-bit entries.
+        signed: whether input values, and therefore the first mapped value, can be negative.
     """
     count, first, bits = (int(number) & 0xFFFF for number in descriptor)
     count = count or 1 << 16
@@ -57,6 +58,8 @@ def read_lookup(
     entries = (words if len(words) >= count else words.astype("<u2").view(np.uint8))[:count].astype(np.uint16)
     if len(entries) < count:
         raise ValueError("a lookup table is too short")
-    if bits <= 8 and entries.max() > 255:  # the descriptor names the bits of a screen
+    if bits <= 8 and entries.max() > 255:  # the descriptor gives the display's bit depth instead
         bits = 16
-    return Lookup(entries, first - (1 << 16) * (signed and first >= 1 << 15), bits)
+    if signed and first >= 1 << 15:
+        first -= 1 << 16
+    return LookupTable(entries, first, bits)

@@ -1,6 +1,6 @@
-"""Reads NIfTI volumes by slices, turned as DICOM shows them: the patient's right is on the left.
+"""Read NIfTI volumes slice by slice, in radiological orientation: the patient's right is on the image's left.
 
-nibabel, of the extra `cases`, is imported only when a volume is read.
+nibabel (extra `cases`) is imported lazily.
 """
 
 from __future__ import annotations
@@ -16,70 +16,75 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from datavector.data.input_errors import file_error, refuse_file, wrong_frame
-from datavector.data.io.resize import BILINEAR, square_size
+from datavector.data.input_errors import check_frame_number, file_error, raise_file_problems
+from datavector.data.io.resize import BILINEAR, size_for_square_pixels
 from datavector.errors import DataErrorCode
 
-PACKED = ".gz"
-MOST_BYTES = 900_000_000  # of a packed volume, which lies in memory as a whole
-BYTES_A_PIXEL = 10  # that decoding an image takes
-SAME = 0.001  # relative difference of distances that are equal but for rounding
+MAX_COMPRESSED_VOLUME_BYTES = 900_000_000  # after decompression, because such a volume is loaded completely
+DECODING_BYTES_PER_PIXEL = 10
+SPACING_TOLERANCE = 0.001  # relative; allows for rounding
 
-Slices = Callable[[int], Image.Image | NDArray[np.float32]]
-"""Gives a slice by its number, from 1: greys of 8 bits where they are stored as such, else values."""
+SliceReader = Callable[[int], Image.Image | NDArray[np.float32]]
+"""Returns a slice by its number, starting at 1: an 8-bit image if it is stored as one, else float32 values."""
 
 
 def count_slices(path: Path) -> int:
-    """The number of slices."""
+    """Count the slices of a volume."""
     volume = _open(path)
-    turn, axis = _layout(volume)
-    return int(_turned(_shape(volume), turn)[axis])
+    orientation, axis = _orientation_and_slice_axis(volume)
+    return int(_in_ras_order(_shape(volume), orientation)[axis])
 
 
-def tells_sides(path: Path) -> bool:
-    """False if a volume does not say which side is left: it is then read as if its first axis led there."""
+def has_orientation(path: Path) -> bool:
+    """Return whether the header defines the orientation. If not, the first axis is assumed to point left."""
     header = _open(path).header
     return any(int(header[code]) for code in ("qform_code", "sform_code"))
 
 
-def open_volume(path: Path, reserve: Callable[[int], None]) -> Slices:
-    """The slices of a volume.
+def open_volume(path: Path, reserve: Callable[[int], None]) -> SliceReader:
+    """Open a volume and return a function that reads its slices.
 
     Args:
-        reserve: called with a number of pixels that take as much memory as decoding does.
+        reserve: called with the memory that decoding needs, expressed as a number of pixels.
     """
     volume = _open(path)
-    shape, size = _shape(volume), math.prod(volume.shape) * volume.get_data_dtype().itemsize
-    if (volumes := math.prod(volume.shape[3:])) > 1:
+    shape = _shape(volume)
+    size_bytes = math.prod(volume.shape) * volume.get_data_dtype().itemsize
+    if (volume_count := math.prod(volume.shape[3:])) > 1:
         raise file_error(
             path,
             DataErrorCode.MULTIPLE_VOLUMES,
-            f"holds {volumes} volumes, and nothing says which one has the label",
-            remedy="save that one as a file of its own",
+            f"holds {volume_count} volumes, and the labelled one is not specified",
+            remedy="save that volume as a separate file",
         )
-    packed = path.name.lower().endswith(PACKED)
-    if packed and size > MOST_BYTES:
+    is_compressed = path.name.lower().endswith(".gz")
+    if is_compressed and size_bytes > MAX_COMPRESSED_VOLUME_BYTES:
         raise file_error(
             path,
             DataErrorCode.VOLUME_TOO_LARGE,
-            f"is a packed volume of more than {MOST_BYTES // 1_000_000} MB",
-            remedy="unpack it to .nii",
+            f"is a compressed volume of more than {MAX_COMPRESSED_VOLUME_BYTES // 1_000_000} MB",
+            remedy="decompress it to .nii",
         )
-    reserve(size // BYTES_A_PIXEL * packed + math.prod(sorted(shape)[1:]))
-    turn, axis = _layout(volume)
-    slices = np.moveaxis(_nibabel().apply_orientation(volume.dataobj.get_unscaled().reshape(shape), turn), axis, 0)
-    sides = _turned(_spacing(volume), turn)
-    across, down = (side for at, side in enumerate(sides) if at != axis)
-    slope, intercept = volume.dataobj.slope, volume.dataobj.inter
+    volume_pixels = size_bytes // DECODING_BYTES_PER_PIXEL if is_compressed else 0
+    largest_slice_pixels = math.prod(sorted(shape)[1:])
+    reserve(volume_pixels + largest_slice_pixels)
+    orientation, axis = _orientation_and_slice_axis(volume)
+    slices = np.moveaxis(
+        _nibabel().apply_orientation(volume.dataobj.get_unscaled().reshape(shape), orientation), axis, 0
+    )
+    spacing = _in_ras_order(_spacing(volume), orientation)
+    pixel_width, pixel_height = (side for index, side in enumerate(spacing) if index != axis)
+    slope = volume.dataobj.slope
+    intercept = volume.dataobj.inter
 
     def read(number: int) -> Image.Image | NDArray[np.float32]:
-        refuse_file(path, wrong_frame(len(slices), number))
+        raise_file_problems(path, check_frame_number(len(slices), number))
         pixels = slices[max(number, 1) - 1][::-1, ::-1].T
         if pixels.dtype != np.uint8 or (slope, intercept) != (1, 0):
             pixels = (pixels * np.float64(slope) + intercept).astype(np.float32)
         image = Image.fromarray(np.ascontiguousarray(pixels))
-        if found := square_size(image.size, down, across):
-            image = image.resize(found, BILINEAR)
+        if square_pixel_size := size_for_square_pixels(image.size, pixel_height, pixel_width):
+            image = image.resize(square_pixel_size, BILINEAR)
         return image if image.mode == "L" else np.array(image)
 
     return read
@@ -88,29 +93,32 @@ def open_volume(path: Path, reserve: Callable[[int], None]) -> Slices:
 def slice_size(path: Path) -> tuple[int, int]:
     """Width and height of the slices."""
     volume = _open(path)
-    turn, axis = _layout(volume)
-    width, height = (count for at, count in enumerate(_turned(_shape(volume), turn)) if at != axis)
+    orientation, axis = _orientation_and_slice_axis(volume)
+    width, height = (count for index, count in enumerate(_in_ras_order(_shape(volume), orientation)) if index != axis)
     return width, height
 
 
-def _layout(volume: Any) -> tuple[Any, int]:
-    """How the stored axes are turned so that they lead to the right, the front and the top, and the axis of slices.
+def _orientation_and_slice_axis(volume: Any) -> tuple[Any, int]:
+    """Return the transform to RAS+ axes (right, anterior, superior), and the axis along which slices are stacked.
 
-    If two axes have as many voxels at the same distance, and the third has another distance, slices follow each other
-    along the third. Else they do so along the axis with the fewest voxels, or the last of equals.
+    If two axes have the same size and spacing, and the third has a different spacing, the third is the slice axis.
+    Otherwise it is the axis with the fewest voxels, and the last one in a tie.
     """
-    turn = _nibabel().io_orientation(volume.affine)
-    counts, sides = _turned(_shape(volume), turn), _turned(_spacing(volume), turn)
-    for axis, (one, other) in enumerate(((1, 2), (0, 2), (0, 1))):
-        square = counts[one] == counts[other] and math.isclose(sides[one], sides[other], rel_tol=SAME)
-        if square and not math.isclose(sides[axis], sides[one], rel_tol=SAME):
-            return turn, axis
-    return turn, 2 - int(np.argmin(counts[::-1]))
+    orientation = _nibabel().io_orientation(volume.affine)
+    counts = _in_ras_order(_shape(volume), orientation)
+    spacing = _in_ras_order(_spacing(volume), orientation)
+    for axis, (first, second) in enumerate(((1, 2), (0, 2), (0, 1))):
+        is_square = counts[first] == counts[second] and math.isclose(
+            spacing[first], spacing[second], rel_tol=SPACING_TOLERANCE
+        )
+        if is_square and not math.isclose(spacing[axis], spacing[first], rel_tol=SPACING_TOLERANCE):
+            return orientation, axis
+    return orientation, 2 - int(np.argmin(counts[::-1]))
 
 
-def _turned(stored: Sequence[Any], turn: Any) -> list[Any]:
-    """A property of each stored axis, in the order of the turned axes."""
-    return [stored[at] for at in np.argsort(turn[:, 0])]
+def _in_ras_order(stored: Sequence[Any], orientation: Any) -> list[Any]:
+    """Reorder per-axis values from the stored axis order to RAS order."""
+    return [stored[index] for index in np.argsort(orientation[:, 0])]
 
 
 def _spacing(volume: Any) -> tuple[float, float, float]:
@@ -120,7 +128,7 @@ def _spacing(volume: Any) -> tuple[float, float, float]:
 
 
 def _shape(volume: Any) -> tuple[int, int, int]:
-    """The voxels along the first three axes; 1 for those that a single slice lacks."""
+    """Return the size of the first three axes, padded with 1 for a single slice."""
     first, second, third = (*volume.shape, 1, 1, 1)[:3]
     return first, second, third
 
@@ -139,7 +147,7 @@ def _open(path: Path) -> Any:
 
 @cache
 def _nibabel() -> Any:
-    """The package, silenced, because it writes to standard error what is odd about headers."""
+    """Import nibabel and silence it, because it reports header oddities on standard error."""
     import nibabel
 
     logging.getLogger("nibabel").setLevel(logging.CRITICAL + 1)

@@ -1,4 +1,4 @@
-"""Small image files, written as hospitals leave them."""
+"""Fixtures that write small image files and DICOM series."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Scan = Callable[..., list[Path]]
 
 @pytest.fixture
 def paint(tmp_path: Path) -> Paint:
-    """Writes an image of one colour, or of the given pixels, below the test's folder."""
+    """Return a function that writes an image of one colour, or of the given pixels, below the test's folder."""
 
     def write(name: str, pixels: object = (200, 30, 10), size: tuple[int, int] = (12, 10), **options: object) -> Path:
         path = tmp_path / name
@@ -31,20 +31,23 @@ def paint(tmp_path: Path) -> Paint:
 
 @pytest.fixture
 def scan(tmp_path: Path) -> Scan:
-    """Writes the slices of a series, whose files have another order than their positions."""
+    """Return a function that writes a DICOM series whose file name order differs from its slice order."""
 
-    def write(folder: str, slices: int, study: str, series: str = "T1", side: int = 8, **names: object) -> list[Path]:
+    def write(
+        folder: str, slices: int, study: str, series: str = "T1", side: int = 8, **elements: object
+    ) -> list[Path]:
         return [
             write_dicom(
-                tmp_path / folder / f"{series}-{(at * 7) % slices}",
-                np.full((side, side), at % 256, np.uint8),
+                tmp_path / folder / f"{series}-{(index * 7) % slices}",
+                np.full((side, side), index % 256, np.uint8),
                 **{
                     "PatientID": f"P{study}", "StudyInstanceUID": f"1.2.{study}", "Modality": "MR",
                     "SeriesInstanceUID": f"1.2.{study}.{len(series)}{ord(series[-1])}", "SeriesDescription": series,
-                    "ImagePositionPatient": [0, 0, 3 * at], "ImageOrientationPatient": [1, 0, 0, 0, 1, 0], **names,
+                    "ImagePositionPatient": [0, 0, 3 * index],
+                    "ImageOrientationPatient": [1, 0, 0, 0, 1, 0], **elements,
                 },
             )
-            for at in range(slices)
+            for index in range(slices)
         ]  # fmt: skip
 
     return write

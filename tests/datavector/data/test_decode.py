@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data.decode import decode, read_picture
+from datavector.data.decode import decode, read_8bit_image
 from datavector.errors import UnreadableData
 from datavector.utils import names
 
@@ -56,7 +56,7 @@ def test_what_is_transparent_is_black_and_not_what_lies_behind(paint: Paint) -> 
     pixels[..., 3] = [[255, 0], [255, 255]]
     assert decode(paint("a.png", pixels), COLOUR)[..., 0].tolist() == [[200, 0], [200, 200]]
     pixels[..., 3] = 0
-    with pytest.raises(UnreadableData, match="is wholly transparent"):
+    with pytest.raises(UnreadableData, match="is fully transparent"):
         decode(paint("b.png", pixels), COLOUR)
 
 
@@ -93,7 +93,9 @@ def test_a_negative_of_16_bits_is_inverted_but_measured_values_are_not(paint: Pa
 
 def test_greys_of_8_bits_are_no_hounsfield_units_but_have_percentiles(paint: Paint) -> None:
     path = paint("a.png", np.uint8([[0, 200]]))
-    with pytest.raises(UnreadableData, match=r"8 bits, which are no measured values from -160 to 240; give the orig"):
+    with pytest.raises(
+        UnreadableData, match=r"8-bit grey levels, which are not measured values from -160 to 240; use the orig"
+    ):
         decode(path, WINDOW)
     assert decode(path, PERCENTILES).tolist() == [[0, 200]]
 
@@ -115,16 +117,16 @@ def stack(path: Path, greys: list[int]) -> Path:
 @pytest.mark.parametrize("extension", ["tif", "gif"])
 def test_of_a_stack_the_named_picture_is_taken_and_never_just_the_first(tmp_path: Path, extension: str) -> None:
     path = stack(tmp_path / f"ct.{extension}", [0, 100, 200])
-    with pytest.raises(UnreadableData, match=r"holds 3 pictures.*name it in a column frame of a table"):
+    with pytest.raises(UnreadableData, match=r"holds 3 frames.*specify it in a manifest's column frame"):
         decode(path, COLOUR)
     assert [decode(path, COLOUR, frame)[0, 0, 0] for frame in (1, 2, 3)] == [0, 100, 200]
-    with pytest.raises(UnreadableData, match="has no picture 4: it holds 3"):
+    with pytest.raises(UnreadableData, match="has no frame 4: it holds 3"):
         decode(path, COLOUR, 4)
 
 
 def test_a_stack_of_deep_values_is_told_both(paint: Paint) -> None:
     path = paint("ct.tif", np.uint16([[0, 4095]]), save_all=True, append_images=[Image.new("I;16", (2, 1))])
-    with pytest.raises(UnreadableData, match=r"holds 2 pictures.*; it has values of more than 8 bits") as error:
+    with pytest.raises(UnreadableData, match=r"holds 2 frames.*; it has values of more than 8 bits") as error:
         decode(path, COLOUR)
     assert "column frame" in error.value.remedy
     assert "--values measured" in error.value.remedy
@@ -138,7 +140,7 @@ def test_a_cameras_preview_is_no_second_picture(tmp_path: Path) -> None:
 
 def test_a_jpeg_is_reduced_while_it_is_decoded_and_room_is_asked_for_what_is_left(paint: Paint) -> None:
     path, asked = paint("a.jpg", (10, 20, 30), (1600, 1200)), list[int]()
-    assert read_picture(path, COLOUR, enough=256, reserve=asked.append).size == (400, 300)
+    assert read_8bit_image(path, COLOUR, min_side=256, reserve=asked.append).size == (400, 300)
     assert asked == [400 * 300]
     assert decode(path, COLOUR).shape == (1200, 1600, 3)
 
@@ -146,7 +148,7 @@ def test_a_jpeg_is_reduced_while_it_is_decoded_and_room_is_asked_for_what_is_lef
 @pytest.mark.parametrize("side", [10_000, 14_000])
 def test_a_picture_that_fits_no_memory_is_refused_before_it_is_decoded(tmp_path: Path, side: int) -> None:
     Image.new("1", (side, side)).save(tmp_path / "huge.png")
-    with pytest.raises(UnreadableData, match="has more than 90 million pixels; save it smaller"):
+    with pytest.raises(UnreadableData, match="has more than 90 million pixels; save it at a lower resolution"):
         decode(tmp_path / "huge.png", COLOUR)
 
 
@@ -162,7 +164,7 @@ def test_a_truncated_file_is_told_with_the_reason_and_without_its_name(paint: Pa
 
 @pytest.mark.parametrize(
     ("content", "reason"),
-    [(b"", "the file is empty"), (b"not an image", "no image of a known kind"), (b"\x89PNG\r\n\x1a\n" + bytes(40), "")],
+    [(b"", "the file is empty"), (b"not an image", "unknown image format"), (b"\x89PNG\r\n\x1a\n" + bytes(40), "")],
 )
 def test_bytes_that_are_no_image_are_refused(tmp_path: Path, content: bytes, reason: str) -> None:
     (tmp_path / "Erika.png").write_bytes(content)
@@ -173,7 +175,7 @@ def test_bytes_that_are_no_image_are_refused(tmp_path: Path, content: bytes, rea
 
 def test_a_photograph_of_a_telephone_is_named_whatever_its_name(tmp_path: Path) -> None:
     (tmp_path / "a.jpg").write_bytes(b"\0\0\0\x28ftypheic\0\0\0\0mif1MiHEmiafMiHBheic" + bytes(range(256)))
-    with pytest.raises(UnreadableData, match="is a HEIC photograph, which is not read; export it as JPEG"):
+    with pytest.raises(UnreadableData, match="is a HEIC photograph, which is not supported; export it as JPEG"):
         decode(tmp_path / "a.jpg", COLOUR)
     (tmp_path / "b.jpg").write_bytes(b"\0\0\0\x20ftypavif\0\0\0\0avifmif1miafMA1B" + bytes(range(256)))
     with pytest.raises(UnreadableData, match="is an AVIF photograph"):
@@ -184,7 +186,7 @@ def test_a_compression_that_is_not_read_is_named(paint: Paint) -> None:
     path = paint("a.tif")
     entry = struct.pack("<HHI", 259, 3, 1)
     path.write_bytes(path.read_bytes().replace(entry + struct.pack("<H", 1), entry + struct.pack("<H", 34712)))
-    with pytest.raises(UnreadableData, match="compressed with JPEG 2000, which is not read; save it uncompressed"):
+    with pytest.raises(UnreadableData, match="compressed with JPEG 2000, which is not supported; save it uncompressed"):
         decode(path, COLOUR)
 
 

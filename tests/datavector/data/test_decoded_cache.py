@@ -14,7 +14,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data import Images, Record, decoded_cache
-from datavector.data.decoded_cache import DECODED_AT_ONCE, cache_size, unused_caches
+from datavector.data.decoded_cache import DECODE_BATCH_SIZE, cache_size, unused_caches
 from datavector.errors import DataError, DataErrorCode
 from datavector.labels import Classes
 
@@ -203,17 +203,17 @@ def test_changing_the_images_never_changes_the_cache(records: list[Record], tmp_
 def test_progress_counts_every_image(paint: Paint) -> None:
     path = paint("a/1.png")
     steps: list[int] = []
-    loaded = Images([Record(path, ("a",))] * (DECODED_AT_ONCE + 3), CLASSES).decoded(
+    loaded = Images([Record(path, ("a",))] * (DECODE_BATCH_SIZE + 3), CLASSES).decoded(
         replace(INPUT, size=8), progress=lambda done, _: steps.append(done)
     )
-    assert steps == list(range(1, DECODED_AT_ONCE + 4))
-    assert len(loaded) == DECODED_AT_ONCE + 3
+    assert steps == list(range(1, DECODE_BATCH_SIZE + 4))
+    assert len(loaded) == DECODE_BATCH_SIZE + 3
 
 
 def test_decoding_goes_on_where_it_was_killed(
     records: list[Record], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decoded_cache, "NOTED_EVERY", 4)
+    monkeypatch.setattr(decoded_cache, "CHECKPOINT_INTERVAL_IMAGES", 4)
     spoil(records[2].path)
     cache, steps = tmp_path / "cache", list[int]()
     whole = Images(records, CLASSES).decoded(INPUT, cache=tmp_path / "other", max_corrupt=0.1)
@@ -247,7 +247,7 @@ def test_a_drive_that_is_away_is_no_fault_of_the_files(records: list[Record]) ->
         record.path.unlink()
     with pytest.raises(DataError, match="15 of 20 images cannot be decoded") as raised:
         Images(records, CLASSES).decoded(INPUT)
-    assert raised.value.remedy == "see whether their drive is there, and may be read, then start again"
+    assert raised.value.remedy == "check that their drive is mounted and readable, then start again"
 
 
 def test_a_label_that_the_base_lacks_is_refused(records: list[Record]) -> None:
@@ -263,7 +263,7 @@ def test_records_of_one_file_are_its_pictures_and_a_missing_one_takes_no_other_a
         loaded = Images(records, CLASSES).decoded(INPUT, cache=tmp_path / "cache", max_corrupt=0.5)
         assert loaded.images[:, 0, 0, 0].tolist() == [200, 100]
         assert [record.frame for record in loaded.records] == [3, 2]
-        assert "has no picture 9" in loaded.corrupt[0][1]
+        assert "has no frame 9" in loaded.corrupt[0][1]
 
 
 def test_another_way_to_see_images_is_another_cache(records: list[Record], tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_another_way_to_see_images_is_another_cache(records: list[Record], tmp_p
 
 
 def test_large_images_wait_for_room_and_all_arrive(paint: Paint, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoded_cache, "MOST_PIXELS", 1000)
+    monkeypatch.setattr(decoded_cache, "MAX_IMAGE_PIXELS", 1000)
     monkeypatch.setattr(decoded_cache, "available_cores", lambda: 8)
     path = paint("a/1.png", (1, 2, 3), (30, 30))
     assert len(Images([Record(path, ("a",))] * 40, CLASSES).decoded(INPUT)) == 40

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from datavector.data import Record, Table
 from datavector.data.index.loader import read_records
-from datavector.data.records import assign_splits, require_known
+from datavector.data.records import assign_splits, require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
 from datavector.utils import names
@@ -38,7 +38,7 @@ def test_a_source_that_does_not_exist_is_named(tmp_path: Path) -> None:
 
 def test_a_source_that_is_neither_folder_nor_manifest_is_refused(tmp_path: Path) -> None:
     (tmp_path / "images.zip").touch()
-    with pytest.raises(UnreadableData, match="neither a folder nor a table"):
+    with pytest.raises(UnreadableData, match="neither a folder nor a manifest"):
         read_records(tmp_path / "images.zip")
 
 
@@ -108,7 +108,7 @@ def test_where_every_share_rounds_to_nothing_one_image_still_validates() -> None
 
 @pytest.mark.parametrize("validation", [-0.1, 1.0])
 def test_a_share_outside_its_range_is_refused(validation: float) -> None:
-    with pytest.raises(UsageError, match="validation share"):
+    with pytest.raises(UsageError, match="validation fraction"):
         assign_splits(hospital(["a"]), validation=validation, seed=0)
 
 
@@ -219,7 +219,7 @@ def test_without_classes_the_most_frequent_spelling_counts(tmp_path: Path) -> No
 
 def test_a_label_that_the_base_lacks_is_named_and_its_meaning_is_not_guessed() -> None:
     with pytest.raises(DataError) as caught:
-        require_known(hospital(["normal", "no pneumonia", "no pneumonia"]), ["normal", "pneumonia"])
+        require_known_labels(hospital(["normal", "no pneumonia", "no pneumonia"]), ["normal", "pneumonia"])
     assert "no class 'no pneumonia' (2 images); its classes are normal, pneumonia" in caught.value.message
     assert "'no pneumonia' = 'CLASS'" in caught.value.remedy
     assert "'pneumonia'" not in caught.value.remedy
@@ -227,7 +227,7 @@ def test_a_label_that_the_base_lacks_is_named_and_its_meaning_is_not_guessed() -
 
 def test_many_labels_that_the_base_lacks_may_be_patients_and_are_not_named() -> None:
     with pytest.raises(DataError, match=r"for 30 labels \(30 images\)") as caught:
-        require_known(hospital([f"Doe {number}" for number in range(30)]), ["nevus", "melanoma"])
+        require_known_labels(hospital([f"Doe {number}" for number in range(30)]), ["nevus", "melanoma"])
     assert "Doe" not in str(caught.value)
 
 
@@ -276,8 +276,8 @@ def test_what_may_be_a_patients_name_is_not_logged(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(names, "_logged", True)
     folders = "naevus", "MEL", "melanoma in situ", "Mueller^Hans 1956", "Schmidt^Eva 1949"
     with pytest.raises(DataError) as raised:
-        require_known([Record(Path("1.png"), (label,)) for label in folders], Classes(("melanoma", "nevus")))
+        require_known_labels([Record(Path("1.png"), (label,)) for label in folders], Classes(("melanoma", "nevus")))
     assert "the model has no class 'MEL', 'melanoma in situ', 'naevus', 2 other labels (5 images)" in str(raised.value)
     with pytest.raises(DataError, match="has no class for 1 label") as raised:
-        require_known([Record(Path("1.png"), ("Mueller^Hans 1956",))], Classes(("melanoma", "nevus")))
+        require_known_labels([Record(Path("1.png"), ("Mueller^Hans 1956",))], Classes(("melanoma", "nevus")))
     assert "Hans" not in str(raised.value)

@@ -29,26 +29,26 @@ FILMS, SKIN = Classes(("normal", "pneumonia")), Classes(("melanoma", "nevus"))
 CODES = {"MEL": "melanoma", "NV": "nevus"}
 
 FOLDERS = [  # how images are seen, their classes, the verdict, and decisive words
-    ("dicom", HOUNSFIELD, FILMS, "not fit", ("16 DICOM files of 7 patients", "pictures have two labels")),
+    ("dicom", HOUNSFIELD, FILMS, "not fit", ("16 DICOM files of 7 patients", "images have two labels")),
     ("pacs-export", COLOUR, FILMS, "not fit", ("an export of DICOM files (DICOMDIR)", "--list images.csv")),
-    ("dicom-and-previews", SCALED, FILMS, "not fit", ("60 DICOM files and 6 other pictures lie together",)),
+    ("dicom-and-previews", SCALED, FILMS, "not fit", ("60 DICOM files and 6 other images are mixed",)),
     ("png16", COLOUR, FILMS, "not fit", ("11 files: each has values of more than 8 bits",)),
-    ("png16", SCALED, FILMS, "not fit", ("1 picture has two labels",)),
+    ("png16", SCALED, FILMS, "not fit", ("1 image has two labels",)),
     ("metal", HOUNSFIELD, FILMS, "not fit", ("ll 2 training images have the label 'normal'",)),
     ("nifti", COLOUR, FILMS, "not fit", ("6 volumes (NIfTI), which are not read", "export the slices")),
-    ("tiff-stacks", HOUNSFIELD, FILMS, "not fit", ("8 files: each holds 40 pictures", "in a column frame")),
-    ("formats", COLOUR, FILMS, "not fit", ("the file is empty", "wholly transparent", "million pixels")),
+    ("tiff-stacks", HOUNSFIELD, FILMS, "not fit", ("8 files: each holds 40 frames", "column frame")),
+    ("formats", COLOUR, FILMS, "not fit", ("the file is empty", "fully transparent", "million pixels")),
     ("near-labels", COLOUR, FILMS, "not fit", ("no class 'Naevi (2019-2021)', 'no pneumonia'", "[data.labels]")),
     ("patients", COLOUR, SKIN, "fit", ("80 images of 16 patients",)),
     ("noise", COLOUR, SKIN, "fit", ("240 images of 40 patients",)),
-    ("sides", COLOUR, Classes(("left", "right")), "fit with warnings", ("Nothing tells patients apart",)),
-    ("duplicates", COLOUR, SKIN, "not fit", ("10 pictures have two labels", "10 pictures are there more than once")),
+    ("sides", COLOUR, Classes(("left", "right")), "fit with warnings", ("Patients are not identified",)),
+    ("duplicates", COLOUR, SKIN, "not fit", ("10 images have two labels", "10 images occur more than once")),
     ("rare", COLOUR, SKIN, "fit with warnings", ("training images of melanoma (3)", "melanoma (0)", "imbalance")),
     ("twelve", COLOUR, SKIN, "fit with warnings", ("held out of melanoma (1), nevus (1)",)),
     ("clutter", COLOUR, SKIN, "not fit", ("no class '_unsorted'", "not read: 1 .db, 1 .txt")),
     ("loose", COLOUR, SKIN, "not fit", ("5 images, but none in a folder per class",)),
-    ("large/jpeg", COLOUR, SKIN, "not fit", ("1 picture has two labels",)),
-    ("large/png16", SCALED, SKIN, "not fit", ("1 picture has two labels",)),
+    ("large/jpeg", COLOUR, SKIN, "not fit", ("1 image has two labels",)),
+    ("large/png16", SCALED, SKIN, "not fit", ("1 image has two labels",)),
 ]
 
 TABLES: dict[

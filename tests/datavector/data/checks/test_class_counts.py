@@ -6,7 +6,7 @@ import pytest
 
 from datavector.data import Record
 from datavector.data.checks.class_counts import summarise
-from datavector.data.checks.remarks import verdict
+from datavector.data.checks.remarks import compute_verdict
 from datavector.errors import DataError
 from datavector.labels import Classes, multilabel_classes
 
@@ -61,25 +61,25 @@ def test_all_faults_are_found_at_once_where_nobody_asks_for_an_error() -> None:
     assert [remark.weight for remark in summary.remarks] == ["fault", "fault"]
     assert "no class 'nevi'" in summary.remarks[0].text
     assert "ll 4 training images have the label" in summary.remarks[1].text
-    assert verdict(summary.remarks) == "not fit"
+    assert compute_verdict(summary.remarks) == "not fit"
 
 
 def test_what_is_unusual_is_said_in_sentences() -> None:
     summary = summarise(images(a=40, b=4) + images("val", a=5, b=1), Classes(("a", "b", "c")))
     assert [str(remark) for remark in summary.remarks] == [
         "No training image of c: this hospital cannot contribute to them.",
-        "Fewer than 5 training images of b (4): they teach nothing.",
-        "No two classes have 5 training images: this hospital teaches nothing.",
-        "Fewer than 2 images held out of b (1): nobody can tell how well they do.",
+        "Fewer than 5 training images of b (4): too few to train on.",
+        "No two classes have 5 training images: this hospital cannot train.",
+        "Fewer than 2 images held out of b (1): too few to evaluate.",
         "Strong imbalance: a has 10 times as many training images as b.",
     ]
-    assert verdict(summary.remarks) == "fit with warnings"
+    assert compute_verdict(summary.remarks) == "fit with warnings"
 
 
 def test_cases_are_called_cases_and_classes_keep_their_names() -> None:
     records = images(**{"image artefact": 4, "no image artefact": 9})
     summary = summarise(records, Classes(("image artefact", "no image artefact"), pictures=8))
-    assert str(summary.remarks[0]) == "Fewer than 5 training cases of image artefact (4): they teach nothing."
+    assert str(summary.remarks[0]) == "Fewer than 5 training cases of image artefact (4): too few to train on."
 
 
 def test_a_patient_in_two_splits_is_pointed_out_but_not_by_name() -> None:
@@ -126,10 +126,10 @@ def test_findings_from_which_nothing_can_be_learnt_are_named() -> None:
     classes = multilabel_classes(("edema", "effusion", "hernia", "nodule"))
     records = films("effusion|hernia|no nodule", "no effusion|hernia|no nodule")
     found = {each.kind: each.text for each in summarise(records, classes).remarks}
-    assert "Nothing is known of edema" in found["unknown findings"]
+    assert "No training image is annotated for edema" in found["unknown findings"]
     assert "No training image is without hernia" in found["always there"]
     assert "No training image shows nodule" in found["never there"]
-    with pytest.raises(DataError, match="each finding is always there in training images, or never"):
+    with pytest.raises(DataError, match="each finding is present in all training images, or in none"):
         summarise(films("effusion|no nodule"), FINDINGS).demand()
 
 

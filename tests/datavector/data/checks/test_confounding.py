@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from datavector.data import Record
-from datavector.data.checks.confounding import require_same_kinds
+from datavector.data.checks.confounding import require_no_series_confounding
 from datavector.errors import DataError
 from datavector.labels import Classes
 
@@ -24,20 +24,20 @@ def test_kinds_of_pictures_that_tell_the_classes_are_a_fault() -> None:
     with pytest.raises(
         DataError, match=r"glioma MR axial FLAIR \(12\); meningioma MR axial T1 \(11\), MR axial T2 \(1\)"
     ):
-        require_same_kinds(found, Classes(("glioma", "meningioma"), pictures=8))
+        require_no_series_confounding(found, Classes(("glioma", "meningioma"), pictures=8))
 
 
 def test_a_rare_class_counts_as_much_as_a_common_one() -> None:
-    with pytest.raises(DataError, match="cases of different classes show different pictures"):
-        require_same_kinds(
+    with pytest.raises(DataError, match="cases of different classes show different kinds of images"):
+        require_no_series_confounding(
             cases(("normal", "CT", 200), ("tumour", "CT contrast", 10)), Classes(("normal", "tumour"), pictures=8)
         )
 
 
 def test_findings_are_looked_at_one_by_one() -> None:
     classes = Classes(("no oedema", "oedema"), is_multilabel=True, pictures=8)
-    with pytest.raises(DataError, match="cases of different classes show different pictures"):
-        require_same_kinds(cases(("no oedema", "CT", 12), ("oedema", "MR", 12)), classes)
+    with pytest.raises(DataError, match="cases of different classes show different kinds of images"):
+        require_no_series_confounding(cases(("no oedema", "CT", 12), ("oedema", "MR", 12)), classes)
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_findings_are_looked_at_one_by_one() -> None:
     ],
 )
 def test_other_kinds_are_none(found: list[Record]) -> None:
-    require_same_kinds(found, Classes("ab", pictures=8))
+    require_no_series_confounding(found, Classes("ab", pictures=8))

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from datavector.data import Record
-from datavector.data.checks.files import about_files
+from datavector.data.checks.files import check_files
 
 
 def kinds(root: Path, *names: str) -> dict[str, str]:
     """Findings about images in folders for class and patient."""
     records = [Record(root / name, tuple(name.split("/")[:1]), "train", name.split("/")[1]) for name in names]
-    return {remark.kind: str(remark) for remark in about_files(root, records)}
+    return {remark.kind: str(remark) for remark in check_files(root, records)}
 
 
 def test_few_patients_with_many_folders_may_be_subtypes(tmp_path: Path) -> None:
@@ -24,4 +24,4 @@ def test_few_patients_with_many_folders_may_be_subtypes(tmp_path: Path) -> None:
 
 def test_masks_are_known_by_the_image_beside_them(tmp_path: Path) -> None:
     names = ["benign (1).png", "benign (1)_mask.png", "benign (1)_mask_1.png", "lone_mask.png"]
-    assert kinds(tmp_path, *(f"benign/P/{name}" for name in names))["masks"].startswith("2 pictures are masks")
+    assert kinds(tmp_path, *(f"benign/P/{name}" for name in names))["masks"].startswith("2 images are masks")

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from datavector.data import Record
-from datavector.data.checks.files import about_headers
-from datavector.data.checks.patient_leakage import about_patients, numbered_anew
+from datavector.data.checks.files import check_dicom_headers
+from datavector.data.checks.patient_leakage import check_patients, find_reused_patient_numbers
 from datavector.data.records import classes_of
 from datavector.labels import Classes
 from tests.dicom import write_dicom
@@ -23,12 +23,12 @@ def images(*names: str) -> list[Record]:
 
 
 def said(records: list[Record]) -> dict[str, str]:
-    return {remark.kind: remark.text for remark in about_patients(records, classes_of(records))}
+    return {remark.kind: remark.text for remark in check_patients(records, classes_of(records))}
 
 
 def test_folders_called_as_sides_are_no_patients() -> None:
     names = [f"{LABELS[n % 2]}/{side}/m{n:03}.jpg" for n in range(12) for side in ("left", "right")]
-    assert said(images(*names))["patients"].startswith("What counts as patients is called left, right.")
+    assert said(images(*names))["patients"].startswith("The patient IDs are left, right.")
 
 
 def test_file_names_that_come_back_in_other_folders_with_the_same_label_are_people() -> None:
@@ -53,11 +53,11 @@ def test_a_patient_with_a_third_of_the_images_or_with_all_classes_may_be_none() 
 
 def test_patients_who_are_numbered_anew_in_each_class_may_be_several_people() -> None:
     anew = images(*(f"{label}/{n:02}/1.jpg" for label, count in zip(LABELS, (6, 9), strict=True) for n in range(count)))
-    assert said(anew)["patients"].startswith("6 patients have images of several classes, and numbers begin anew")
-    assert numbered_anew(anew) == {f"0{n}" for n in range(6)}
+    assert said(anew)["patients"].startswith("6 patients have images of several classes, and numbering restarts")
+    assert find_reused_patient_numbers(anew) == {f"0{n}" for n in range(6)}
     once = images(*(f"{LABELS[n % 3 == 0]}/{n:02}/{view}.jpg" for n in range(30) for view in "12"))
     both = images("cancer/04/2.jpg", "normal/03/2.jpg")  # a patient with images of both
-    assert not numbered_anew([*once, *both])
+    assert not find_reused_patient_numbers([*once, *both])
 
 
 def test_whole_studies_with_one_label_are_worth_a_word_unless_only_the_healthy_have_them() -> None:
@@ -85,21 +85,23 @@ def scans(root: Path, groups: str, splits: tuple[str, ...], **elements: str) -> 
 
 
 def test_headers_tell_of_a_person_on_both_sides_whatever_a_table_says(tmp_path: Path) -> None:
-    kinds = {each.kind: each for each in about_headers(scans(tmp_path, "case {n}-{at}", ("train", "val")))}
+    kinds = {each.kind: each for each in check_dicom_headers(scans(tmp_path, "case {n}-{at}", ("train", "val")))}
     assert kinds["torn patients"].text.startswith("By their DICOM headers, 6 patients have images in more than one")
     assert len(kinds["torn patients"].examples) == 6
-    (note,) = about_headers(scans(tmp_path, "case {n}", ("train", "train")))
+    (note,) = check_dicom_headers(scans(tmp_path, "case {n}", ("train", "train")))
     assert note.text == "12 DICOM files of 6 patients, 6 studies and 0 series."
 
 
 def test_numbers_that_excel_has_rounded_are_several_people_by_their_headers(tmp_path: Path) -> None:
-    _, several = about_headers(scans(tmp_path, "1,23E+05", ("train", "train")))
+    _, several = check_dicom_headers(scans(tmp_path, "1,23E+05", ("train", "train")))
     assert several.text.startswith("1 patient has 6 different IDs in DICOM headers.")
 
 
 def test_placeholders_are_no_patients_and_scouts_no_images_to_learn_from(tmp_path: Path) -> None:
-    found = about_headers(scans(tmp_path, "{n}", ("train", "train"), PatientID="ANONYMOUS", ImageType="LOCALIZER"))
-    assert found[0].text.endswith("The PatientID of 12 files tells nothing: it is missing, or a placeholder.")
+    found = check_dicom_headers(
+        scans(tmp_path, "{n}", ("train", "train"), PatientID="ANONYMOUS", ImageType="LOCALIZER")
+    )
+    assert found[0].text.endswith("The PatientID of 12 files is missing or a placeholder.")
     assert "12 scouts" in found[1].text
 
 
@@ -112,12 +114,12 @@ def test_a_person_with_a_folder_a_side_or_a_day_is_noticed_on_both_sides(names: 
         Record(Path(f"{place}.png"), ("a",), split, name)
         for place, (name, split) in enumerate(zip((*names, "other"), ("train", "val", "train"), strict=True))
     ]
-    found = [str(each) for each in about_patients(records, Classes("ab"))]
+    found = [str(each) for each in check_patients(records, Classes("ab"))]
     assert any(
         "1 person seems to be several patients, by side, by day or by another spelling" in each for each in found
     )
     apart = [*records[::2], Record(Path("2.png"), ("a",), "val", "another")]
-    assert not any("seems to be several patients" in str(each) for each in about_patients(apart, Classes("ab")))
+    assert not any("seems to be several patients" in str(each) for each in check_patients(apart, Classes("ab")))
 
 
 def test_a_person_whose_number_has_lost_its_zeros_is_noticed_on_both_sides(tmp_path: Path) -> None:
@@ -131,9 +133,9 @@ def test_a_person_whose_number_has_lost_its_zeros_is_noticed_on_both_sides(tmp_p
         for number, split in (("0004700", "train"), ("4700", "val"), ("4701", "train"))
     ]
     assert any(
-        "1 person has a PatientID that is written in several ways" in str(each) for each in about_headers(records)
+        "1 person has a PatientID that is written in several ways" in str(each) for each in check_dicom_headers(records)
     )
-    assert not any("several ways" in str(each) for each in about_headers(records[1:]))
+    assert not any("several ways" in str(each) for each in check_dicom_headers(records[1:]))
 
 
 def test_undecided_images_train_and_are_on_no_other_side(tmp_path: Path) -> None:
@@ -141,4 +143,4 @@ def test_undecided_images_train_and_are_on_no_other_side(tmp_path: Path) -> None
         Record(write_dicom(tmp_path / f"{number}.dcm", np.zeros((8, 8), np.uint8), PatientID=number), ("a",), split)
         for number, split in (("0004700", "train"), ("4700", ""), ("4701", "val"))
     ]
-    assert not any("several ways" in str(each) for each in about_headers(records))
+    assert not any("several ways" in str(each) for each in check_dicom_headers(records))

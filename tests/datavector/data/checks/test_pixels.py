@@ -10,7 +10,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data import Record
-from datavector.data.checks.pixels import about_pixels, about_unreadable, look_at
+from datavector.data.checks.pixels import about_unreadable, check_pixels, compute_signatures
 from datavector.data.input_errors import DecodeFailure
 from datavector.errors import DataErrorCode
 from datavector.utils.names import called
@@ -46,7 +46,7 @@ def found(
     records: list[Record], images: list[Pixels], allowed: float = 0.05, input: Input = COLOUR
 ) -> dict[str, tuple[str, str]]:
     """Weight and text of each remark, by its kind."""
-    remarks = about_pixels(records, look_at(np.stack(images)), input, allowed)
+    remarks = check_pixels(records, compute_signatures(np.stack(images)), input, allowed)
     return {remark.kind: (remark.weight, str(remark)) for remark in remarks}
 
 
@@ -81,14 +81,14 @@ def test_a_picture_under_two_labels_is_found_and_named_with_its_copies() -> None
     remarks = found(records, [picture(0), picture(0), picture(1), picture(1)])
     assert remarks["two labels"][0] == "fault"
     assert f"({called(Path('0.png'))} = {called(Path('1.png'))})" in remarks["two labels"][1]
-    assert remarks["copies"][1].startswith("2 pictures are there more than once (4 images), 1 both in training")
+    assert remarks["copies"][1].startswith("2 images occur more than once (4 copies), 1 both in training")
 
 
 def test_a_picture_that_was_saved_twice_with_two_labels_is_found() -> None:
     images = [picture(0), picture(1), jpeg(picture(0))]
     records = [record(0, patient="p"), record(1, patient="q"), record(2, "b", patient="r")]
     weight, text = found(records, images)["two labels, nearly the same"]
-    assert (weight, text[:46]) == ("fault", "1 picture looks nearly like one with another l")
+    assert (weight, text[:44]) == ("fault", "1 image looks nearly like one with another l")
     assert found(records, images, allowed=0.9)["two labels, nearly the same"][0] == "warning"
     of_one_patient = [records[0], records[1], record(2, "b", patient="p")]
     assert found(of_one_patient, images, allowed=0.9)["two labels, nearly the same"][0] == "fault"
@@ -132,14 +132,14 @@ def test_views_are_worth_a_word_only_across_splits_where_patients_are_known() ->
 def test_unreadable_files_are_told_by_their_reason() -> None:
     records = [record(number) for number in range(40)]
     corrupt = [
-        DecodeFailure(records[0].path, "holds 40 pictures", DataErrorCode.FRAME_REQUIRED),
-        DecodeFailure(records[1].path, "holds 38 pictures", DataErrorCode.FRAME_REQUIRED),
+        DecodeFailure(records[0].path, "holds 40 frames", DataErrorCode.FRAME_REQUIRED),
+        DecodeFailure(records[1].path, "holds 38 frames", DataErrorCode.FRAME_REQUIRED),
         DecodeFailure(records[2].path, "cannot be decoded (truncated)", DataErrorCode.DAMAGED_IMAGE),
     ]
     stacks, broken = about_unreadable(records, corrupt, 0.05)
-    assert str(stacks).startswith("2 files: the first holds 40 pictures. (image ")
+    assert str(stacks).startswith("2 files: the first holds 40 frames. (image ")
     assert str(broken).startswith("1 file cannot be decoded (truncated). (image ")
     assert {stacks.weight, broken.weight} == {"fault"}
     assert {each.weight for each in about_unreadable(records, corrupt, 0.1)} == {"warning"}
     same = [corrupt[0], corrupt[0]._replace(path=records[1].path)]
-    assert str(about_unreadable(records, same, 0.05)[0]).startswith("2 files: each holds 40 pictures. (image ")
+    assert str(about_unreadable(records, same, 0.05)[0]).startswith("2 files: each holds 40 frames. (image ")

@@ -13,7 +13,7 @@ from pydicom.dataset import Dataset
 
 from datavector.artifacts.base_model import Input
 from datavector.data import Images, Picture, Record, Table
-from datavector.data.decode import decode, pictures_in, read_pictures, stored_size
+from datavector.data.decode import count_images, decode, read_images, stored_size
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
@@ -30,7 +30,7 @@ VALUES = Input(16, (0.5,) * 3, (0.5,) * 3, values="measured", percentiles=(1, 99
 
 
 def decoded(pictures: Sequence[Picture], input: Input) -> list[np.ndarray | UnreadableData]:
-    found = read_pictures(pictures, input)
+    found = read_images(pictures, input)
     return [each if isinstance(each, UnreadableData) else np.array(each) for each in found]
 
 
@@ -85,7 +85,7 @@ def test_of_many_slices_some_are_taken_evenly(tmp_path: Path, scan: Scan) -> Non
     slices, said = scan("a", 73, "1"), list[str]()
     (case,) = read_records(tmp_path, Table(classes=Classes(pictures=5)), said.append)
     assert files(case) == [slices[at] for at in (0, 18, 36, 54, 72)]
-    assert said == ["1 case has more than 5 pictures (up to 73): 5 are taken, evenly from the first to the last."]
+    assert said == ["1 case has more than 5 images (up to 73): 5 are taken, evenly from the first to the last."]
 
 
 def test_photographs_are_cases_by_the_folder_of_their_study_or_patient(tmp_path: Path, paint: Paint) -> None:
@@ -106,7 +106,7 @@ def test_previews_beside_dicom_files_are_no_cases(tmp_path: Path, scan: Scan, pa
     assert found[2].path == photo
     assert said == [
         "2 files left out, as previews or exports of the DICOM files beside them.",
-        "Cases show different kinds of pictures: MR axial (2), one that is not named here (1).",
+        "Cases show different kinds of images: MR axial (2), one that is not named here (1).",
     ]
     assert len(find_case([tmp_path / "a/P1"], 9)[0]) == 3
     (tmp_path / "table.csv").write_text(f"file,label\n{preview},x\n")
@@ -117,7 +117,7 @@ def test_a_study_with_two_labels_is_refused(tmp_path: Path, scan: Scan) -> None:
     first, *_ = scan("a", 3, "1")
     scan("b", 1, "2")
     first.rename(tmp_path / "b" / "1")
-    with pytest.raises(DataError, match=r"pictures of 1 case have different labels.*column study"):
+    with pytest.raises(DataError, match=r"images of 1 case have different labels.*column study"):
         read_records(tmp_path, Table(classes=CASES))
 
 
@@ -153,7 +153,7 @@ def test_a_table_names_studies_patients_folders_or_pictures(tmp_path: Path, scan
         assert [files(record) for record in read_records(table, Table(classes=CASES))] == expected
     for lines in ("StudyInstanceUID,label\n1.2.3,x\n", "file,study,label\ndicom,1.2.3,x\n"):
         table.write_text(lines)
-        with pytest.raises(UnreadableData, match="line 2: no DICOM file has this patient, study"):
+        with pytest.raises(UnreadableData, match="row 2: no DICOM file has this patient, study"):
             read_records(table, Table(classes=CASES))
 
 
@@ -172,8 +172,8 @@ def test_the_pictures_of_a_case_without_a_label_are_found(tmp_path: Path, scan: 
     assert find_case([tmp_path / "a"], 3) == (
         [(slices[at], 0) for at in (0, 2, 4)],
         [
-            "There are 2 series: MR axial T1 is taken, with 5 pictures, not MR axial T2 (2).",
-            "There are more than 3 pictures (5): 3 are taken, evenly from the first to the last.",
+            "There are 2 series: MR axial T1 is taken, with 5 images, not MR axial T2 (2).",
+            "There are more than 3 images (5): 3 are taken, evenly from the first to the last.",
         ],
     )
     photo = paint("b/1.png")
@@ -182,7 +182,7 @@ def test_the_pictures_of_a_case_without_a_label_are_found(tmp_path: Path, scan: 
     with pytest.raises(DataError, match="these files are of 2 studies"):
         find_case([tmp_path / "a"], 3)
     (tmp_path / "empty").mkdir()
-    with pytest.raises(DataError, match="there is no picture"):
+    with pytest.raises(DataError, match="there is no image"):
         find_case([tmp_path / "empty"], 3)
 
 
@@ -204,7 +204,7 @@ def test_pages_are_read_as_one_by_one(tmp_path: Path, paint: Paint) -> None:
         *found, absent = decoded(asked, INPUT)
         for (_, frame), pixels in zip(asked, found, strict=False):
             np.testing.assert_array_equal(pixels, decode(path, INPUT, frame))
-        assert "has no picture 4: it holds 3" in str(absent)
+        assert "has no frame 4: it holds 3" in str(absent)
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ def test_a_volume_is_cut_into_the_slices_that_were_scanned(volume: Callable[...,
         path = volume("1.nii", np.zeros(shape, np.int16), np.diag([*spacing, 1]))
         sides = sorted(shape)
         sides.remove(expected)
-        assert pictures_in(path) == expected
+        assert count_images(path) == expected
         assert sorted(stored_size(path)) == sides
         assert all(isinstance(each, np.ndarray) for each in decoded([(path, expected)], VALUES))
 
@@ -290,7 +290,7 @@ def test_volumes_have_square_pixels_and_one_time(volume: Callable[..., Path]) ->
     assert pixels.shape == (8, 3)
     films = volume("b.nii.gz", np.zeros((6, 8, 3, 5), np.int16))
     (error,) = decoded([(films, 1)], VALUES)
-    assert "holds 5 volumes, and nothing says which one has the label" in str(error)
+    assert "holds 5 volumes, and the labelled one is not specified" in str(error)
 
 
 @pytest.fixture
@@ -347,13 +347,13 @@ def test_a_clip_never_leads_to_other_files(tmp_path: Path) -> None:
     path = tmp_path / "list.mp4"
     path.write_text("#EXTM3U\n#EXT-X-TARGETDURATION:10\n#EXTINF:10,\nother.mp4\n#EXT-X-ENDLIST\n")
     (error,) = decoded([(path, 0)], INPUT)
-    assert "is no clip that can be read" in str(error)
+    assert "is not a readable video" in str(error)
 
 
 def test_models_of_single_pictures_read_neither_volumes_nor_clips(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "1.nii.gz").touch()
-    with pytest.raises(DataError, match=r"holds 1 volumes \(NIfTI\), which are not read: a sample is one picture"):
+    with pytest.raises(DataError, match=r"holds 1 volumes \(NIfTI\), which are not read: a sample is one image"):
         read_records(tmp_path)
 
 
@@ -363,7 +363,7 @@ def test_folders_without_a_picture_are_counted(tmp_path: Path, scan: Scan) -> No
         (tmp_path / name).mkdir(parents=True)
     said = list[str]()
     read_records(tmp_path, Table(classes=CASES), said.append)
-    assert said == ["2 folders hold no picture, and so no case."]
+    assert said == ["2 folders hold no image, and so no case."]
 
 
 def test_cases_are_written_as_a_table_and_read_back(tmp_path: Path, scan: Scan, paint: Paint) -> None:

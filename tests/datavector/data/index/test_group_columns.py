@@ -11,7 +11,7 @@ import pytest
 
 from datavector.data import Record, Table
 from datavector.data.index.loader import read_records
-from datavector.data.index.strict_manifest import read_alone
+from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.labels import Classes
 from tests.datavector.data.conftest import Scan
 from tests.dicom import write_dicom
@@ -97,7 +97,7 @@ def test_a_list_of_which_most_patients_have_no_files_gets_a_warning(tmp_path: Pa
         scan(patient, 1, patient)
     (tmp_path / "list.csv").write_text("patient,label\n" + "".join(f"P{patient},x\n" for patient in range(1, 6)))
     notes = list[str]()
-    assert len(read_records(tmp_path / "list.csv", tell=notes.append)) == 2
+    assert len(read_records(tmp_path / "list.csv", add_note=notes.append)) == 2
     assert any("3 of 5" in note and "mounted" in note for note in notes)
 
 
@@ -129,7 +129,7 @@ def test_a_kind_of_examination_does_not_merge_studies(
 
 def test_the_table_of_a_guest_does_not_merge_studies_either(tmp_path: Path, scan: Scan) -> None:
     read(tmp_path, "file,label,patient,study", two_visits(scan, "MR Head"))
-    assert len(read_alone(tmp_path / "table.csv", CASES, lambda _: None)) == 6
+    assert len(read_strict_manifest(tmp_path / "table.csv", CASES, lambda _: None)) == 6
 
 
 def test_an_identifier_may_join_studies_with_a_note(tmp_path: Path, scan: Scan) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data.index.image_folder import passed_over, read_folder
+from datavector.data.index.image_folder import count_ignored_files, read_folder
 from datavector.data.index.loader import read_records
 from datavector.errors import DataError, UnreadableData
 
@@ -63,14 +63,14 @@ def test_a_folder_that_all_images_share_is_no_patient(tmp_path: Path) -> None:
 
 def test_what_is_passed_over_is_counted_by_extension(tmp_path: Path) -> None:
     touch(tmp_path, "a/1.png", "a/Thumbs.db", "a/P1/scan.nii.gz", "b/x.DOC", "b/y.doc", "b/LICENSE", "loose.png", ".x")
-    assert passed_over(tmp_path) == {".db": 1, ".nii.gz": 1, ".doc": 2, "": 1, ".png": 1}
+    assert count_ignored_files(tmp_path) == {".db": 1, ".nii.gz": 1, ".doc": 2, "": 1, ".png": 1}
 
 
 def test_a_manifest_in_the_folder_says_what_its_images_are(tmp_path: Path) -> None:
     touch(tmp_path, "a/1.png", "a/2.png")
     (tmp_path / "manifest.csv").write_text("file,label\na/1.png,b\n")
     assert found(tmp_path) == [("a/1.png", "b", "")]
-    assert passed_over(tmp_path) == {}
+    assert count_ignored_files(tmp_path) == {}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from datavector.data import Record, Table
 from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
-from datavector.data.records import require_known
+from datavector.data.records import require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
 
@@ -64,7 +64,7 @@ def test_a_column_for_each_class_has_a_1_where_the_image_belongs(tmp_path: Path)
     labels = {"MEL": "melanoma", "nv": "nevus"}
     assert files(path, Table(labels=labels)) == {"ISIC_1.jpg": "melanoma", "ISIC_2.jpg": "nevus"}
     path.write_text("image,MEL,NV\nISIC_1,1,1\nISIC_2,0,0\n")
-    with pytest.raises(UnreadableData, match="lines 2, 3: not exactly one class is marked"):
+    with pytest.raises(UnreadableData, match="rows 2, 3: not exactly one class is marked"):
         read_records(path)
 
 
@@ -85,7 +85,7 @@ def test_a_class_is_marked_in_many_ways(tmp_path: Path, text: str, labels: str) 
 
 def test_a_mark_that_is_neither_0_nor_1_is_named_but_no_word(tmp_path: Path) -> None:
     path = manifest(tmp_path, "image,MEL,NV\na,-1.0,0\nb,1,Jane Doe\n", "a.png", "b.png")
-    with pytest.raises(UnreadableData, match=r"line 2: .*'MEL' has -1.0, which.*line 3: .*'NV' has a word") as refusal:
+    with pytest.raises(UnreadableData, match=r"row 2: .*'MEL' has -1.0, which.*row 3: .*'NV' has a word") as refusal:
         read_records(path, Table(classes=Classes(("MEL", "NV"))))
     assert "Jane" not in str(refusal.value)
 
@@ -93,8 +93,8 @@ def test_a_mark_that_is_neither_0_nor_1_is_named_but_no_word(tmp_path: Path) -> 
 def test_one_line_leaves_out_all_labels_that_are_no_class(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\na,X\nb,x|y\nc,z\nd,w\n", "a.png", "b.png", "c.png", "d.png")
     assert files(path, Table(labels={"*": "", "z": "y"}, classes=Classes(("x", "y")))) == {"a.png": "x", "c.png": "y"}
-    with pytest.raises(DataError, match=r"1 join several findings with \|.*'\*' = '' below \[data.labels\]"):
-        require_known(read_records(path), ("X", "z", "w"))
+    with pytest.raises(DataError, match=r"1 join several findings with \|.*'\*' = '' under \[data.labels\]"):
+        require_known_labels(read_records(path), ("X", "z", "w"))
 
 
 def test_a_patient_is_one_however_the_name_was_typed(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_accents_and_capitals_may_differ_where_one_file_fits(tmp_path: Path) -> 
     path = manifest(tmp_path, "file,label\nfüße/müller.png,x\nFÜSSE/a.png,y\n", *map(partial(normalize, "NFD"), names))
     assert [normalize("NFC", name) for name in files(path)] == ["Füße/Müller.PNG", "Füße/a.png"]
     path.write_text("file,label\nfüße/B.png,x\nfüße/Ä.png,y\n", encoding="utf-8")
-    with pytest.raises(UnreadableData, match="line 3: the file is not there"):
+    with pytest.raises(UnreadableData, match="row 3: the file does not exist"):
         read_records(path)
 
 
@@ -122,10 +122,10 @@ def test_what_stands_above_the_header_is_passed_over(tmp_path: Path, begin: str)
 def test_a_table_that_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\n")
     os.truncate(path, 300_000_000)
-    with pytest.raises(UnreadableData, match="has 300 MB, and a table may have 128"):
+    with pytest.raises(UnreadableData, match="has 300 MB, and a manifest may have 128"):
         read_records(path)
     path.write_bytes(b"file,label\n" + b"a,b\n" * 1_000_000)
-    with pytest.raises(UnreadableData, match="more than 1,000,000 lines"):
+    with pytest.raises(UnreadableData, match="more than 1,000,000 rows"):
         read_records(path)
 
 
@@ -133,13 +133,13 @@ def test_names_without_folders_and_extensions_are_found_below_the_table(tmp_path
     path = manifest(tmp_path, "image_id,label\na,x\nb,y\n", "part 1/a.jpg", "part 2/b.png", "part 2/b.txt")
     assert files(path) == {"part 1/a.jpg": "x", "part 2/b.png": "y"}
     (tmp_path / "part 1/b.jpg").touch()
-    with pytest.raises(UnreadableData, match="line 3: several files have that name"):
+    with pytest.raises(UnreadableData, match="row 3: several files have that name"):
         read_records(path)
 
 
 def test_a_name_is_not_looked_for_elsewhere_where_others_are_in_their_place(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\na.png,x\nb.png,y\n", "a.png", "of another patient/b.png")
-    with pytest.raises(UnreadableData, match="line 3: the file is not there"):
+    with pytest.raises(UnreadableData, match="row 3: the file does not exist"):
         read_records(path)
 
 
@@ -150,24 +150,24 @@ def test_paths_of_another_machine_begin_at_the_root(tmp_path: Path, begin: str) 
     for label in "xy":
         (tmp_path / "images" / label).mkdir(parents=True)
         (tmp_path / "images" / label / "1.png").touch()
-    with pytest.raises(UnreadableData, match=r"lines 2, 3: the file is not there; see whether its drive is mounted"):
+    with pytest.raises(UnreadableData, match=r"rows 2, 3: the file does not exist; check that its drive is mounted"):
         read_records(path)
     found = read_records(path, Table(root=tmp_path / "images"))
     assert found == [Record(tmp_path / "images" / label / "1.png", (label,)) for label in "xy"]
-    with pytest.raises(UnreadableData, match="lines 2, 3: the file is not there"):  # y/1.png is another image
+    with pytest.raises(UnreadableData, match="rows 2, 3: the file does not exist"):  # y/1.png is another image
         read_records(path, Table(root=tmp_path / "images" / "x"))
 
 
 def test_a_path_that_begins_elsewhere_does_not_hide_the_others(tmp_path: Path) -> None:
     names = ["D:\\Export\\a.png", "d:\\export\\b.png", "D:\\Export\\c.png", "C:\\Temp\\a.png"]
     path = manifest(tmp_path, "file,label\n" + "".join(f"{name},x\n" for name in names), "a.png", "b.png", "c.png")
-    with pytest.raises(UnreadableData, match=r"manifest\.csv, line 5: the file is not there"):
+    with pytest.raises(UnreadableData, match=r"manifest\.csv, row 5: the file does not exist"):
         read_records(path, Table(root=tmp_path))
 
 
 def test_of_two_columns_with_one_name_the_first_counts_if_both_say_the_same(tmp_path: Path) -> None:
     assert files(manifest(tmp_path, "file,label,label\na.png,x,x\n", "a.png")) == {"a.png": "x"}
-    with pytest.raises(DataError, match=r"several columns called 'label', which say different things; give the one"):
+    with pytest.raises(DataError, match=r"several columns called 'label', with different values; give the correct one"):
         read_records(manifest(tmp_path, "file,label,label\na.png,x,y\n", "a.png"))
     assert files(manifest(tmp_path, "file,label,note,note\na.png,x,1,2\n", "a.png")) == {"a.png": "x"}
 
@@ -206,19 +206,19 @@ def test_a_line_that_is_there_twice_counts_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("scan,label\na.png,x\n", "line 1: column 'file' is missing, found are scan, label"),
+        ("scan,label\na.png,x\n", "row 1: column 'file' is missing, found are scan, label"),
         ("", "found are none"),
-        ("file,label,split\na.png,x,train\nb.png,x,evaluation\n", "line 3: the split is unknown"),
-        ("file,label\na.png,x\n\nlost.png,x\n", "line 4: the file is not there"),
-        ("file,label\na.png\n", "line 2: there is no label"),
-        ("file,label\n,x\n", "line 2: no file is named"),
-        ("file,label\na.png,x\na.png,y\n", "line 3: an earlier line says something else of this image"),
-        ("file,label\na.doc,x\n", "line 2: the file is no image"),
-        ("file,label\na.nii.gz,x\n", r"line 2: the file is a volume \(NIfTI\)"),
-        ("file,label,frame\na.png,x,first\n", "line 2: the frame is no number"),
-        ("file,label\nlost.png,x\na.png,\n" + "lost.png,x\n" * 6, "lines 2, 4, 5, 6, 7 and 2 more: .*; line 3: there"),
+        ("file,label,split\na.png,x,train\nb.png,x,evaluation\n", "row 3: the split is unknown"),
+        ("file,label\na.png,x\n\nlost.png,x\n", "row 4: the file does not exist"),
+        ("file,label\na.png\n", "row 2: there is no label"),
+        ("file,label\n,x\n", "row 2: no file is named"),
+        ("file,label\na.png,x\na.png,y\n", "row 3: it contradicts an earlier row for this image"),
+        ("file,label\na.doc,x\n", "row 2: the file does not have an image extension"),
+        ("file,label\na.nii.gz,x\n", r"row 2: the file is a volume \(NIfTI\)"),
+        ("file,label,frame\na.png,x,first\n", "row 2: the frame is not a positive integer"),
+        ("file,label\nlost.png,x\na.png,\n" + "lost.png,x\n" * 6, "rows 2, 4, 5, 6, 7 and 2 more: .*; row 3: there"),
         ('file,label\n"a.png,x\n', "cannot be read"),
-        ("PK\0", "it is no text"),
+        ("PK\0", "it is not a text file"),
     ],
 )
 def test_a_wrong_manifest_is_refused_with_its_lines_but_without_names(tmp_path: Path, text: str, message: str) -> None:
@@ -232,7 +232,7 @@ def test_a_wrong_manifest_is_refused_with_its_lines_but_without_names(tmp_path: 
     "line", ["Jane Doe.png,x", "1 Jane_Doe.png x ward", "Jane_Doe/study1/,1", "Jane Doe,x", "1,lesion,Jane Doe"]
 )
 def test_a_table_without_a_header_gives_no_names_away(tmp_path: Path, line: str) -> None:
-    with pytest.raises(UnreadableData, match="line 1: column 'file' is missing") as refusal:
+    with pytest.raises(UnreadableData, match="row 1: column 'file' is missing") as refusal:
         read_records(manifest(tmp_path, f"{line}\n", "Jane Doe.png"))
     assert "Jane" not in str(refusal.value)
 
@@ -244,7 +244,7 @@ def test_a_patients_number_that_a_spreadsheet_has_shortened_is_refused(tmp_path:
     path = manifest(tmp_path, f"file;label;patient\na.png;x;7\nb.png;y;{number}\nc.png;y;{number}\n", *"abc")
     for name in "abc":
         (tmp_path / f"{name}.png").touch()
-    with pytest.raises(UnreadableData, match=r"lines 3, 4: a spreadsheet has shortened the number of the patient"):
+    with pytest.raises(UnreadableData, match=r"rows 3, 4: a spreadsheet has shortened the patient or study ID"):
         read_records(path)
 
 
@@ -271,23 +271,23 @@ def test_patients_that_are_written_in_several_ways_are_told(tmp_path: Path) -> N
         (tmp_path / f"{place}.png").touch()
         with path.open("a") as file:
             file.write(f"{place}.png;x;{name}\n")
-    assert len({record.group for record in read_records(path, tell=said.append)}) == len(names)
+    assert len({record.group for record in read_records(path, add_note=said.append)}) == len(names)
     assert [sentence[:43] for sentence in said] == ["3 patients seem to be written in several wa"]
 
 
 def test_a_sum_below_the_table_is_no_image(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\na.png,x\nb.png,y\nSumme,2\n", "a.png", "b.png")
-    with pytest.raises(UnreadableData, match=r"line 4: the file is not there, while .*; remove the line") as refusal:
+    with pytest.raises(UnreadableData, match=r"row 4: the file does not exist, although .*; remove the row") as refusal:
         read_records(path)
     assert "data.root" not in str(refusal.value)
 
 
 def test_zeros_that_a_spreadsheet_took_from_names_are_told(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\n1,x\n2,y\n", "0001.jpg", "0002.jpg")
-    with pytest.raises(UnreadableData, match=r"lines 2, 3: .* begins with zeros: is '000[12]\.jpg' meant\?"):
+    with pytest.raises(UnreadableData, match=r"rows 2, 3: .* leading zeros does: is '000[12]\.jpg' meant\?"):
         read_records(path)
     path = manifest(tmp_path / "long", "file,label\n123456789,x\n", "0123456789.jpg")  # it may be a patient's number
-    with pytest.raises(UnreadableData, match="the file is not there") as refusal:
+    with pytest.raises(UnreadableData, match="the file does not exist") as refusal:
         read_records(path)
     assert "0123456789" not in str(refusal.value)
 

@@ -9,7 +9,7 @@ import pytest
 
 from datavector.data import Table
 from datavector.data.index.loader import read_records
-from datavector.data.records import assign_splits, classes_of, count_classes, require_known
+from datavector.data.records import assign_splits, classes_of, count_classes, require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.utils import names
@@ -54,7 +54,7 @@ def test_chexpert_has_a_column_for_each_finding_and_patients_in_its_paths(tmp_pa
         ("patient00004", "no effusion"),
     ]
     assert said == [
-        "1 line left out, whose 'Frontal/Lateral' is not 'frontal'.",
+        "1 row left out, whose 'Frontal/Lateral' is not 'frontal'.",
         "1 image has an uncertain finding (-1), which counts as unknown (data.uncertain).",
         "1 image has a blank finding, which counts as unknown (data.blank).",
         "The model lacks Cardiomegaly, Support Devices: ignored.",
@@ -69,11 +69,13 @@ def test_nobody_guesses_what_uncertain_and_blank_cells_mean(tmp_path: Path) -> N
     with pytest.raises(DataError) as refusal:
         read_records(path, table)
     assert str(refusal.value).removeprefix(str(path)) == (
-        " has 2 images with uncertain findings (-1) and 1 image with blank findings, and nobody has said what that "
-        "means; give --uncertain unknown, yes or no, and --blank unknown or no; in an agent's settings "
+        " has 2 images with uncertain findings (-1) and 1 image with blank findings, and their meaning is not "
+        "configured; give --uncertain unknown, yes or no, and --blank unknown or no; in an agent's settings "
         "data.uncertain and data.blank"
     )
-    with pytest.raises(DataError, match=r"1 image with blank findings, and nobody .*; give --blank unknown or no;"):
+    with pytest.raises(
+        DataError, match=r"1 image with blank findings, and their meaning .*; give --blank unknown or no;"
+    ):
         read_records(path, replace(table, uncertain="no"))
 
 
@@ -103,7 +105,7 @@ def test_findings_that_a_list_never_names_are_unknown_unless_readers_looked_for_
     table = replace(TABLE, classes=multilabel_classes(("effusion", "Pleural_Thickening")))
     assert labels(path, table) == {"a": "effusion", "b": "no effusion"}
     read_records(path, table, said.append)
-    assert said == ["The table does not know Pleural_Thickening: unknown for all its images."]
+    assert said == ["The manifest does not annotate Pleural_Thickening: unknown for all its images."]
     known = replace(table, known=("effusion", "pleural thickening"))
     assert labels(path, known)["a"] == "effusion|no Pleural_Thickening"
     assert labels(path, replace(known, known=("pleural thickening",))) == {
@@ -123,7 +125,7 @@ def test_vindr_has_a_line_for_each_reader_and_finding_and_where_they_disagree_no
     table = replace(TABLE, labels={"Pleural effusion": "effusion"})
     found = {record.path.stem: record.label for record in read_records(path, table, said.append)}
     assert found == {"a": "nodule", "b": "no effusion|no nodule"}
-    assert said == ["Readers disagree about 1 image: the findings on which they do are unknown there."]
+    assert said == ["Readers disagree about 1 image: the disputed findings count as unknown."]
 
 
 def test_vindrs_labels_of_images_have_a_line_for_each_reader_and_a_column_for_each_finding(tmp_path: Path) -> None:
@@ -131,7 +133,7 @@ def test_vindrs_labels_of_images_have_a_line_for_each_reader_and_a_column_for_ea
     path = make(tmp_path, text, "a.png", "b.png")
     assert labels(path) == {"a": "effusion", "b": "no effusion|no nodule"}
     path.write_text(text.replace("R2", "R1"))
-    with pytest.raises(UnreadableData, match="line 3: an earlier line says something else of this image"):
+    with pytest.raises(UnreadableData, match="row 3: it contradicts an earlier row for this image"):
         read_records(path, TABLE)
 
 
@@ -159,7 +161,7 @@ def test_padchest_lists_findings_as_python_does(tmp_path: Path) -> None:
 def test_words_for_no_value_say_nothing_of_an_image(tmp_path: Path, word: str) -> None:
     path = make(tmp_path, f"file,labels\na.png,effusion|nodule\nb.png,No Finding\nc.png,{word}\n")
     with pytest.raises(
-        DataError, match=r"1 image with blank findings \(also .*\), and nobody has said what that means"
+        DataError, match=r"1 image with blank findings \(also .*\), and their meaning is not configured"
     ):
         read_records(path, TABLE)
     assert labels(path, replace(TABLE, blank="unknown")) == {"a": "effusion|nodule", "b": "no effusion|no nodule"}
@@ -196,7 +198,7 @@ def test_a_name_that_contains_a_finding_does_not_say_that_it_is_absent(tmp_path:
         "effusion|no nodule",
         "no effusion|no nodule",
     ]
-    assert said[1].endswith("what is meant: 'Nodule/Mass' = 'nodule', 'no nodule', or '' for neither.")
+    assert said[1].endswith("Map it under [data.labels]: 'Nodule/Mass' = 'nodule', 'no nodule', or '' for neither.")
     meant = replace(TABLE, labels={"small effusion": "effusion", "Nodule/Mass": ""})
     assert labels(path, meant)["0"] == "no effusion|no nodule"
     assert labels(path, meant)["1"] == "effusion|no nodule"
@@ -208,7 +210,7 @@ def test_mimic_names_images_by_their_dicom_id_once_its_tables_are_joined(tmp_pat
     (found,) = read_records(path, TABLE)
     assert (found.group, found.label) == ("10000032", "no effusion|no nodule")
     path.write_text("subject_id,study_id,Effusion,No Finding,Nodule\n10000032,5041,,1.0,\n")
-    with pytest.raises(UnreadableData, match=r"'file' is missing.*a line for each study.*dicom_id"):
+    with pytest.raises(UnreadableData, match=r"'file' is missing.*one row per study.*dicom_id"):
         read_records(path, TABLE)
 
 
@@ -217,7 +219,7 @@ def test_odirs_table_of_patients_is_refused_with_what_to_make_of_it(tmp_path: Pa
         "ID,Patient Age,Patient Sex,Left-Fundus,Right-Fundus,Left-Diagnostic Keywords,Right-Diagnostic Keywords,"
         "N,D,G,C,A,H,M,O\n0,69,Female,0_left.jpg,0_right.jpg,cataract,normal fundus,0,0,0,1,0,0,0,0\n"
     )
-    with pytest.raises(UnreadableData, match=r"'file' is missing.*two images a line.*Left-Diagnostic Keywords"):
+    with pytest.raises(UnreadableData, match=r"'file' is missing.*two images per row.*Left-Diagnostic Keywords"):
         read_records(make(tmp_path, text), TABLE)
 
 
@@ -233,7 +235,7 @@ def test_odirs_eyes_are_read_from_a_line_each_with_their_keywords(tmp_path: Path
 
 def test_a_table_with_both_forms_needs_a_word_which_counts(tmp_path: Path) -> None:
     path = make(tmp_path, "file,labels,Effusion,Nodule\na.png,effusion,1,1\n")
-    with pytest.raises(DataError, match=r"a column 'labels', which lists findings, and columns .* 'Effusion'; say"):
+    with pytest.raises(DataError, match=r"a column 'labels', which lists findings, and columns .* 'Effusion'; choose"):
         read_records(path, TABLE)
     assert labels(path, replace(TABLE, columns={"label": ""})) == {"a": "effusion|nodule"}
     assert labels(path, replace(TABLE, columns={"label": "labels"}, known=FINDINGS)) == {"a": "effusion|no nodule"}
@@ -247,14 +249,14 @@ def test_a_table_with_both_forms_needs_a_word_which_counts(tmp_path: Path) -> No
     ],
 )
 def test_no_finding_beside_a_finding_is_refused(tmp_path: Path, text: str) -> None:
-    with pytest.raises(UnreadableData, match='line 3: "No Finding" or "normal" stands beside a finding'):
+    with pytest.raises(UnreadableData, match='row 3: "No Finding" or "normal" appears together with a finding'):
         read_records(make(tmp_path, text), TABLE)
 
 
 def test_a_cell_that_is_no_mark_is_named_but_no_word(tmp_path: Path) -> None:
     path = make(tmp_path, "file,Effusion,Nodule\na.png,0.5,0\nb.png,1,Jane Doe\n")
     with pytest.raises(
-        UnreadableData, match=r"line 2: .*'Effusion' has 0.5, .* line 3: .*'Nodule' has a word"
+        UnreadableData, match=r"row 2: .*'Effusion' has 0.5, .* row 3: .*'Nodule' has a word"
     ) as refusal:
         read_records(path, TABLE)
     assert "Jane" not in str(refusal.value)
@@ -263,22 +265,22 @@ def test_a_cell_that_is_no_mark_is_named_but_no_word(tmp_path: Path) -> None:
 def test_a_table_with_one_label_does_not_fit_a_base_model_with_several_and_the_other_way_round(tmp_path: Path) -> None:
     path = make(tmp_path, "file,label\na.png,melanoma\nb.png,nevus\n")
     with pytest.raises(
-        DataError, match=r"none of the model's findings \(effusion, nodule\), but melanoma, nevus; each"
+        DataError, match=r"none of the model's findings \(effusion, nodule\), but melanoma, nevus; this base"
     ):
         read_records(path, TABLE)
     path.write_text("file,Effusion,Nodule\na.png,1,1\nb.png,0,0\n")
-    with pytest.raises(UnreadableData, match=r"not exactly one class .* need a base model that has several labels"):
+    with pytest.raises(UnreadableData, match=r"not exactly one class .* need a multi-label base model"):
         read_records(path, Table(classes=Classes(FINDINGS)))
     path.write_text("file,Effusion,Nodule,No Finding\na.png,1,1,0\n")
-    with pytest.raises(UnreadableData, match=r"line 2: not exactly one class .*; .*with --labels several"):
+    with pytest.raises(UnreadableData, match=r"row 2: not exactly one class .*; .*with --labels multilabel"):
         read_records(path, Table(classes=Classes(FINDINGS)))
     for text in ("image_id,rad_id,class_name\na,1,x\na,2,y\n", "Image Index,Finding Labels\na.png,x|y\n"):
         path.write_text(text)
-        with pytest.raises(UnreadableData, match="may name several findings an image, while an image has one label"):
+        with pytest.raises(UnreadableData, match="may name several findings per image, while an image has one label"):
             read_records(path, Table(classes=Classes(FINDINGS)))
     path.write_text("file,label\na.png,effusion|nodule\nb.png,nodule\n")
     with pytest.raises(DataError, match="join several findings"):
-        require_known(read_records(path, Table(classes=Classes(FINDINGS))), FINDINGS)
+        require_known_labels(read_records(path, Table(classes=Classes(FINDINGS))), FINDINGS)
 
 
 def test_main_diagnoses_do_not_say_what_else_there_is(tmp_path: Path) -> None:
@@ -292,9 +294,9 @@ def test_names_that_do_not_fit_are_told(tmp_path: Path) -> None:
     path, said = make(tmp_path, "file,Pleural Effusion,Nodule\na.png,1,0\nb.png,0,1\n"), list[str]()
     read_records(path, replace(TABLE, labels={"Pleural Efusion": "effusion"}), said.append)
     assert said[-3:] == [
-        "Below [data.labels] stands Pleural Efusion, which the table does not have.",
+        "[data.labels] maps Pleural Efusion, which the manifest does not have.",
         "The model lacks Pleural Effusion: ignored.",
-        "If two names mean one finding, say so below [data.labels], as in 'Pleural Effusion' = 'effusion'.",
+        "If two names mean one finding, map them under [data.labels], as in 'Pleural Effusion' = 'effusion'.",
     ]
     with pytest.raises(
         UsageError, match=r"'Nodule' = 'nodules', and the model has no such finding; write effusion, nod"
@@ -305,7 +307,7 @@ def test_names_that_do_not_fit_are_told(tmp_path: Path) -> None:
 def test_a_wrong_cell_takes_no_finding_away(tmp_path: Path) -> None:
     lines = "".join(f"{place}.png,{place % 2},{place // 10}\n" for place in range(20))
     path = make(tmp_path, f"file,Effusion,Nodule\n{lines}20.png,0,yes\n")
-    with pytest.raises(UnreadableData, match=r"line 22: the column 'Nodule' has a word, which is neither"):
+    with pytest.raises(UnreadableData, match=r"row 22: the column 'Nodule' has a word, which is neither"):
         read_records(path, ANY_FINDINGS)
 
 
@@ -318,7 +320,7 @@ def test_folders_tell_of_one_finding_each(tmp_path: Path) -> None:
     assert labels(tmp_path, replace(table, known=FINDINGS))["Effusion"] == "effusion|no nodule"
     assert labels(tmp_path, replace(table, labels={"normal": "no effusion"}))["normal"] == "no effusion"
     with pytest.raises(DataError, match=r"the model has no class 'normal' \(1 images\)"):
-        require_known(read_records(tmp_path, replace(TABLE, labels={"normal": "x"})), TABLE.classes)
+        require_known_labels(read_records(tmp_path, replace(TABLE, labels={"normal": "x"})), TABLE.classes)
 
 
 def test_what_was_read_reads_back_with_what_is_unknown(tmp_path: Path) -> None:

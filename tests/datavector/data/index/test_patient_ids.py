@@ -152,7 +152,7 @@ def test_what_archives_add_to_a_study_is_passed_over_and_counted(tmp_path: Path)
     for n in range(4):
         study(tmp_path, n)
     told: list[str] = []
-    assert {record.path.name for record in read_records(tmp_path, tell=told.append)} == {"IM0", "IM1", "IM2"}
+    assert {record.path.name for record in read_records(tmp_path, add_note=told.append)} == {"IM0", "IM1", "IM2"}
     (sentence,) = told
     kinds = ("4 scouts", "4 dose or summary screens", "4 masks", "4 structured reports", "4 documents", "4 waveform")
     assert [kind for kind in kinds if kind not in sentence] == []
@@ -162,7 +162,7 @@ def test_a_folder_with_nothing_else_says_so(tmp_path: Path) -> None:
     study(tmp_path, 0)
     for name in ("IM0", "IM1", "IM2", "scout", "dose"):
         (tmp_path / "normal/P0" / name).unlink()
-    with pytest.raises(DataError, match="holds no picture to learn from, but 1 document, 1 mask, 1 "):
+    with pytest.raises(DataError, match="holds no image to train on, only 1 document, 1 mask, 1 "):
         read_records(tmp_path)
 
 

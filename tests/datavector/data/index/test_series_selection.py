@@ -60,7 +60,9 @@ def test_slices_with_numbers_of_their_own_are_one_series(
     said = list[str]()
     found = read_records(tmp_path, CASES, said.append)
     assert [[path.name for path, _ in record.pictures] for record in found] == [[*"012345"]] * 2
-    assert said[0].startswith(f"12 slices name each a {'study' if len(names_of_its_own) > 1 else 'series'} of its own")
+    assert said[0].startswith(
+        f"12 slices each have a separate {'study' if len(names_of_its_own) > 1 else 'series'} UID"
+    )
     pictures, told = find_case([tmp_path / "a/1"], 64)
     assert (len(pictures), told[0][:9]) == (6, "6 slices "), "who asks about a case hears the same"
 
@@ -108,7 +110,7 @@ def test_raw_detector_images_count_only_where_nothing_else_is(tmp_path: Path) ->
             )  # fmt: skip
     said = list[str]()
     assert [names(record) for record in read_records(tmp_path, CASES, said.append)] == [{"shown"}, {"raw"}]
-    assert said == ["DICOM files that show nothing to learn from are passed over: 1 raw detector image."]
+    assert said == ["Non-diagnostic DICOM files are skipped: 1 raw detector image."]
 
 
 def test_a_long_file_does_not_drive_out_single_pictures(tmp_path: Path) -> None:
@@ -172,7 +174,7 @@ def test_a_study_that_is_named_needs_no_day(tmp_path: Path, scan: Scan) -> None:
     table.write_text("AccessionNumber,date,label\n000,2025-01-01,a\n001,2025-01-01,a\n002,2025-01-02,b\n")
     assert len(read_records(table, CASES)) == 3, "the last day is that of the report"
     table.write_text("AccessionNumber,label\n000,a\n2,b\n")
-    with pytest.raises(Exception, match="line 3: no DICOM file has this patient, study or accession number"):
+    with pytest.raises(Exception, match="row 3: no DICOM file has this patient, study or accession number"):
         read_records(table, CASES)
 
 
@@ -180,20 +182,20 @@ def test_a_line_without_a_day_is_told_where_its_patient_has_several_studies(foll
     follow_ups.write_text("PatientID,date,label\nP1,2025-01-15,a\nP2,2025-02-15,a\nP3,,b\n")
     said = list[str]()
     assert [record.label for record in read_records(follow_ups, CASES, said.append)] == ["a", "a", "b", "b"]
-    assert any(each.startswith("1 line means several studies each") for each in said)
-    assert "6 pictures left out, of days that the table does not name." in said
+    assert any(each.startswith("1 row matches several studies each") for each in said)
+    assert "6 images left out, of days that the manifest does not name." in said
 
 
 def test_without_a_date_who_reads_hears_that_follow_ups_get_the_label(follow_ups: Path) -> None:
     follow_ups.write_text("PatientID,date,label\nP1,1961-03-04,a\nP2,1950-03-04,b\n")  # the days of their birth
     said = list[str]()
     assert len(read_records(follow_ups, CASES, said.append)) == 4
-    assert any(each.startswith("2 lines mean several studies each, and the label counts for all") for each in said)
+    assert any(each.startswith("2 rows match several studies each, and the label counts for all") for each in said)
 
 
 def test_shortened_numbers_of_studies_are_refused(tmp_path: Path, scan: Scan) -> None:
     slices = [scan(f"{number}", 1, f"{number}")[0] for number in range(4)]
     lines = (f"{path};x;2,0260{number // 2}E+11\n" for number, path in enumerate(slices))
     (tmp_path / "list.csv").write_text("".join(("file;label;study\n", *lines)))
-    with pytest.raises(Exception, match="shortened the number of the patient or study"):
+    with pytest.raises(Exception, match="shortened the patient or study ID"):
         read_records(tmp_path / "list.csv", CASES)

@@ -104,7 +104,7 @@ def test_a_spreadsheet_is_a_table(path: Path) -> None:
         ("2.png", "Müller", 0),
     ]
     write_xlsx(path, [[], [], ["file", "label"], ["1", "x"], ["lost", "x"]])
-    with pytest.raises(UnreadableData, match="line 5: the file is not there"):
+    with pytest.raises(UnreadableData, match="row 5: the file does not exist"):
         read_records(path)
     whole = path.read_bytes()
     for damaged in (whole[:300], whole.replace(b"PK\1\2", b"\0\0\0\0", 1)):
@@ -128,7 +128,7 @@ def test_hidden_lines_are_refused_unless_data_only_leaves_them_out(path: Path) -
     rows = [[*row, sure] for row, sure in zip(ROWS, ["sure", "yes", "yes", "no"], strict=True)]
     write_xlsx(path, [["title"], *rows], hidden=[1, 5])
     with pytest.raises(
-        UnreadableData, match=r"line 5: hidden, by a filter or by hand; save what you see as a new sheet"
+        UnreadableData, match=r"row 5: hidden, by a filter or by hand; save the visible rows as a new sheet"
     ):
         read_records(path)
     assert len(read_records(path, Table(only={"sure": "yes"}))) == 2
@@ -145,17 +145,17 @@ def test_a_hidden_sheet_does_not_count(path: Path) -> None:
     for state in ("hidden", "veryHidden"):
         write_xlsx(path, ROWS, before={"old": old}, state=state)
         said = list[str]()
-        assert [record.label for record in read_records(path, tell=said.append)] == ["x", "x", "y"]
+        assert [record.label for record in read_records(path, add_note=said.append)] == ["x", "x", "y"]
         assert said == []
     write_xlsx(path, ROWS, before={"2025": old})
-    assert [record.label for record in read_records(path, tell=said.append)] == ["wrong"]
+    assert [record.label for record in read_records(path, add_note=said.append)] == ["wrong"]
     assert said == ["Of several sheets '2025' is read."]
 
 
 def test_many_sheets_have_numbers_as_their_names_may_be_patients(path: Path) -> None:
     write_xlsx(path, ROWS, before={f"Jane Doe {number}": [["a"]] for number in range(20)})
     said = list[str]()
-    read_records(path, tell=said.append)
+    read_records(path, add_note=said.append)
     assert said == ["Of several sheets '21' is read."]
 
 
@@ -163,19 +163,19 @@ def test_a_legend_before_the_table_is_passed_over(path: Path) -> None:
     legend = [["column", "meaning"], ["file", "name of the image"], ["label", "diagnosis"]]
     write_xlsx(path, ROWS, before={"Legende": legend, "empty": []})
     said = list[str]()
-    assert len(read_records(path, tell=said.append)) == 3
+    assert len(read_records(path, add_note=said.append)) == 3
     assert said == ["Of several sheets 'Bilder' is read."]
     write_xlsx(path, ROWS, before={"Legende": legend[:2]})
     assert len(read_records(path)) == 3
     write_xlsx(path, [["a", "b"]], before={"Legende": legend})
-    with pytest.raises(UnreadableData, match=r"sheet 'Legende', line 1: column 'label' is missing"):
+    with pytest.raises(UnreadableData, match=r"sheet 'Legende', row 1: column 'label' is missing"):
         read_records(path)
 
 
 def test_merged_cells_and_hidden_lines_of_old_excel_count_likewise(path: Path) -> None:
     path = path.with_suffix(".xls")
     path.write_bytes(zlib.decompress(base64.b85decode(XLS)))
-    with pytest.raises(UnreadableData, match="line 6: hidden"):
+    with pytest.raises(UnreadableData, match="row 6: hidden"):
         read_records(path)
     assert [record.group for record in read_records(path, Table(only={"label": "x"}))] == ["P1", "P1"]
 
@@ -208,5 +208,5 @@ def test_merged_cells_and_hidden_lines_of_libreoffice_count_likewise(path: Path)
     write(*rows)
     assert [record.group for record in read_records(path)] == ["P1", "P1", "P2"]
     write(*rows[:3], rows[3].replace("row>", 'row table:visibility="filter">', 1))
-    with pytest.raises(UnreadableData, match="line 4: hidden"):
+    with pytest.raises(UnreadableData, match="row 4: hidden"):
         read_records(path)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from datavector.data import Record, Table
-from datavector.data.index.strict_manifest import read_alone
+from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes, multilabel_classes
 from tests.dicom import write_dicom
@@ -33,7 +33,7 @@ def write(tmp_path: Path) -> Callable[..., Path]:
 
 
 def read(path: Path, table: Table) -> list[Record]:
-    return read_alone(path, table, lambda _: None)
+    return read_strict_manifest(path, table, lambda _: None)
 
 
 TABLES = {
@@ -95,11 +95,11 @@ def test_a_column_that_chooses_lines_may_have_the_name_of_a_series(write):
 @pytest.mark.parametrize(
     ("lines", "fault"),
     [
-        (["a.png,mel,1", "b.png,mel,", "c.png,mel,n/a"], "line 3, 4: nobody says whose image it is"),
-        (["a.png,mel,1?", "b.png,mel,1?"], "line 2, 3: its patient ends with a question mark: give different people"),
-        (["a.png,mel,1", "no.jpg,mel,2"], "line 3: there is no such file"),
-        (["a.png,mel,1", "b.png,scar,2"], "line 3: its label is no class of the model"),
-        (["a.png,,1"], "has no line that counts"),
+        (["a.png,mel,1", "b.png,mel,", "c.png,mel,n/a"], "row 3, 4: the patient is missing"),
+        (["a.png,mel,1?", "b.png,mel,1?"], "row 2, 3: its patient ends with a question mark: give different people"),
+        (["a.png,mel,1", "no.jpg,mel,2"], "row 3: there is no such file"),
+        (["a.png,mel,1", "b.png,scar,2"], "row 3: its label is not a class of the model"),
+        (["a.png,,1"], "has no usable row"),
     ],
 )
 def test_a_line_that_leaves_something_open_is_named_by_its_number(lines, fault, write):
@@ -117,5 +117,5 @@ def test_a_column_has_one_name_and_only_the_first_line_says_how_lines_are_divide
         read(write("file,label,patient,patient", "a.png,mel,7,8"), Table(classes=SINGLE))
     with pytest.raises(UnreadableData, match="is not in UTF-8"):
         read(write("file,label,patient", "a.png,mel,Müller", encoding="cp1252"), Table(classes=SINGLE))
-    with pytest.raises(DataError, match="needs a table as CSV"):
+    with pytest.raises(DataError, match="needs a CSV manifest"):
         read(write("file").parent, Table(classes=SINGLE))

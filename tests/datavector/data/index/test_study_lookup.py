@@ -26,7 +26,7 @@ def test_pictures_are_found_by_patient_study_accession_number_and_folder(tmp_pat
     }.items():
         found = find_studies(names, tmp_path, told.append)
         assert [[int(path.name[-1]) for path, _ in each] for each in found] == expected
-    assert told[0] == "The table does not name 1 patient of the files: 2 pictures left out."
+    assert told[0] == "The manifest does not name 1 patient of the files: 2 images left out."
 
 
 @pytest.fixture
@@ -56,10 +56,10 @@ def test_a_clinics_list_has_a_line_a_patient(archive: Path, begin: str) -> None:
         (11, 2, "nevus", "012"),
     ]
     assert said == [
-        "The table does not name 1 patient of the files: 4 pictures left out.",
-        "2 lines mean several studies each, and the label counts for all of them, also for earlier ones and "
+        "The manifest does not name 1 patient of the files: 4 images left out.",
+        "2 rows match several studies each, and the label counts for all of them, also for earlier ones and "
         "follow-ups: name the right ones in a column StudyDate, StudyInstanceUID or AccessionNumber.",
-        "2 lines for patients, studies or folders: the labels count for all their 9 pictures.",
+        "2 rows for patients, studies or folders: the labels count for all their 9 images.",
     ]
 
 
@@ -84,7 +84,7 @@ def test_names_that_nobody_has_and_lines_that_disagree_are_told(archive: Path) -
     path = archive / "list.csv"
     path.write_text("patient,label\n010,x\n11,x\n010,y\n")
     with pytest.raises(
-        UnreadableData, match=r"line 3: no DICOM file has this patient.*line 4: an earlier line says something"
+        UnreadableData, match=r"row 3: no DICOM file has this patient.*row 4: it contradicts an earlier row"
     ):
         read_records(path)
 
@@ -92,17 +92,17 @@ def test_names_that_nobody_has_and_lines_that_disagree_are_told(archive: Path) -
 def test_a_list_may_have_more_patients_than_the_files(archive: Path) -> None:
     path, said = archive / "list.csv", list[str]()
     path.write_text("patient,label\n010,x\n7,x\n8,y\n011,x\n")
-    assert {record.group for record in read_records(path, tell=said.append)} == {"010", "011"}
-    assert "2 lines left out, whose patient or study is not among the files." in said
+    assert {record.group for record in read_records(path, add_note=said.append)} == {"010", "011"}
+    assert "2 rows left out, whose patient or study is not among the files." in said
     path.write_text("AccessionNumber,label\nA0,x\nA1,x\nA9,y\n")
     said.clear()
-    read_records(path, tell=said.append)
-    assert "2 pictures left out, of studies that the table does not name." not in said
+    read_records(path, add_note=said.append)
+    assert "2 images left out, of studies that the manifest does not name." not in said
     path.write_text("AccessionNumber,label\nA0,x\nA2,x\n")
-    read_records(path, tell=said.append)
-    assert "4 pictures left out, of studies that the table does not name." in said
+    read_records(path, add_note=said.append)
+    assert "4 images left out, of studies that the manifest does not name." in said
     path.write_text("patient,label\n7,x\n8,y\n")
-    with pytest.raises(UnreadableData, match="lines 2, 3: no DICOM file has this patient"):
+    with pytest.raises(UnreadableData, match="rows 2, 3: no DICOM file has this patient"):
         read_records(path)
 
 
@@ -158,6 +158,6 @@ def test_pictures_whose_header_names_nobody_are_no_patient_that_a_table_lacks(tm
     told = list[str]()
     find_studies(["P1"], tmp_path, told.append)
     assert told == [
-        "The table does not name 1 patient of the files: 1 picture left out.",
-        "2 pictures left out whose header names no patient.",
+        "The manifest does not name 1 patient of the files: 1 image left out.",
+        "2 images left out whose header names no patient.",
     ]

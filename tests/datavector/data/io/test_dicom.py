@@ -266,14 +266,14 @@ def test_a_volume_needs_a_named_frame_which_has_its_own_scale(tmp_path: Path) ->
 
     frames = Sequence([scaled(1), scaled(10), scaled(100)])
     path = write_dicom(tmp_path / "a", np.stack([RAMP] * 3), **TWELVE, PerFrameFunctionalGroupsSequence=frames)
-    with pytest.raises(UnreadableData, match="holds 3 pictures"):
+    with pytest.raises(UnreadableData, match="holds 3 frames"):
         decode(path, WINDOW)
     np.testing.assert_array_equal(decode(path, WINDOW, 2), RAMP * 10.0)
 
 
 def test_a_report_has_no_picture() -> None:
     assert identify(FILES / "test-SR.dcm").frames == 0
-    with pytest.raises(UnreadableData, match="is a DICOM file without a picture"):
+    with pytest.raises(UnreadableData, match="is a DICOM file without an image"):
         decode(FILES / "test-SR.dcm", COLOUR)
 
 
@@ -281,7 +281,7 @@ def test_what_nothing_here_decompresses_is_named(tmp_path: Path) -> None:
     file = pydicom.dcmread(FILES / "JPGExtended.dcm")
     file.file_meta.TransferSyntaxUID = pydicom.uid.HTJ2KLossless
     file.save_as(tmp_path / "new.dcm")
-    with pytest.raises(UnreadableData, match=r"cannot be decompressed here \(.*let the PACS export it unc"):
+    with pytest.raises(UnreadableData, match=r"cannot be decompressed here \(.*export it uncompressed from the PACS"):
         decode(tmp_path / "new.dcm", WINDOW)
 
 

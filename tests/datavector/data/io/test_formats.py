@@ -10,7 +10,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import decode
-from datavector.data.io.formats import FORMATS, Format, extension_of, is_image
+from datavector.data.io.formats import FORMATS, Format, is_image, sniff_extension
 
 
 @pytest.mark.parametrize("kind", [each for each in FORMATS if each.pillow], ids=lambda kind: kind.pillow)
@@ -20,6 +20,6 @@ def test_a_picture_of_each_kind_is_known_and_read(kind: Format, tmp_path: Path) 
         file = tmp_path / f"picture{end}"
         Image.fromarray(pixels).save(file, kind.pillow)
         assert is_image(file.name.upper())
-        assert extension_of(file.read_bytes()) == kind.extensions[0]
+        assert sniff_extension(file.read_bytes()) == kind.extensions[0]
         seen = decode(file, Input(32, (0, 0, 0), (1, 1, 1)))
         np.testing.assert_allclose(seen.mean(axis=(0, 1)), (200, 120, 40), atol=12)

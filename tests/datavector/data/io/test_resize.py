@@ -9,7 +9,7 @@ from PIL import Image
 from torch.nn import functional
 
 from datavector.artifacts.base_model import Fit, Input
-from datavector.data.io.resize import see, to_greys
+from datavector.data.io.resize import apply_window, see
 
 GREY = (0.5,) * 3
 SHAPES = [(7, 90), (64, 64), (16, 16), (17, 16), (16, 17), (201, 33), (5, 1)]
@@ -72,4 +72,4 @@ def test_one_bright_pixel_takes_no_greys_from_the_window() -> None:
 def test_an_image_of_one_value_is_black() -> None:
     constant = np.full((4, 5), 900, dtype=np.float32)
     assert not see(constant, Input(16, GREY, GREY, values="measured", percentiles=(1, 99))).any()
-    assert to_greys(np.array([1, 2, 3], dtype=np.float32), 2, 2).tolist() == [0, 0, 0]
+    assert apply_window(np.array([1, 2, 3], dtype=np.float32), 2, 2).tolist() == [0, 0, 0]
