@@ -1,1 +1,1 @@
-"""A hospital: fine-tunes on its own images, sends its data vector, and tries the models that come of it."""
+"""The hospital's agent: fine-tunes on local images, uploads the data vector, and evaluates the merged models."""

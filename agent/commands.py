@@ -1,8 +1,9 @@
-"""A hospital's commands. Each imports its modules only when it runs, so that `--help` is quick."""
+"""The hospital's commands. Heavy modules are imported inside each command, so that `--help` is fast."""
 
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -42,120 +43,120 @@ AGENT_FLAGS = RELEASE_FLAGS | {
     "--metrics-port": "metrics_port",
 }
 
-# What commands need that call no aggregator.
-NOBODY = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
+# Placeholders for required settings, in commands that do not connect to the aggregator.
+PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
 
 agent_app = typer.Typer(cls=with_flags(TyperGroup, AGENT_FLAGS))
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL)
 
-StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's folder, which survives restarts.")]
-Base = Annotated[str, typer.Option(help="Digest of a base model, to leave other base models alone.")]
+StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's persistent state folder.")]
+BaseOption = Annotated[str, typer.Option("--base", help="Digest of a base model; apply only to that base model.")]
 
 
 @app.command("check", rich_help_panel=HOSPITAL)
 def check_images(
     data: Annotated[
-        Path | None, typer.Argument(help="Image folder or table; by default data.path of --config.")
+        Path | None, typer.Argument(help="Image folder or manifest; by default data.path of --config.")
     ] = None,
-    classes: Annotated[Path | None, typer.Option(help="Text file with one class a line.")] = None,
+    classes: Annotated[Path | None, typer.Option(help="Text file with one class per line.")] = None,
     labels: LabelsOption = "one",
     pictures: PicturesOption = 1,
     uncertain: Uncertain = "",
     blank: Blank = "",
     values: Annotated[
         Values | None,
-        typer.Option(help="What a pixel is, as in the site's `base create`; colour by default."),
+        typer.Option(help="Type of pixel values, as in the aggregator's `base create`; colour by default."),
     ] = None,
     window: Window = None,
     percentiles: Percentiles = None,
     base: Annotated[
-        Path | None, typer.Option(help="Base model, which says the classes and how images are seen.")
+        Path | None, typer.Option(help="Base model folder, which defines the classes and the preprocessing.")
     ] = None,
-    config: Annotated[Path | None, typer.Option(help="The agent's TOML file; only its table `data` counts.")] = None,
-    page: Annotated[Path | None, typer.Option(help="HTML file to write, with patients' images in it.")] = None,
+    config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for its `data` section.")] = None,
+    page: Annotated[Path | None, typer.Option(help="HTML report to write; it contains patient images.")] = None,
     table: Annotated[
-        Path | None, typer.Option("--list", help="CSV to write, with every image's name and faults.")
+        Path | None, typer.Option("--list", help="CSV file to write, with every image's name and problems.")
     ] = None,
-    names: Annotated[bool, typer.Option("--names", help="Print files' names, which may hold patients' names.")] = False,
+    names: Annotated[bool, typer.Option("--names", help="Print file names, which may contain patient names.")] = False,
 ) -> None:
-    """Open every image, and say whether they are fit for training. Needs no certificate and no network."""
-    several, seen = labels == "several", any((classes, values, window, percentiles))
-    if base is not None and (several or seen or pictures > 1):
-        others = "--labels" if several else "--pictures"
-        raise UsageError(
-            f"--base excludes {'--classes, --values, --window and --percentiles' if seen else others}",
-            remedy="leave them out: the base model says all that",
-        )
-    chosen = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
-    settings = _settings(config, NOBODY | {name: value for name, value in chosen.items() if value})
-    images = settings.require_data()
+    """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
+    is_multilabel = labels in ("several", "multilabel")
+    has_input_options = any((classes, values, window, percentiles))
+    if base is not None and (is_multilabel or has_input_options or pictures > 1):
+        if has_input_options:
+            conflicting = "--classes, --values, --window and --percentiles"
+        else:
+            conflicting = "--labels" if is_multilabel else "--pictures"
+        raise UsageError(f"--base excludes {conflicting}", remedy="leave them out: the base model defines them")
+    overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
+    settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
+    data_settings = settings.require_data()
     from datavector.data import refuse_large
 
-    refuse_large(images.path)  # before torch is imported, which takes seconds
+    refuse_large(data_settings.path)  # before torch is imported, which takes seconds
     from agent.evaluation.dataset_check import run_check
     from datavector.artifacts.base_model import Seeing
     from datavector.utils.names import tell_names
 
     if names:
         tell_names()
-    seeing = Seeing(values=values or "colour", window=window, percentiles=percentiles)
-    checked = run_check(
-        images,
+    preprocessing = Seeing(values=values or "colour", window=window, percentiles=percentiles)
+    result = run_check(
+        data_settings,
         settings.training,
         classes=classes,
         base=base,
-        several=several,
+        is_multilabel=is_multilabel,
         pictures=pictures,
         page=page,
         table=table,
-        **seeing,
+        **preprocessing,
     )
-    if checked.verdict == "not fit":
-        raise DataError(
-            "these images are not fit for training",
-            remedy="mend the faults above, then check again"
-            + "; --list FILE names the images of each fault" * bool(checked.records),
-        )
+    if result.verdict == "not fit":
+        remedy = "fix the faults above, then check again"
+        if result.records:
+            remedy += "; --list FILE names the images of each fault"
+        raise DataError("these images are not fit for training", remedy=remedy)
 
 
 @app.command("evaluate", rich_help_panel=HOSPITAL)
 def evaluate_release(
     release: Annotated[Path, typer.Argument(help="A release folder.")],
     data: Annotated[
-        Path | None, typer.Argument(help="Labelled images: a folder or table; by default data.path of --config.")
+        Path | None, typer.Argument(help="Labelled images: a folder or manifest; by default data.path of --config.")
     ] = None,
-    by: Annotated[str, typer.Option(help="Columns of the table, such as sex,device: figures for each value.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Take all images, since none has taught a model.")] = False,
-    page: Annotated[Path, typer.Option(help="HTML file to write, with patients' images.")] = Path("evaluation.html"),
-    names: Annotated[bool, typer.Option("--names", help="Name the files, which may hold patients' names.")] = False,
-    config: Annotated[Path | None, typer.Option(help="The agent's TOML file; its data and state count.")] = None,
+    by: Annotated[str, typer.Option(help="Manifest columns that define subgroups, such as sex,device.")] = "",
+    use_all: Annotated[bool, typer.Option("--all", help="Use all images; only if none was used in training.")] = False,
+    page: Annotated[Path, typer.Option(help="HTML report to write, with patient images.")] = Path("evaluation.html"),
+    names: Annotated[bool, typer.Option("--names", help="Show file names, which may contain patient names.")] = False,
+    config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
     ca: AuthorityOption = None,
     unsigned: Unsigned = False,
 ) -> None:
-    """Try a release on this hospital's images, beside its own model. Nothing leaves."""
-    settings = _settings(config, NOBODY | ({"data.path": data} if data else {}))
+    """Evaluate a release on this hospital's images and compare it with the local model. Nothing is sent."""
+    settings = _settings(config, PLACEHOLDER_CONNECTION | ({"data.path": data} if data else {}))
     from agent.evaluation.evaluate import evaluate
     from datavector.utils.names import tell_names
 
     if names:
         tell_names()
 
-    columns = [each.strip() for each in by.split(",") if each.strip()]
-    evaluate(release, settings, by=columns, every=every, page=page, ca=authority(ca, unsigned))
+    columns = [name.strip() for name in by.split(",") if name.strip()]
+    evaluate(release, settings, by=columns, use_all=use_all, page=page, ca=authority(ca, unsigned))
 
 
 @agent_app.callback(invoke_without_command=True)
 def agent(
     context: typer.Context,
     config: Config = None,
-    given: Set = None,
-    once: Annotated[bool, typer.Option("--once", help="Leave after a look at the newest release.")] = False,
+    assignments: Set = None,
+    once: Annotated[bool, typer.Option("--once", help="Exit after evaluating the newest release.")] = False,
     tasks_only: Annotated[
-        bool, typer.Option("--tasks-only", hidden=True, help="Only look at the newest release.")
+        bool, typer.Option("--tasks-only", hidden=True, help="Only evaluate the newest release.")
     ] = False,
     preflight_only: Annotated[bool, typer.Option("--preflight", help="Check everything, start nothing.")] = False,
 ) -> None:
-    """Fine-tune on this hospital's images, send the data vector, then look at each new release until stopped."""
+    """Fine-tune on this hospital's images, upload the data vector, then evaluate each new release until stopped."""
     if context.invoked_subcommand is not None:
         if any(context.params.values()):
             command = context.invoked_subcommand
@@ -164,11 +165,11 @@ def agent(
     once = once or tasks_only
     if once and preflight_only:
         raise UsageError("--once and --preflight exclude each other", remedy="give one of them")
-    from agent.main import check, run
+    from agent.main import run, run_preflight
 
-    settings = _settings(config, assigned(given))
+    settings = _settings(config, assigned(assignments))
     if preflight_only:
-        check(settings)
+        run_preflight(settings)
     else:
         run(settings, once=once, trains=not tasks_only)
 
@@ -177,14 +178,14 @@ def agent(
 def agent_ledger(
     config: Config = None,
     state: StateOption = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object a line, as stored.")] = False,
-    show: Annotated[int, typer.Option(metavar="N", help="Only line N, with what was sent in words and numbers.")] = 0,
+    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per line, as stored.")] = False,
+    show: Annotated[int, typer.Option(metavar="N", help="Show line N in detail, with all the data that was sent.")] = 0,
 ) -> None:
-    """Print each announcement, vector, visit and withdrawal that left this building."""
+    """Print the disclosure ledger: each announcement, vector, evaluation visit and withdrawal that was sent."""
     from agent.ledger_report import print_entry, print_ledger
     from agent.state_folder import State
 
-    folder = State(state or _settings(config, NOBODY).state)
+    folder = State(state or _settings(config, PLACEHOLDER_CONNECTION).state)
     if show:
         print_entry(folder, show)
     else:
@@ -192,23 +193,23 @@ def agent_ledger(
 
 
 @app.command(rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
-def uses(config: Config = None, given: Set = None) -> None:
-    """Say what this hospital's images were used for: which models contain what they taught."""
-    from agent.withdrawal import tell_uses
+def uses(config: Config = None, assignments: Set = None) -> None:
+    """List the data vectors and merged models to which this hospital's images have contributed."""
+    from agent.withdrawal import print_uses
 
-    tell_uses(_settings(config, assigned(given)))
+    print_uses(_settings(config, assigned(assignments)))
 
 
 @app.command("withdraw", rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
 def withdraw_vectors(
     config: Config = None,
-    given: Set = None,
-    base: Base = "",
-    reason: Annotated[str, typer.Option(help="A sentence for the aggregation site.")] = "",
-    preview: Annotated[bool, typer.Option("--preview", help="Only say what that would take back and revoke.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask. Without a terminal nobody is asked.")] = False,
+    assignments: Set = None,
+    base: BaseOption = "",
+    reason: Annotated[str, typer.Option(help="Reason, which is passed on to the aggregator.")] = "",
+    preview: Annotated[bool, typer.Option("--preview", help="Only show what would be withdrawn and revoked.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation, as happens without a terminal.")] = False,
 ) -> None:
-    """Take this hospital's vectors back, for ever. Models that contain them are revoked at once."""
+    """Permanently withdraw this hospital's vectors. Models that contain them are revoked immediately."""
     from agent.withdrawal import withdraw
 
     def confirm(consequences: str) -> bool:
@@ -217,35 +218,36 @@ def withdraw_vectors(
             return False
         return yes or not sys.stdin.isatty() or typer.confirm("Withdraw?")  # a script needs no --yes
 
-    withdraw(_settings(config, assigned(given)), base_digest=base, reason=reason, confirm=confirm)
+    withdraw(_settings(config, assigned(assignments)), base_digest=base, reason=reason, confirm=confirm)
 
 
+@app.command("carry", hidden=True, cls=with_flags(TyperCommand, FLAGS))  # the name up to 0.13.0
 @app.command(rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
-def carry(
-    folder: Annotated[Path, typer.Argument(help="Where letters lie, such as a stick.")],
+def relay(
+    folder: Annotated[Path, typer.Argument(help="Folder with offline bundles (*.letter), such as a USB drive.")],
     config: Config = None,
-    given: Set = None,
+    assignments: Set = None,
 ) -> None:
-    """Take letters of hospitals without a connection to the aggregation site, and bring its answers."""
-    from agent.offline_relay import carry_letters
+    """Deliver air-gapped hospitals' offline bundles to the aggregator, and store its replies beside them."""
+    from agent.offline_relay import relay_bundles
 
-    carry_letters(_settings(config, assigned(given)), folder)
+    relay_bundles(_settings(config, assigned(assignments)), folder)
 
 
 @app.command("rejoin", rich_help_panel=HOSPITAL)
-def rejoin_site(config: Config = None, state: StateOption = None, base: Base = "") -> None:
+def rejoin_collaboration(config: Config = None, state: StateOption = None, base: BaseOption = "") -> None:
     """Take part again after a withdrawal. Nothing is sent; what was withdrawn stays withdrawn."""
     from agent.state_folder import State
     from agent.withdrawal import rejoin
 
-    rejoin(State(state or _settings(config, NOBODY).state), base_digest=base)
+    rejoin(State(state or _settings(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
 
 
 @release_app.command("fetch", cls=with_flags(TyperCommand, RELEASE_FLAGS))
 def release_fetch(
     output: Output,
     config: Config = None,
-    given: Set = None,
+    assignments: Set = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Keep OUTPUT/current at the model that is served, until stopped.")
     ] = False,
@@ -263,30 +265,31 @@ def release_fetch(
         typer.Option(
             metavar="KEY=VALUE",
             envvar="DATAVECTOR_TRITON_HEADER",
-            help="What Triton asks for, if its --http-restricted-api names model-repository.",
+            help="The header that Triton requires if its --http-restricted-api includes model-repository.",
         ),
     ] = "",
     unsigned: Unsigned = False,
 ) -> None:
-    """Download the model that is served, and verify it. The certificate may be a hospital's or a reader's."""
+    """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
     if triton is not None and not watch:
-        raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also hear when a model is revoked")
-    from agent.downloads.releases import fetch_release, watch_releases
+        raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also unload revoked models")
+    from agent.downloads.releases import fetch_release, verify_and_log, watch_releases
     from datavector.commands.models import verify
 
-    settings = _settings(config, assigned(given))
-
-    def check(release: Path) -> None:
-        verify(release, settings.tls.ca, unsigned)
-
+    settings = _settings(config, assigned(assignments))
     if watch:
-        watch_releases(settings, output, check, newest=newest, triton=triton, triton_header=triton_header)
+        verify_download = partial(verify_and_log, ca=authority(settings.tls.ca, unsigned))
+        watch_releases(settings, output, verify_download, newest=newest, triton=triton, triton_header=triton_header)
     else:
-        fetch_release(settings, output, check, newest=newest)
+        fetch_release(settings, output, lambda release: verify(release, settings.tls.ca, unsigned), newest=newest)
 
 
 def _settings(config: Path | None, flags: dict[str, Any]) -> Any:
+    """Load the agent's settings and apply their log level. Only long-running programs also apply `log_format`."""
     from agent.settings import PREFIX, AgentSettings
     from datavector.config import load_settings
+    from datavector.utils.log import configure_logging
 
-    return load_settings(AgentSettings, config, flags, prefix=PREFIX)
+    settings = load_settings(AgentSettings, config, flags, prefix=PREFIX)
+    configure_logging(log_level=settings.log_level)
+    return settings

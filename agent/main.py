@@ -1,10 +1,11 @@
-"""A hospital's main job, from top to bottom: preflight, base model, training, vector, upload, visits.
+"""The agent's main loop: preflight checks, base model download, fine-tuning, upload, evaluation visits.
 
-Modules that need torchvision are imported after the preflight. The import takes seconds, and faults are shown first.
+Modules that need torchvision are imported after the preflight checks: the import takes seconds, and would delay errors.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -14,27 +15,27 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.downloads.releases import held_releases, tell_revoked
-from agent.evaluation.splits import only_tries
+from agent.downloads.releases import held_releases, log_revoked
+from agent.evaluation.splits import is_evaluation_only
 from agent.evaluation.training_history import Taught
 from agent.runtime import (
     Agent,
     connect,
+    exit_on_signal,
     last_policy,
-    only_agent,
+    lock_state_folder,
     open_agent,
     policy_name,
     require_connection,
-    stop_by_signal,
 )
 from agent.settings import AgentSettings
 from agent.state_folder import State, read_stored
 from agent.training import preflight
-from agent.training.finetune import Ready, advance, contribute, load_images
-from agent.training.retraining import PASSING, forget_networks, train_on
+from agent.training.finetune import TrainingInputs, contribute, load_images, report_progress
+from agent.training.retraining import TRANSIENT_ERRORS, delete_retraining_files, retrain
 from agent.training.time_window import unknown_zone
 from agent.transport.client import Client
-from agent.transport.privacy_budget import Budget
+from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.card_fields import read_about
 from datavector.errors import (
@@ -51,242 +52,266 @@ from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
 from datavector.utils.names import log_no_names
 from datavector.utils.prometheus import serve_metrics
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, PolicyInfo, VectorInfo
+from datavector.wire.v1.exchange_pb2 import BeginVisitReply, Network, PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
     from agent.training.evaluation_visit import Visitor
-    from agent.training.private_visit import Guest
+    from agent.training.private_visit import GuestVisitor
 
-RETRY_SECONDS = 60.0  # after a look that failed
-ALONE = (
-    "this hospital's vector is at the site, and waits for company: it enters a model once other hospitals have sent "
-    "something new"
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 60.0  # after a failed poll
+AWAITING_COHORT = (
+    "this hospital's vector is at the aggregator and waits for a cohort: it enters a model once other hospitals have "
+    "sent something new"
 )
-LATER = (ArtifactError, *PASSING)  # errors after which the site is asked again: it may show something else by then
+RETRYABLE_ERRORS = (ArtifactError, *TRANSIENT_ERRORS)  # a later poll may succeed, or return another release
 
 
 def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
-    """Trains, delivers the vector, and looks at the newest release, then at each newer one until stopped.
+    """Fine-tune, upload the vector, and evaluate each new release until stopped.
 
-    The agent starts over when the policy gets another base model. After a withdrawal it stands by.
+    The agent starts over when the policy gets another base model, and stands by after a withdrawal.
 
     Args:
-        once: leaves after the first look, and after a withdrawal with an error. The next run trains only if something
-            has changed, and looks again.
-        trains: if False, only looks at releases. The hospital must have sent a vector before.
+        once: return after the first poll, and raise AlreadyWithdrawn instead of standing by.
+        trains: if False, only evaluate releases. The hospital must have uploaded a vector before.
     """
     configure_logging(settings.log_format, settings.log_level)
     log_no_names()
-    stop_by_signal(exit_code=1 if once else 0)
+    exit_on_signal(exit_code=1 if once else 0)
     if not once:
-        require_connection(settings, "with `post` the agent needs --once")
+        require_connection(settings, "with `offline_dir` the agent needs --once")
     try:
-        _check_this_machine(settings)
-        with only_agent(State(settings.state)), open_agent(settings) as agent:
+        _check_this_machine(settings, preflight.log_check)
+        with lock_state_folder(State(settings.state)), open_agent(settings) as agent:
             withdrawn = threading.Event()  # an agent that stands by works as intended, so it is ready, too
             if settings.metrics_port:
-                registry, port = agent.metrics.registry, settings.metrics_port
-                serve_metrics(registry, port, is_ready=lambda: agent.prepared or withdrawn.is_set())
-            with connect(settings, patience_seconds=0) as impatient:
-                _repeat_withdrawals(agent, impatient)
+                serve_metrics(
+                    agent.metrics.registry,
+                    settings.metrics_port,
+                    is_ready=lambda: agent.prepared or withdrawn.is_set(),
+                )
+            with connect(settings, patience_seconds=0) as single_try_client:
+                _repeat_withdrawals(agent, single_try_client)
             while True:
                 try:
-                    _take_part(agent, once=once, trains=trains)
-                except CertificateError as error:  # it may have ended since the start
+                    _participate(agent, once=once, trains=trains)
+                except CertificateError as error:  # the certificate may have expired since the start
                     if once or not agent.prepared:
                         raise
-                    print_line(f"waiting for another certificate: {error}")
+                    logger.error("waiting for another certificate: %s", error)
                     await_certificate(agent)
                 except AlreadyWithdrawn as error:
-                    forget_networks(agent)
+                    delete_retraining_files(agent)
                     if once:
                         raise
-                    print_line(f"standing by: {error}")
+                    logger.warning("standing by: %s", error)
                     withdrawn.set()
-                    agent.reminder.hurry()  # the aggregator may not have heard of it
+                    agent.reminder.hurry()  # the aggregator may not have received the withdrawal
                     stand_by(agent)
                 if once:
                     return
     except Interrupted as stopped:
         if once:
             raise
-        print_line(f"{stopped.message}; {stopped.remedy}")  # an orderly end of what otherwise has none
+        logger.info("%s; %s", stopped.message, stopped.remedy)  # a signal is the normal end of a daemon
 
 
-def _take_part(agent: Agent, *, once: bool, trains: bool) -> None:
-    ready = _prepare(agent, partial(_policy, agent))
+def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
+    """Prepare, train if this hospital does, and poll until the policy's base model changes."""
+    ready = _prepare(agent, partial(_find_policy, agent), preflight.log_check)
     agent.prepared = True
     if agent.settings.visits.as_guest:
-        come_by(agent, ready, VectorInfo(), once=once, trains=False)
+        logger.debug("guest mode: answering DP queries only")
+        poll_releases(agent, ready, VectorInfo(), once=once, trains=False)
         return
     trains = trains and agent.settings.training.enabled
     if trains:
         vector = contribute(agent, ready)
-    elif only_tries(agent.settings):
+    elif is_evaluation_only(agent.settings):
+        logger.debug("training is disabled and no vector exists: evaluating releases only")
         vector = VectorInfo()
     else:
-        sent = read_stored(agent.state.announcement, VectorInfo())
-        if sent is None or sent.base_digest != ready.base.digest:
-            print_line("releases are not looked at before this hospital has trained: run `datavector agent --once`")
+        announcement = read_stored(agent.state.announcement, VectorInfo())
+        if announcement is None or announcement.base_digest != ready.base.digest:
+            logger.warning("releases are not evaluated before this hospital has trained: run `datavector agent --once`")
             return
-        vector = sent
-    come_by(agent, ready, vector, once=once, trains=trains)
+        vector = announcement
+    poll_releases(agent, ready, vector, once=once, trains=trains)
 
 
 def await_certificate(agent: Agent) -> None:
-    """Waits until the site accepts this hospital's certificate, as once its files were renewed."""
+    """Block until the aggregator accepts the hospital's certificate again, normally after a renewal."""
     while True:
         _wait(agent, RETRY_SECONDS)
-        with suppress(CertificateError, *LATER):
+        with suppress(CertificateError, *RETRYABLE_ERRORS):
             agent.client.describe()
             return
 
 
 def stand_by(agent: Agent) -> None:
-    """Waits until the ledger has a new decision, such as to rejoin, but at most a day.
+    """Block until the ledger records a new decision, such as a rejoin, but at most for a day.
 
-    Meanwhile only earlier withdrawals are sent again. The site still tells which fetched releases are revoked.
+    Meanwhile the agent only replays its withdrawals and polls for revocations of the releases that it has fetched.
     """
-    ledger, until = agent.state.ledger, time.monotonic() + DAY
+    ledger = agent.state.ledger
+    deadline = time.monotonic() + DAY
     decisions = ledger.decisions()
-    while time.monotonic() < until and ledger.decisions() == decisions:
+    while time.monotonic() < deadline and ledger.decisions() == decisions:
         try:
             newest_release(agent, policy_name(agent.settings))
-            agent.say_once("")
-        except LATER as error:
-            agent.say_once(f"the aggregation site could not be asked what is revoked: {error}")
+            agent.status.clear("poll")
+        except RETRYABLE_ERRORS as error:
+            agent.status.update("poll", f"the aggregator could not be asked what is revoked: {error}", logging.WARNING)
         _repeat_withdrawals(agent, agent.client)
         _wait(agent, RETRY_SECONDS)
 
 
 def _repeat_withdrawals(agent: Agent, client: Client) -> None:
-    """Repeats earlier withdrawals, if that is due. Prints whether the site has confirmed them, when that changes."""
-    sentence = ""
+    """Replay earlier withdrawals if that is due, and log the outcome when it changes."""
     try:
         if agent.reminder.remind(client):
-            sentence = "the aggregation site has confirmed this hospital's withdrawal"
-    except LATER as error:
-        sentence = f"the aggregation site did not take this hospital's withdrawal now, and is told again: {error}"
-    if sentence:
-        agent.say_once(sentence, "withdrawal")
+            agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
+    except RETRYABLE_ERRORS as error:
+        message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
+        agent.status.update("withdrawal", message, logging.WARNING)
 
 
-def check(settings: AgentSettings) -> None:
-    """Checks everything and starts nothing. An aggregator that does not answer at once fails its check."""
+def run_preflight(settings: AgentSettings) -> None:
+    """Run and print all preflight checks. The aggregator's check fails at the first failed connection attempt."""
     log_no_names()
-    _check_this_machine(settings)
+    _check_this_machine(settings, preflight.print_check)
     with open_agent(settings, patience_seconds=0) as agent:
-        _prepare(agent, partial(preflight.aggregator, settings, agent.client))
+        _prepare(agent, partial(preflight.check_aggregator, settings, agent.client), preflight.print_check)
     print_line("ready")
 
 
 # --- The steps ------------------------------------------------------------------------------------------------
 
 
-def _check_this_machine(settings: AgentSettings) -> None:
-    """Runs the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
+def _check_this_machine(settings: AgentSettings, report: preflight.CheckReporter) -> None:
+    """Run the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
     if zone := unknown_zone():
-        print_line(f"warning: this machine knows no time zone {zone} (TZ), so training.hours are in UTC")
-    checks = preflight.Preflight(print_line)
-    checks.check("certificate", partial(preflight.certificate, settings))
-    checks.check("state", partial(preflight.state, settings))
-    checks.check("about", partial(preflight.about, settings))
-    checks.demand()
+        logger.warning("this machine knows no time zone %s (TZ), so training.hours are in UTC", zone)
+    checks = preflight.Preflight(report)
+    checks.check("certificate", partial(preflight.check_certificate, settings))
+    checks.check("state", partial(preflight.check_state, settings))
+    checks.check("about", partial(preflight.check_about, settings))
+    checks.raise_first_error()
     checks.check("device", partial(preflight.device, settings))
-    checks.demand()
+    checks.raise_first_error()
 
 
-def _prepare(agent: Agent, ask: Callable[[], tuple[PolicyInfo, str]]) -> Ready:
-    """Runs the other checks, fetches the base model, and reads the list of images.
+def _prepare(
+    agent: Agent, find_policy: Callable[[], tuple[PolicyInfo, str]], report: preflight.CheckReporter
+) -> TrainingInputs:
+    """Run the remaining checks, download the base model, and index the images.
 
     Args:
-        ask: finds the policy to take part in, and a sentence about it.
+        find_policy: returns the policy to take part in, and the text of its check line.
+        report: prints or logs a check line.
     """
-    settings, checks = agent.settings, preflight.Preflight(print_line)
-    policy, base, images = checks.find("aggregator", ask), None, None
+    settings = agent.settings
+    ledger = agent.state.ledger
+    checks = preflight.Preflight(report)
+    base = None
+    images = None
+    policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
-        checks.check("consent", partial(preflight.consent, agent.state.ledger, policy.base_digest))
-        if settings.visits.as_guest or preflight.was_guest(agent.state.ledger, policy):
-            checks.check("guarantee", partial(preflight.guarantee, settings.visits, agent.state.ledger, policy))
-    if policy is not None and checks.check("disk", partial(preflight.disk, settings, policy)):
+        checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
+        if settings.visits.as_guest or preflight.was_guest(ledger, policy):
+            checks.check("guarantee", partial(preflight.check_guarantee, settings.visits, ledger, policy))
+    if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         write_json(agent.state.policy, MessageToDict(policy))
-        base = checks.find("base model", partial(preflight.base_model, settings, agent.client, policy))
+        base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
     if base is not None:
-        images = checks.find("data", partial(preflight.data, settings, base))
-    checks.demand()
-    assert policy is not None  # noqa: S101  else demand() would have raised
+        images = checks.check_and_get("data", partial(preflight.check_data, settings, base))
+    checks.raise_first_error()
+    assert policy is not None  # noqa: S101  otherwise a check has failed
     assert base is not None  # noqa: S101
     assert images is not None  # noqa: S101
     Frequencies.count(images.records, base.classes, agent.client.hospital, base.digest).write(agent.state.frequencies)
-    return Ready(policy, base, images)
+    return TrainingInputs(policy, base, images)
 
 
-def come_by(agent: Agent, ready: Ready, vector: VectorInfo, *, once: bool, trains: bool = True) -> None:
-    """Looks at each new release, and trains on if the site has a network for that, until SIGTERM.
+def poll_releases(agent: Agent, ready: TrainingInputs, vector: VectorInfo, *, once: bool, trains: bool = True) -> None:
+    """Poll the aggregator, evaluate each new release, and retrain when the aggregator asks for it.
 
-    Returns when the policy has another base model. The site also tells which of this hospital's fetched releases are
-    revoked, even if visits are off.
+    Returns when the policy gets another base model. Revocations are reported even if visits are disabled.
 
     Args:
-        vector: this hospital's vector, as it was announced; an empty one if it only tries releases, or is a guest.
-        once: returns after the first look.
-        trains: if False, only looks.
+        vector: the announcement of this hospital's vector; empty for a guest or an evaluation-only hospital.
+        once: return after the first poll.
+        trains: if False, never retrain.
     """
-    settings, ledger = agent.settings, agent.state.ledger
+    settings = agent.settings
     if not settings.visits.enabled:
-        print_line("releases are not looked at: visits.enabled is false")
-    visitor = _visitor(agent, ready, vector)
-    asked_at = time.monotonic()
+        logger.info("releases are not evaluated: visits.enabled is false")
+    visitor = _create_visitor(agent, ready, vector)
+    base_checked_at = time.monotonic()
     while True:
         outcome = "none"
         try:
-            begun = newest_release(agent, ready.policy.name)
+            offer = newest_release(agent, ready.policy.name)
             _repeat_withdrawals(agent, agent.client)
-            pause: float = begun.poll_seconds
-            ledger.require_consent(ready.base.digest)
-            agent.say_once(ALONE if begun.alone else "", "company")
-            if time.monotonic() > asked_at + HOUR:
-                asked_at = time.monotonic()
+            pause: float = offer.poll_seconds
+            agent.state.ledger.require_consent(ready.base.digest)
+            agent.status.update("cohort", AWAITING_COHORT if offer.alone else "")
+            if time.monotonic() > base_checked_at + HOUR:
+                base_checked_at = time.monotonic()
                 if _has_other_base(agent, ready.policy):
-                    print_line(f"policy {ready.policy.name} has another base model now")
+                    logger.info("policy %s has another base model now", ready.policy.name)
                     return
-            reason = ""
-            if not begun.version or not settings.visits.enabled:
-                reason = visitor.NOTHING if once else ""
-            elif not (reason := visitor.waits(begun)):
-                print_line(f"looking at {begun.version}: {visitor.look(begun, agent.state.visit)}")
-                outcome = "done"
+            skip_reason = ""
+            if offer.version and settings.visits.enabled:
+                skip_reason = visitor.skip_reason(offer)
+                if not skip_reason:
+                    summary = visitor.visit(offer, agent.state.visit)
+                    logger.info("looking at %s: %s", offer.version, summary)
+                    outcome = "done"
             if trains:
-                networks = [getattr(begun, each) for each in ("network", "anew") if begun.HasField(each)]
-                reason = train_on(agent, ready, networks[0] if networks else None, vector) or reason
-            agent.say_once(reason)
+                skip_reason = retrain(agent, ready, _requested_start(offer), vector) or skip_reason
+            agent.status.update("poll", skip_reason, logging.WARNING)
+            if once and not skip_reason and not (offer.version and settings.visits.enabled):
+                logger.info(visitor.IDLE_MESSAGE)
         except AlreadyWithdrawn:
             raise
-        except LATER as error:  # nobody waits for it: the next look may do better
-            agent.say_once(f"the newest release could not be looked at: {error}")
-            pause, outcome = RETRY_SECONDS, "failed"
+        except RETRYABLE_ERRORS as error:
+            agent.status.update("poll", f"the newest release could not be evaluated: {error}", logging.WARNING)
+            pause = RETRY_SECONDS
+            outcome = "failed"
         agent.metrics.visits.labels(outcome).inc()
         if once:
             return
+        logger.debug("poll outcome: %s; next poll in %g s", outcome, pause)
         _wait(agent, pause)
 
 
-def _visitor(agent: Agent, ready: Ready, vector: VectorInfo) -> Visitor | Guest:
+def _requested_start(offer: BeginVisitReply) -> Network | None:
+    """The weights from which the aggregator asks for a retraining: a merged model, or the base model (`anew`)."""
+    if offer.HasField("network"):
+        return offer.network
+    return offer.anew if offer.HasField("anew") else None
+
+
+def _create_visitor(agent: Agent, ready: TrainingInputs, vector: VectorInfo) -> Visitor | GuestVisitor:
     from agent.training.evaluation_visit import Visitor
-    from agent.training.private_visit import Guest
+    from agent.training.private_visit import GuestVisitor
     from datavector.training.device import choose_device
 
-    settings, device = agent.settings, choose_device(agent.settings.training.device)
+    settings = agent.settings
+    device = choose_device(settings.training.device)
     if settings.visits.as_guest:
-        budget = Budget(settings.visits.guarantee, settings.visits.most_looks)
-        budget.note(agent.state.ledger)
-        return Guest(
+        budget = PrivacyBudget(settings.visits.guarantee, settings.visits.most_looks)
+        budget.record(agent.state.ledger)
+        return GuestVisitor(
             budget=budget,
             client=agent.client,
             ledger=agent.state.ledger,
             base=ready.base,
             load_images=lambda: load_images(agent, ready, ("train",))[0],
-            advance=partial(advance, agent),
+            report_progress=partial(report_progress, agent),
             device=device,
         )
     return Visitor(
@@ -295,11 +320,11 @@ def _visitor(agent: Agent, ready: Ready, vector: VectorInfo) -> Visitor | Guest:
         ledger=agent.state.ledger,
         base=ready.base,
         vector=agent.state.vector if vector.sha256 else None,
-        announced=vector.class_counts or [0] * len(ready.base.classes),  # old agents told of no class
+        announced=vector.class_counts or [0] * len(ready.base.classes),  # older agents sent no class counts
         load_images=lambda split: load_images(agent, ready, (split,))[0],
         held_out="test" if len(ready.images.part("test")) else "val",
         records=ready.images.records,
-        remembered=Taught.read(agent.state).whole,
+        has_complete_history=Taught.read(agent.state).whole,
         page=agent.state.page,
         device=device,
         about=read_about(settings.about).stated() if settings.about else {},
@@ -307,32 +332,35 @@ def _visitor(agent: Agent, ready: Ready, vector: VectorInfo) -> Visitor | Guest:
 
 
 def newest_release(agent: Agent, policy: str) -> BeginVisitReply:
-    """The release to look at, if there is a new one. Other news from the site is handled here.
+    """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
 
-    Revoked releases that this hospital has fetched are printed when they change. Vectors that the site has taken back
-    are recorded in the ledger. If the site does not know all earlier withdrawals, they are repeated soon: it may have
-    been restored from an older copy.
+    Also log newly revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
+    withdrawals that the aggregator lacks, as it may after a restore from backup.
     """
-    held = held_releases(agent.state)
+    fetched = held_releases(agent.state)
     settings = agent.settings
-    agent.say_once(agent.client.ending(), "certificate")
-    begun = agent.client.begin_visit(policy, held, as_guest=settings.visits.as_guest, trains=settings.trains_on)
-    agent.metrics.looked.set_to_current_time()
-    if set(begun.revoked) != agent.revoked:
-        agent.revoked = set(begun.revoked)
+    agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
+    offer = agent.client.begin_visit(
+        policy, fetched, as_guest=settings.visits.as_guest, trains=settings.accepts_retraining
+    )
+    agent.metrics.last_poll.set_to_current_time()
+    logger.debug("release to evaluate: %s; revoked: %s", offer.version or "none", ", ".join(offer.revoked) or "none")
+    if set(offer.revoked) != agent.revoked:
+        agent.revoked = set(offer.revoked)
         agent.metrics.revoked_releases.set(len(agent.revoked))
-        tell_revoked(begun.revoked, held)
+        log_revoked(offer.revoked, fetched)
     ledger = agent.client.ledger
-    if ledger and begun.HasField("withdrawn"):
-        there = {(each.base_digest, each.sha256) for each in begun.withdrawn.vectors}
-        for sha256 in ledger.note_site(there):
-            print_line(f"the aggregation site has taken back vector {sha256[:16]} of this hospital")
-        agent.reminder.compare(lacking=bool(set(ledger.vectors(withdrawn=True)) - there))
-    return begun
+    if ledger and offer.HasField("withdrawn"):
+        confirmed = {(vector.base_digest, vector.sha256) for vector in offer.withdrawn.vectors}
+        for sha256 in ledger.record_aggregator_withdrawals(confirmed):
+            logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
+        unconfirmed = set(ledger.vectors(withdrawn=True)) - confirmed
+        agent.reminder.update(is_missing=bool(unconfirmed))
+    return offer
 
 
 def _has_other_base(agent: Agent, policy: PolicyInfo) -> bool:
-    policies = {each.name: each.base_digest for each in agent.client.describe().policies}
+    policies = {current.name: current.base_digest for current in agent.client.describe().policies}
     return policies.get(policy.name, policy.base_digest) not in ("", policy.base_digest)
 
 
@@ -344,19 +372,20 @@ def _wait(agent: Agent, seconds: float) -> None:
         raise Interrupted("stopped while waiting for a newer release", remedy="start it again to go on")
 
 
-def _policy(agent: Agent) -> tuple[PolicyInfo, str]:
-    """The aggregator's policy, and a sentence about it.
+def _find_policy(agent: Agent) -> tuple[PolicyInfo, str]:
+    """Return the aggregator's policy, and the text of its check line.
 
-    While the aggregator cannot be reached, the policy at the last start is used, as training needs no aggregator. A
-    guest waits: the site must say which looks there were.
+    If the aggregator is unreachable, fall back on the policy of the last start, since training needs no connection.
+    A guest waits instead: it needs the aggregator's record of earlier DP queries.
     """
     settings = agent.settings
     if settings.visits.as_guest:
-        return preflight.aggregator(settings, agent.client)
+        return preflight.check_aggregator(settings, agent.client)
     try:
-        with connect(settings, patience_seconds=0) as impatient:
-            return preflight.aggregator(settings, impatient)
+        with connect(settings, patience_seconds=0) as single_try_client:
+            return preflight.check_aggregator(settings, single_try_client)
     except (TryAgain, Unreachable) as error:
-        if (last := last_policy(settings)) is not None:
-            return last, f"{error.message}; going on with the policy that it had last"
-        return preflight.aggregator(settings, agent.client)
+        cached = last_policy(settings)
+        if cached is not None:
+            return cached, f"{error.message}; continuing with the policy of the last start"
+        return preflight.check_aggregator(settings, agent.client)

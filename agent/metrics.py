@@ -1,4 +1,4 @@
-"""Prometheus metrics of the agent; served on a port of their own if the settings name one."""
+"""The agent's Prometheus metrics, served if `metrics_port` is set."""
 
 from __future__ import annotations
 
@@ -26,26 +26,29 @@ class Metrics:
         self.sent_bytes = Counter("datavector_agent_sent_bytes", "Bytes of vectors sent.", registry=self.registry)
         self.uploads = Counter("datavector_agent_uploads", "Uploads by outcome.", ["outcome"], registry=self.registry)
         self.visits = Counter(
-            "datavector_agent_visits", "Looks at the newest release by outcome.", ["outcome"], registry=self.registry
+            "datavector_agent_visits",
+            "Polls for a release to evaluate, by outcome.",
+            ["outcome"],
+            registry=self.registry,
         )
         self.retries = Counter(
             "datavector_agent_retries",
-            "Calls that are tried again because the aggregator cannot be reached.",
+            "Calls that were retried because the aggregator was unreachable.",
             registry=self.registry,
         )
         self.revoked_releases = Gauge(
             "datavector_agent_revoked_releases",
-            "Releases that this hospital has fetched and nobody may use any more.",
+            "Revoked releases among those that this hospital has fetched.",
             registry=self.registry,
         )
-        self.looked = Gauge(
+        self.last_poll = Gauge(
             "datavector_agent_last_look_timestamp_seconds",
-            "When the aggregation site last said which releases still count, in Unix time.",
+            "Unix time of the last successful poll for revocations.",
             registry=self.registry,
         )
-        self.looked.set(float("nan"))
-        self.revoked_answering = Gauge(
+        self.last_poll.set(float("nan"))
+        self.serving_revoked = Gauge(
             "datavector_agent_revoked_release_answering",
-            "1 while a Triton that is kept up to date may still answer with a revoked release.",
+            "1 while the managed Triton server may still serve a revoked release.",
             registry=self.registry,
         )

@@ -1,7 +1,8 @@
-"""Takes letters to the aggregation site, for hospitals that have no connection."""
+"""`datavector relay`: delivers the offline bundles of air-gapped hospitals to the aggregator."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,38 +13,40 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from agent.runtime import open_agent
 from agent.settings import AgentSettings
 from agent.transport.client import Client
-from agent.transport.removable_media import Contents, copy_from_medium, copy_to_medium, original_stem, scan
+from agent.transport.removable_media import MediumContents, copy_from_medium, copy_to_medium, original_stem, scan
 from datavector.errors import ArtifactError, DataVectorError, Interrupted, Unreachable, UsageError
 from datavector.utils.console import Progress, print_line, progress
+
+logger = logging.getLogger(__name__)
 
 PATIENCE_SECONDS = 120
 
 
-def carry_letters(settings: AgentSettings, folder: Path) -> None:
-    """Deliver each hospital's newest letter in a folder, and write the site's answer beside it.
+def relay_bundles(settings: AgentSettings, folder: Path) -> None:
+    """Deliver each hospital's newest bundle in `folder`, and write the aggregator's reply beside it.
 
-    Beside a hospital's certificate that has no letter yet, the site's first one is written.
+    A hospital that has only put its certificate there gets the aggregator's first bundle.
     """
-    if settings.post:
+    if settings.offline_dir:
         raise UsageError(
             "these are the settings of a hospital without a connection",
-            remedy="run `datavector carry` where the aggregation site can be reached, with its address in the settings",
+            remedy="run `datavector relay` where the aggregator can be reached, with its address in the settings",
         )
     if not folder.is_dir():
-        raise UsageError(f"{folder} is no folder", remedy="plug in the stick")
+        raise UsageError(f"{folder} is no folder", remedy="plug in the removable medium")
     contents = scan(folder)
-    writers = {letter.bearer.hospital for letter in contents.bundles if letter.bearer.hospital}
-    hospitals = writers | contents.certificates.keys()
+    senders = {bundle.bearer.hospital for bundle in contents.bundles if bundle.bearer.hospital}
+    hospitals = senders | contents.certificates.keys()
     unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path).startswith("from-")}
     if not hospitals and not unreadable:
         raise UsageError(
-            f"{folder} has no letter",
-            remedy="a hospital writes one with `datavector agent --once --set post=FOLDER`; "
+            f"{folder} has no bundle",
+            remedy="a hospital writes one with `datavector agent --once --set offline_dir=FOLDER`; "
             "for the first one its certificate is enough",
         )
     failure = None
     for path, damage in unreadable.items():
-        print_line(f"{path.name} is not delivered: {damage}, or remove it")
+        logger.warning("%s is not delivered: %s, or remove it", path.name, damage)
         failure = damage
     with open_agent(settings, patience_seconds=PATIENCE_SECONDS, reading=True) as agent:
         for hospital in sorted(hospitals):
@@ -51,55 +54,56 @@ def carry_letters(settings: AgentSettings, folder: Path) -> None:
                 _exchange(agent.client, hospital, contents, folder)
             except (Unreachable, Interrupted):
                 raise
-            except DataVectorError as error:  # the other hospitals' letters may be in order
+            except DataVectorError as error:  # the other hospitals' bundles may be fine
                 failure = error
         for policy in agent.client.describe().policies:
-            print_line(f"the site on {policy.name}: {policy.waiting_for}; run this again for what is new by then")
+            print_line(f"policy {policy.name}: {policy.waiting_for}; run this again later to collect newer results")
     if failure:
         raise failure
 
 
-def _exchange(client: Client, hospital: str, contents: Contents, medium: Path) -> None:
-    """Deliver a hospital's letter or certificate, and put the answer on the medium.
+def _exchange(client: Client, hospital: str, contents: MediumContents, medium: Path) -> None:
+    """Deliver a hospital's bundle or certificate, and put the reply on the medium.
 
     Both pass through a local folder, so that a withdrawal is delivered even from a full or write-protected medium.
     """
     target = medium / f"to-{hospital}.letter"
     with TemporaryDirectory(prefix="datavector-") as spool:
-        request, answer = Path(spool, "request"), Path(spool, "answer")
+        request = Path(spool, "request")
+        reply = Path(spool, "reply")
         if copies := _newest_copies(hospital, contents):
-            outcome = f"{_deliver_letter(client, copies, request, answer).name} is delivered"
+            outcome = f"{_deliver_bundle(client, copies, request, reply).name} is delivered"
         else:  # only the certificates are sent: their file may hold the private key, too
             request.write_bytes(b"".join(link.public_bytes(Encoding.PEM) for link in contents.certificates[hospital]))
-            with _delivering(f"the certificate of {hospital}") as show:
-                client.carry(request, answer, show)
-            outcome = f"{hospital} has no letter here"
-        size = f"{answer.stat().st_size:,} bytes"
+            with _delivering(f"the certificate of {hospital}") as on_progress:
+                client.relay(request, reply, on_progress)
+            outcome = f"{hospital} has no bundle here"
+        size = f"{reply.stat().st_size:,} bytes"
         try:
-            copy_to_medium(answer, target)
+            copy_to_medium(reply, target)
         except DataVectorError as error:
-            print_line(f"{outcome}, but its answer of {size} is not written: {error}")
+            logger.warning("%s, but its answer of %s is not written: %s", outcome, size, error)
             raise
     print_line(f"{outcome}; carry {target.name} back: {size}")
 
 
-def _newest_copies(hospital: str, contents: Contents) -> list[Path]:
-    """All copies of a hospital's newest letter. An older letter never stands in: it may hold a withdrawn vector."""
-    letters = [letter for letter in contents.bundles if letter.bearer.hospital == hospital]
-    return [letter.path for letter in letters if letter.number == letters[0].number]
+def _newest_copies(hospital: str, contents: MediumContents) -> list[Path]:
+    """All copies of a hospital's newest bundle. An older bundle is no substitute: it may hold a withdrawn vector."""
+    bundles = [bundle for bundle in contents.bundles if bundle.bearer.hospital == hospital]
+    return [bundle.path for bundle in bundles if bundle.number == bundles[0].number]
 
 
-def _deliver_letter(client: Client, copies: list[Path], request: Path, answer: Path) -> Path:
-    """Deliver the first intact copy of a letter, and return its path."""
-    path, *others = copies
+def _deliver_bundle(client: Client, copies: list[Path], request: Path, reply: Path) -> Path:
+    """Deliver the first intact copy of a bundle, and return its path."""
+    path, *remaining = copies
     try:
-        with _delivering(path.name) as show:
+        with _delivering(path.name) as on_progress:
             copy_from_medium(path, request)
-            client.carry(request, answer, show)
+            client.relay(request, reply, on_progress)
     except ArtifactError:
-        if not others:
+        if not remaining:
             raise
-        return _deliver_letter(client, others, request, answer)
+        return _deliver_bundle(client, remaining, request, reply)
     return path
 
 
@@ -107,8 +111,8 @@ def _deliver_letter(client: Client, copies: list[Path], request: Path, answer: P
 def _delivering(name: str) -> Iterator[Progress]:
     """Show the progress of a delivery, and name the file if it fails."""
     try:
-        with progress(name) as show:
-            yield show
+        with progress(name) as on_progress:
+            yield on_progress
     except DataVectorError as error:
-        print_line(f"{name} is not delivered: {error}")
+        logger.warning("%s is not delivered: %s", name, error)
         raise

@@ -1,7 +1,8 @@
-"""A running agent with its connection and state. Nothing here needs torch."""
+"""The runtime context of an agent: connection, state folder and signal handling. Does not import torch."""
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -20,23 +21,45 @@ from agent.state_folder import State, read_stored
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.http_proxy import find_proxy
-from agent.transport.offline_client import Post
+from agent.transport.offline_client import OfflineClient
 from agent.transport.withdrawal_replay import Reminder
 from datavector.errors import TryAgain, UsageError
-from datavector.utils.console import print_line
 from datavector.utils.fs import locked, remove_leftovers
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, PolicyInfo
+
+logger = logging.getLogger(__name__)
+
+
+class StatusLog:
+    """Logs lasting conditions once, when they begin, so that a polling loop does not flood the log."""
+
+    def __init__(self) -> None:
+        self._last_messages: dict[str, str] = {}
+
+    def update(self, subject: str, message: str, level: int = logging.INFO, *, detail: str = "") -> None:
+        """Log `message` unless it repeats the previous one on this subject. An empty message ends the condition.
+
+        Args:
+            detail: appended to the message, but ignored when comparing with the previous one.
+        """
+        if message and message != self._last_messages.get(subject):
+            logger.log(level, "%s%s", message, detail)
+        self._last_messages[subject] = message
+
+    def clear(self, subject: str) -> None:
+        """End the condition, so that it is logged again if it returns."""
+        self._last_messages.pop(subject, None)
 
 
 @dataclass
 class Agent:
-    """A running agent: its settings, its state folder, its connection, and a way to stop it.
+    """The context that all steps of a running agent share.
 
     Attributes:
-        prepared: true once every check before a training has passed.
-        revoked: the fetched releases that nobody may use any more, as last printed.
-        said: the last sentence of `say_once` by subject.
-        refused: further trainings that have failed for good, in the words of `agent.generations`.
+        stop: set by SIGTERM or SIGINT.
+        prepared: whether all preflight checks have passed.
+        revoked: the fetched releases that are revoked, as last logged.
+        failed_retrainings: versions from which a retraining failed permanently; "" stands for the base model.
     """
 
     settings: AgentSettings
@@ -46,34 +69,26 @@ class Agent:
     prepared: bool = False
     revoked: set[str] = field(default_factory=set)
     reminder: Reminder = field(default_factory=Reminder)
-    said: dict[str, str] = field(default_factory=dict)
-    refused: set[str] = field(default_factory=set)
+    status: StatusLog = field(default_factory=StatusLog)
+    failed_retrainings: set[str] = field(default_factory=set)
 
     @cached_property
     def state(self) -> State:
         return State(self.settings.state)
 
-    def say_once(self, sentence: str, subject: str = "", detail: str = "") -> None:
-        """Prints a lasting state of a subject once, when it begins. "" ends the state.
 
-        Args:
-            detail: is printed behind the sentence. If it alone has changed, the state is still the same.
-        """
-        if sentence and sentence != self.said.get(subject):
-            print_line(sentence + detail)
-        self.said[subject] = sentence
+def require_connection(settings: AgentSettings, consequence: str) -> None:
+    """Raise UsageError in offline mode, with `consequence` as the end of the message."""
+    if settings.offline_dir:
+        raise UsageError(
+            f"offline bundles are exchanged by hand, so {consequence}", remedy="run it once after each bundle"
+        )
 
 
-def require_connection(settings: AgentSettings, what: str) -> None:
-    """Raises UsageError for what cannot wait for letters."""
-    if settings.post:
-        raise UsageError(f"letters do not come by themselves, so {what}", remedy="run it once after each letter")
+def exit_on_signal(exit_code: int) -> None:
+    """Exit immediately on SIGTERM and SIGINT, until `open_agent` installs its graceful handlers.
 
-
-def stop_by_signal(exit_code: int) -> None:
-    """Makes SIGTERM and SIGINT end the process, until `open_agent` makes them end the work at the next safe point.
-
-    The first process of a container does not notice a signal for which it has no handler.
+    PID 1 of a container ignores signals for which it has no handler.
     """
 
     def stop(_number: int, _frame: FrameType | None) -> None:
@@ -88,27 +103,25 @@ def stop_by_signal(exit_code: int) -> None:
 def open_agent(
     settings: AgentSettings, *, patience_seconds: float | None = None, reading: bool = False
 ) -> Iterator[Agent]:
-    """Connects, and makes SIGTERM and SIGINT end the work at the next safe point, with Interrupted.
+    """Connect, and make SIGTERM and SIGINT raise Interrupted at the next safe point.
 
     Args:
-        patience_seconds, reading: as for `Connection`.
+        patience_seconds: how long to retry an unreachable aggregator; None is forever, 0 a single attempt.
+        reading: also accept the certificate of a read-only client.
     """
     metrics = Metrics()
 
-    def tell(sentence: str) -> None:
-        print_line(f"aggregator {sentence}")  # the setting's name
-
-    def wait(sentence: str) -> None:
+    def on_retry(message: str) -> None:
         metrics.retries.inc()
-        tell(sentence)
+        _log_retry(message)
 
-    client = connect(settings, patience_seconds=patience_seconds, reading=reading, on_waiting=wait, on_return=tell)
+    client = connect(settings, patience_seconds=patience_seconds, reading=reading, on_retry=on_retry)
     metrics.certificate_expiry.set_function(client.expiry)
     agent = Agent(settings, client, metrics)
 
     def stop(_number: int, _frame: FrameType | None) -> None:
         if agent.stop.is_set():
-            os._exit(1)  # everything survives a kill
+            os._exit(1)  # the state folder is crash-safe
         os.write(sys.stderr.fileno(), b"stopping at the next safe point; a second signal stops at once\n")
         agent.stop.set()
         client.interrupt()
@@ -120,16 +133,24 @@ def open_agent(
 
 
 @contextmanager
-def only_agent(state: State) -> Iterator[None]:
-    """Makes this the one agent that works in a state folder, and removes what killed ones left half-written.
+def lock_state_folder(state: State) -> Iterator[None]:
+    """Lock the state folder, and remove temporary files that a killed agent left behind.
 
-    If another agent works there, the error is TryAgain, as that agent may be ending: a new Job's Pod can be there
-    before the old one's has gone.
+    Raises:
+        TryAgain: another agent holds the lock. It may be terminating: a new Job's Pod can overlap with the old one's.
     """
-    taken = TryAgain(f"another agent uses the state folder {state.root}", remedy="stop it, or wait until it has ended")
-    with locked(state.lock, taken):
+    busy = TryAgain(f"another agent uses the state folder {state.root}", remedy="stop it, or wait until it has ended")
+    with locked(state.lock, busy):
         remove_leftovers(state.root)
         yield
+
+
+def _log_retry(message: str) -> None:
+    logger.warning("aggregator %s", message)
+
+
+def _log_reconnection(message: str) -> None:
+    logger.info("aggregator %s", message)
 
 
 def connect(
@@ -137,20 +158,29 @@ def connect(
     *,
     patience_seconds: float | None,
     reading: bool = False,
-    on_waiting: Callable[[str], None] = print_line,
-    on_return: Callable[[str], None] = print_line,
+    on_retry: Callable[[str], None] = _log_retry,
 ) -> Client:
-    """A client for the aggregator of the settings, through the environment's proxy, or by letter.
+    """Create the client that the settings call for: gRPC, through the environment's proxy if any, or offline bundles.
 
-    Options are as for `Connection`.
+    Args:
+        patience_seconds: how long to retry an unreachable aggregator; None is forever, 0 a single attempt.
+        reading: also accept the certificate of a read-only client.
+        on_retry: called with a message before each retry.
     """
-    files, state = CertificateFiles(settings.tls.certificate, settings.tls.key, settings.tls.ca), State(settings.state)
-    if settings.post:
-        question = BeginVisitRequest(
-            policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.trains_on
+    files = CertificateFiles(settings.tls.certificate, settings.tls.key, settings.tls.ca)
+    state = State(settings.state)
+    if settings.offline_dir:
+        poll_request = BeginVisitRequest(
+            policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.accepts_retraining
         )
-        return Post(
-            settings.post, state.root, question, files, hospital=settings.hospital, reading=reading, ledger=state.ledger
+        return OfflineClient(
+            settings.offline_dir,
+            state.root,
+            poll_request,
+            files,
+            hospital=settings.hospital,
+            reading=reading,
+            ledger=state.ledger,
         )
     return Client(
         settings.aggregator,
@@ -158,30 +188,30 @@ def connect(
         hospital=settings.hospital,
         reading=reading,
         ledger=state.ledger,
-        on_waiting=on_waiting,
-        on_return=on_return,
+        on_retry=on_retry,
+        on_reconnect=_log_reconnection,
         patience_seconds=patience_seconds,
         proxy=find_proxy(settings.aggregator),
     )
 
 
-# --- What an earlier start left -------------------------------------------------------------------------------
+# --- The policy of the last start -----------------------------------------------------------------------------
 
 
 def last_policy(settings: AgentSettings) -> PolicyInfo | None:
-    """The policy at the last start; None if the settings now ask for another one."""
+    """Return the policy of the last start, or None if there is none or the settings now select another one."""
     policy = read_stored(State(settings.state).policy, PolicyInfo())
     if policy is None or not policy.base_digest:
         return None
-    fits = settings.policy in (None, policy.name) and settings.base in (None, policy.base_digest)
-    return policy if fits else None
+    matches_settings = settings.policy in (None, policy.name) and settings.base in (None, policy.base_digest)
+    return policy if matches_settings else None
 
 
 def policy_name(settings: AgentSettings) -> str:
-    """The name of the policy in the settings, or else of the one at the last start; "" if there was none."""
+    """Return the policy name from the settings, otherwise that of the last start, otherwise ""."""
     if settings.policy:
         return settings.policy
-    with suppress(OSError, ValueError, ParseError):  # a reader has no such file, or may not read an agent's
+    with suppress(OSError, ValueError, ParseError):  # a read-only client lacks the file, or the permission
         text = State(settings.state).policy.read_text(encoding="utf-8")
         return Parse(text, PolicyInfo(), ignore_unknown_fields=True).name
     return ""

@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.data import Answer, Table
-from datavector.errors import UsageError
+from datavector.errors import ConfigError, UsageError
 from datavector.evaluation.patient_counts import SMALLEST_CLASS
 from datavector.head.ridge import IMAGES_PER_DIRECTION
 from datavector.labels import Classes
@@ -23,20 +23,57 @@ from datavector.training.settings import TrainSettings
 PREFIX = "DATAVECTOR_AGENT_"
 
 _HOURS = r"^$|^([01][0-9]|2[0-3]):[0-5][0-9]-([01][0-9]|2[0-3]):[0-5][0-9]$"
-_LABEL = "[A-Za-z0-9_-]{1,63}"  # between the dots of a host's name
+_DNS_LABEL = "[A-Za-z0-9_-]{1,63}"
 _PORT = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
 
 
-def _parsed(value: Any, empty: str = "{}") -> Any:
-    """Parses a mapping or list from an environment variable, where it is JSON."""
+def _parse_json(value: Any, empty: str = "{}") -> Any:
+    """Parse a mapping or list that an environment variable or `--set` gives as JSON text."""
     try:
         return json.loads(value or empty) if isinstance(value, str) else value
     except ValueError:
-        return value  # pydantic refuses it, as it is neither
+        return value  # pydantic reports the wrong type
 
 
-TextMap = Annotated[Mapping[str, str], BeforeValidator(_parsed)]
-TextList = Annotated[tuple[str, ...], BeforeValidator(lambda value: _parsed(value, "[]"))]
+TextMap = Annotated[Mapping[str, str], BeforeValidator(_parse_json)]
+TextList = Annotated[tuple[str, ...], BeforeValidator(lambda value: _parse_json(value, "[]"))]
+
+
+class SectionWithAliases(Section):
+    """A section whose settings may also be given under their older names.
+
+    An older name is a deprecated field of its own, because `load_settings` only accepts the names of fields.
+
+    Attributes:
+        OLD_NAMES: the older name of each renamed setting. One older name may set several settings.
+        DOTTED_PREFIX: the section's name with a dot, for error messages.
+    """
+
+    OLD_NAMES: ClassVar[Mapping[str, str]] = {}
+    DOTTED_PREFIX: ClassVar[str] = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _copy_old_names(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        return {new: values[old] for new, old in cls.OLD_NAMES.items() if values.get(old) is not None} | values
+
+    @model_validator(mode="after")
+    def _require_aliases_agree(self) -> Self:
+        values = vars(self)  # reading a deprecated attribute would warn
+        for new, old in self.OLD_NAMES.items():
+            if values[old] is not None and _comparable(values[old]) != _comparable(values[new]):
+                prefix = self.DOTTED_PREFIX
+                raise ConfigError(
+                    f"{prefix}{new} is {values[new]}, but its older name {prefix}{old} is {values[old]}",
+                    remedy=f"remove {prefix}{old} from the settings file, the environment and --set",
+                )
+        return self
+
+
+def _comparable(value: object) -> object:
+    return value.resolve() if isinstance(value, Path) else value
 
 
 class Tls(Section):
@@ -44,143 +81,157 @@ class Tls(Section):
 
     certificate: Path = Field(description="PEM file of the hospital's certificate.")
     key: Path = Field(description="PEM file of its private key.")
-    ca: Path = Field(description="PEM file of the authority that signed the aggregator's certificate.")
+    ca: Path = Field(description="PEM file of the CA that signed the aggregator's certificate.")
 
 
-class Data(Section):
+class Data(SectionWithAliases):
     """The hospital's images."""
 
-    path: Path = Field(description="Folder with a folder for each class, or a table of images.")
-    root: Path | None = Field(default=None, description="Where the paths of a table begin; by default its own folder.")
+    OLD_NAMES = {"allow_fewer_images": "fewer"}  # noqa: RUF012
+    DOTTED_PREFIX = "data."
+
+    path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
+    root: Path | None = Field(
+        default=None, description="Folder that the manifest's paths are relative to; by default the manifest's folder."
+    )
     columns: TextMap = Field(
         default_factory=dict,
-        description="Your names for a table's columns, such as {label: Diagnose, patient: Fallnummer}. The columns are "
-        "file, label, split, patient, study, frame and reader.",
+        description="Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The "
+        "columns are file, label, split, patient, study, frame and reader.",
     )
     labels: TextMap = Field(
         default_factory=dict,
-        description="The class that a label or a class folder means, such as {MEL: melanoma}. An empty class leaves "
-        "the images out; * stands for all labels that are no class. With several labels an image: the finding that a "
-        "column or label means, where an empty one is ignored.",
+        description="Maps labels or class folders to classes, such as {MEL: melanoma}. An empty class excludes the "
+        "images; * matches all labels that are not a class. For multi-label data, maps columns or labels to findings, "
+        "and an empty finding is ignored.",
     )
     only: TextMap = Field(
         default_factory=dict,
-        description="Values that a table's columns must have, such as {Frontal/Lateral: Frontal}. Other lines are "
-        "left out. Where labels are of cases, SeriesDescription names the series to take.",
+        description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
+        "study-level labels, SeriesDescription selects the series.",
     )
     uncertain: Answer = Field(
         default="",
-        description="What -1 in the column of a finding means: unknown, yes or no. Needed where a table has it.",
+        description="Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.",
     )
     blank: Literal["", "unknown", "no"] = Field(
         default="",
-        description="What an empty cell means where images have several labels: unknown or no. Needed where a table "
-        "has it.",
+        description="Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.",
     )
     known: TextList = Field(
         default=(),
-        description="Findings that were looked for on every image, such as [effusion, nodule], where a table lists "
-        "only those that are there. By default all that it lists for any image.",
+        description="Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists "
+        "only positive findings. By default all findings that it lists for any image.",
     )
     validation: float = Field(
         default=0.15,
         gt=0,
         lt=1,
-        description="Share of the training images held out to choose the epoch to keep, where no split says which.",
+        description="Fraction of the training images held out to select the epoch, unless the data define splits.",
     )
     test: float = Field(
         default=0.2,
         ge=0,
         lt=1,
-        description="Share of the patients who never teach a model, and on whom releases are tried, if no split says "
-        "who. A class that would have fewer than 5 keeps all for training.",
+        description="Fraction of the patients held out from all training to evaluate releases, unless the data define "
+        "splits. A class that would have fewer than 5 test patients keeps all for training.",
     )
     max_corrupt: float = Field(
-        default=0.05, ge=0, le=1, description="Share of unreadable images above which the agent stops."
+        default=0.05, ge=0, le=1, description="Fraction of unreadable images above which the agent stops."
     )
-    fewer: bool = Field(
+    allow_fewer_images: bool = Field(
         default=False,
-        description="Train although a class, or a fifth of the images, is gone since the last vector. Without it the "
-        "agent stops, as a drive may be away.",
+        description="Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise "
+        "the agent stops, because a drive may be unmounted. Older name: fewer.",
     )
+    fewer: bool | None = Field(default=None, deprecated=True, exclude=True)
 
     @property
     def folder(self) -> Path:
-        """The folder in which all images lie."""
+        """The folder that contains all images."""
         return self.root or (self.path if self.path.is_dir() else self.path.parent)
 
     def table(self, classes: Classes) -> Table:
-        """The options with which to read the images, for a base model of these classes."""
+        """Build the options for reading the manifest, for a base model with these classes."""
         return Table(self.columns, self.labels, self.root, classes, self.only, self.uncertain, self.blank, self.known)
 
 
-class Training(TrainSettings):
-    """The fine-tuning of the base model. The defaults suit a few hundred to some ten thousand images."""
+class Training(TrainSettings, SectionWithAliases):
+    """Fine-tuning. The defaults suit a few hundred to some tens of thousands of images."""
+
+    OLD_NAMES = {"max_generation": "most_again", "max_retrains_per_day": "most_again"}  # noqa: RUF012
+    DOTTED_PREFIX = "training."
 
     enabled: bool = Field(
         default=True,
-        description="Train, and send vectors. false: only try releases, and on all images if no vector was ever sent.",
+        description="Train and upload vectors. false: only evaluate releases, on all images if it has never trained.",
     )
     again: bool = Field(
         default=True,
-        description="Train on from merged networks when this hospital comes by, and send further vectors, also so that "
-        "another hospital's need not enter a model alone; not if visits.enabled is false.",
+        description="Retrain and upload further vectors when the aggregator asks: from a merged model, or to complete "
+        "a cohort for another hospital's vector. Needs visits.enabled.",
     )
-    most_again: int = Field(
+    max_generation: int = Field(
+        default=3, ge=0, description="Highest generation (asynchronous round) for which to retrain; 0 never retrains."
+    )
+    max_retrains_per_day: int = Field(
         default=3,
         ge=0,
-        description="The last generation for which to train on, and the most further trainings within 24 hours.",
+        description="Maximum number of retrainings within 24 hours. The older setting most_again (with Helm mostAgain) "
+        "sets both this limit and the highest generation.",
     )
+    most_again: int | None = Field(default=None, ge=0, deprecated=True, exclude=True)
     hours: str = Field(
         default="",
         pattern=_HOURS,
-        description="Hours in which to train, such as 20:00-06:00; outside of them a training waits. They are in the "
+        description="Hours in which to train, such as 20:00-06:00; outside them, training pauses. They are in the "
         "time zone of the agent's process (TZ), which in containers is UTC. By default always.",
     )
 
 
 class VisitSettings(Section):
-    """The looks at releases with this hospital's images. docs/privacy.md says what they reveal."""
+    """Evaluation visits: local evaluations of releases, whose results are uploaded. See docs/privacy.md."""
 
     enabled: bool = Field(
-        default=True, description="Look at releases with this hospital's images. Its vector is merged either way."
+        default=True, description="Evaluate releases on this hospital's images. Its vector is merged either way."
     )
     largest_distance: float = Field(
         default=10,
         gt=0,
-        description="How far a release may be from the base model, as a multiple of this hospital's distance. Honest "
-        "ones of base models with --blocks 2 reach 3.",
+        description="Maximum distance of a release from the base model, as a multiple of the norm of this hospital's "
+        "vector. Benign releases of base models with --blocks 2 reach 3.",
     )
     images_per_direction: int = Field(
         default=IMAGES_PER_DIRECTION,
         ge=1,
-        description="Training images for each direction in which their features are summed.",
+        description="Training images required per projection dimension before feature statistics are sent.",
     )
     smallest_class: int = Field(
         default=SMALLEST_CLASS,
         ge=1,
-        description="Fewest patients of a class that the site hears of: in announcements, counts, groups and sums.",
+        description="Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and "
+        "feature statistics.",
     )
-    a_day: int = Field(default=24, ge=0, description="Most looks within 24 hours.")
+    a_day: int = Field(default=24, ge=0, description="Maximum number of evaluation visits within 24 hours.")
     guarantee: float = Field(
         default=1,
         gt=0.5,
         le=1,
-        description="Take part as a guest: train nothing, and send nothing but sums with noise, from which nobody can "
-        "tell whether a patient was here with an AUROC above this, such as 0.7. 1 guarantees nothing.",
+        description="Take part as a guest: do not train, and send only differentially private feature statistics. The "
+        "value bounds the AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.",
     )
     most_looks: int = Field(
-        default=4, ge=1, description="Looks of a guest, at most one a day, for which the guarantee is made to suffice."
+        default=4, ge=1, description="Number of DP queries, at most one per day, that share a guest's privacy budget."
     )
 
     @property
     def as_guest(self) -> bool:
-        """True if the hospital only sends sums with a guarantee."""
+        """Whether the hospital is a guest, which sends only differentially private statistics."""
         return self.guarantee < 1
 
 
 class Tasks(Section):
-    """Settings of an older version, for tasks that aggregators gave to hospitals. `AgentSettings.tasks` says more."""
+    """The deprecated section `tasks`, which `visits` has replaced."""
 
     recalibrate: bool = True
     evaluate: bool = True
@@ -189,8 +240,10 @@ class Tasks(Section):
     meeting_wait_seconds: Any = None
 
 
-class AgentSettings(Section):
+class AgentSettings(SectionWithAliases):
     """All settings of an agent."""
+
+    OLD_NAMES = {"offline_dir": "post"}  # noqa: RUF012
 
     hospital: str | None = Field(
         default=None,
@@ -199,16 +252,18 @@ class AgentSettings(Section):
         "Another hospital's certificate is refused before anything is sent.",
     )
     aggregator: str = Field(
-        pattern=rf"^({_LABEL}(\.{_LABEL})*\.?|\[[0-9a-fA-F:.]+\]):({_PORT})$",
+        pattern=rf"^({_DNS_LABEL}(\.{_DNS_LABEL})*\.?|\[[0-9a-fA-F:.]+\]):({_PORT})$",
         description="The aggregator's host:port, such as merge.example.org:8443.",
     )
-    post: Path | None = Field(
+    offline_dir: Path | None = Field(
         default=None,
-        description="Folder, such as a stick, for letters in place of a connection; then `aggregator` is not needed.",
+        description="Folder, such as a USB drive, through which an air-gapped hospital exchanges offline bundles; "
+        "`aggregator` is then not needed. Older name: post.",
     )
+    post: Path | None = Field(default=None, deprecated=True, exclude=True)
     state: Path = Field(
         default=Path("datavector-state"),
-        description="Folder of the agent alone, which survives restarts; one with other files is refused.",
+        description="The agent's persistent state folder. A folder that contains other files is refused.",
     )
     policy: str | None = Field(
         default=None,
@@ -221,13 +276,13 @@ class AgentSettings(Section):
     )
     about: Path | None = Field(
         default=None,
-        description="TOML file in which people say whose images these are, and who labelled them. Each report of a "
-        "release prints it.",
+        description="TOML file that describes the dataset: where the images come from and who labelled them. It is "
+        "included in the report of each release.",
     )
     export_frequencies: bool = Field(
         default=True,
         description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
-        "small classes as 0. Whoever gets a prediction can compute these numbers. false: write none, and remove them.",
+        "small classes as 0. These numbers can be computed from any prediction. false: write none, and remove them.",
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
@@ -244,27 +299,28 @@ class AgentSettings(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _dial_nobody(cls, given: Any) -> Any:
-        """Who writes letters needs no address."""
-        return {"aggregator": "letters.invalid:1"} | given if given.get("post") else given
+    def _default_offline_address(cls, values: Any) -> Any:
+        """Fill in a placeholder for `aggregator`, which offline mode does not use."""
+        is_offline = values.get("offline_dir") or values.get("post")
+        return {"aggregator": "letters.invalid:1"} | values if is_offline else values
 
     @property
-    def trains_on(self) -> bool:
-        """True if this hospital trains again when the site asks for that."""
-        training, visits = self.training, self.visits
-        return (
-            training.enabled and training.again and training.most_again > 0 and visits.enabled and not visits.as_guest
-        )
+    def accepts_retraining(self) -> bool:
+        """Whether this hospital retrains when the aggregator asks for it."""
+        training = self.training
+        has_allowance = training.max_generation > 0 and training.max_retrains_per_day > 0
+        has_visits = self.visits.enabled and not self.visits.as_guest
+        return training.enabled and training.again and has_allowance and has_visits
 
     def require_data(self) -> Data:
-        """The settings of the images; raises UsageError if none are named."""
+        """Return the section `data`, or raise UsageError if it is missing."""
         if self.data is None:
-            raise UsageError("no images are named", remedy="give their folder or table, or data.path in the settings")
+            raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
         return self.data
 
     @field_validator("visits")
     @classmethod
-    def _still_refused(cls, visits: VisitSettings, others: ValidationInfo) -> VisitSettings:
-        """Turns visits off if the older settings refuse a task, whatever `visits.enabled` says."""
-        tasks: Tasks = others.data.get("tasks", Tasks())
+    def _honour_disabled_tasks(cls, visits: VisitSettings, info: ValidationInfo) -> VisitSettings:
+        """Disable visits if the deprecated section `tasks` disables a task, regardless of `visits.enabled`."""
+        tasks: Tasks = info.data.get("tasks", Tasks())
         return visits if tasks.recalibrate and tasks.evaluate else visits.model_copy(update={"enabled": False})

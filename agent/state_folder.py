@@ -1,25 +1,26 @@
-"""An agent's state folder.
+"""The layout of an agent's state folder.
 
-ledger.jsonl            all that left, and the hospital's decisions
-vector.safetensors      the vector that was trained from the base model
-vector.json             its announcement
-policy.json             the policy at the last start
+ledger.jsonl            disclosure ledger: everything that was sent, and the hospital's decisions
+vector.safetensors      the data vector that was trained from the base model
+vector.json             its announcement (digest, size, image counts)
+policy.json             the policy of the last start
 bases/<hex>/            base models
-images/, training/      decoded images, and what training leaves
-test-part               an empty file; if it is there, some patients never teach, and releases are tried on them
-taught.json             digests of the patients and files that have taught a vector
-again/<hash>/           each further training, laid out like this folder, with the network from which it goes on
-visit/                  the release that is looked at
-frequencies.json        how many patients have each class
+images/, training/      cache of decoded images; checkpoints and the training result
+test-part               empty marker file: the hospital holds out a test split to evaluate releases
+taught.json             training history: digests of the patients and files that were used in training
+again/<hash>/           one folder per retraining, laid out like this one, plus the starting weights
+visit/                  weights of the release that is being evaluated
+frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
-evaluation.html         what the newest release does at this hospital, for people there
-post/                   letters of a hospital without a connection: see agent.transport.offline_spool
-lock                    held by the agent that works here
-.datavector-agent       the mark that the folder is an agent's
+evaluation.html         local report on the newest release
+post/                   spool for offline bundles: see agent.transport.offline_spool
+lock                    held by the running agent
+.datavector-agent       marks the folder as an agent's
 """
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import TypeVar
 
@@ -27,16 +28,17 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import UsageError
-from datavector.utils.console import print_line
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
-AGENT = "agent"  # the owner of a state folder
+logger = logging.getLogger(__name__)
+
+AGENT = "agent"  # the owner's name in the folder's marker file
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
 
 class State:
-    """The files of a state folder, which need not be there, and its ledger."""
+    """The paths in a state folder, which need not exist yet, and its ledger."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -46,9 +48,9 @@ class State:
         self.policy = root / "policy.json"
         self.images = root / "images"
         self.training = root / "training"
-        self.test_part = root / "test-part"
-        self.taught = root / "taught.json"
-        self.further = root / "again"
+        self.test_split_marker = root / "test-part"
+        self.training_history = root / "taught.json"
+        self.retrainings = root / "again"
         self.visit = root / "visit"
         self.frequencies = root / "frequencies.json"
         self.releases = root / "releases.json"
@@ -59,8 +61,8 @@ class State:
         """The folder of a base model."""
         return self.root / "bases" / digest.removeprefix("sha256:")
 
-    def demand(self) -> None:
-        """Raises UsageError if the folder is not there."""
+    def require_exists(self) -> None:
+        """Raise UsageError if the folder is missing."""
         if not self.root.is_dir():
             raise UsageError(
                 f"the state folder {self.root.absolute()} is no folder",
@@ -69,11 +71,11 @@ class State:
 
 
 def read_stored(path: Path, message: Stored) -> Stored | None:
-    """Fills a message from an earlier start's file. Returns None if that is absent, damaged or of a newer version."""
+    """Parse a JSON file into `message`. Return None if the file is missing, damaged or from a newer version."""
     try:
         return Parse(path.read_text(encoding="utf-8"), message)
     except FileNotFoundError:
         return None
     except (ParseError, ValueError) as error:
-        print_line(f"{path} cannot be read and is made anew ({' '.join(str(error).split())})")
+        logger.warning("%s cannot be read and is recreated (%s)", path, " ".join(str(error).split()))
         return None

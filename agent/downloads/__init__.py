@@ -1,1 +1,1 @@
-"""Fetches base models and releases from the site, and keeps them current."""
+"""Downloads of base models and releases from the aggregator, and their deployment to Triton."""

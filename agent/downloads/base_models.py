@@ -1,4 +1,4 @@
-"""Fetches the base model from which a hospital trains."""
+"""Download and caching of the base model."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from datavector.utils.fs import fsync, locked
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 
-def find_base(state: State, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
-    """A policy's base model from the state folder, or else from the aggregator. Its digest is checked in both cases.
+def load_or_fetch_base(state: State, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+    """Load a policy's base model from the state folder, downloading it if needed. Its digest is always verified.
 
     Returns:
-        The base model, and how it was found, in words.
+        The base model, and its source for the log, such as "cached" or "fetched".
     """
     digest = policy.base_digest
     if not DIGEST.fullmatch(digest):  # it becomes a path here
         raise ProtocolError(
-            f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregation site"
+            f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregator's team"
         )
     if sorted(file.name for file in policy.base_files) != sorted(FILES):
         raise ProtocolError(
             f"policy {policy.name} announces a base model of other files than {' and '.join(FILES)}",
-            remedy="do not trust it: ask the aggregation site",
+            remedy="do not trust it: ask the aggregator's team",
         )
     folder = state.base(digest)
     folder.parent.mkdir(exist_ok=True)
-    with locked(folder.with_suffix(".lock")):  # `--preflight` fetches beside a running agent
+    with locked(folder.with_suffix(".lock")):  # `--preflight` may download while an agent is running
         try:
             return BaseModel.load(folder, digest=digest), "cached"
         except BaseModelError as error:
-            found = f"fetched again, as {error.message}" if folder.is_dir() else "fetched"
+            source = f"fetched again, as {error.message}" if folder.is_dir() else "fetched"
         partial = folder.with_suffix(".partial")
         for file in policy.base_files:
             client.fetch(file, partial / file.name, base_digest=digest)
@@ -42,4 +42,4 @@ def find_base(state: State, client: Client, policy: PolicyInfo) -> tuple[BaseMod
         shutil.rmtree(folder, ignore_errors=True)
         partial.rename(folder)
         fsync(folder.parent)
-        return BaseModel.load(folder, digest=digest), found
+        return BaseModel.load(folder, digest=digest), source

@@ -1,8 +1,9 @@
-"""Fetches releases to where they are used: once, or again and again into a folder that a server watches."""
+"""`datavector release fetch`: downloads the served release once, or keeps a folder up to date with `--watch`."""
 
 from __future__ import annotations
 
 import json
+import logging
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,79 +38,99 @@ from datavector.release.lineage import read_description
 from datavector.release.prevalence import Frequencies
 from datavector.utils.console import print_line, progress
 from datavector.utils.fs import claim_folder, fsync, turn_link, write_json
+from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
 
-FETCH_SECONDS = 120  # what arrived is kept, so that giving up costs nothing
-POLL_SECONDS = 3.0  # between looks for a newer release, and at whether the present one still counts
-NOTE_SECONDS = 60
-TRIES = 5
-SIGNING_SECONDS = 1.0  # longer than the time between a release's new pages and their signature
-MODELS = "models"  # Triton's model repository in a watched folder
-NO_LONGER = "no longer counts: a hospital has taken its data out, or the site keeps no record of it any more"
+logger = logging.getLogger(__name__)
 
-Verify = Callable[[Path], None]  # raises what is wrong with a release folder
+FETCH_RETRY_SECONDS = 120  # retry time; partial downloads are kept, so giving up loses nothing
+POLL_SECONDS = 3.0  # between polls for a newer release and for revocations
+CONFIRMATION_INTERVAL_SECONDS = 60
+MAX_DOWNLOAD_ATTEMPTS = 5
+SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
+MODELS = "models"  # Triton's model repository in a watched folder
+REVOKED = "is revoked: a hospital has withdrawn its data, or the aggregator no longer has a record of it"
+
+Verify = Callable[[Path], None]
+"""Raises DataVectorError if a release folder fails verification."""
 
 
 def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newest: bool = False) -> None:
-    """Downloads the release that is served into the folder `output`, in place of an older one.
+    """Download the served release into the folder `output`, replacing an older release.
 
-    The folder may hold nothing else. The download fails if nobody has answered for FETCH_SECONDS.
+    The folder must contain nothing else. The download fails if the aggregator is unreachable for FETCH_RETRY_SECONDS.
 
     Args:
-        newest: takes the newest Ready release, even if the policy's gate holds it back.
+        newest: take the newest Ready release, even if the policy's gate holds it back.
     """
     output = output.resolve()
     _require_replaceable(output)
-    with open_agent(settings, patience_seconds=FETCH_SECONDS, reading=True) as agent:
-        if held := _versions([output]):
-            with suppress(NotFound):  # an old site, which has other visits
-                tell_revoked(agent.client.begin_visit(settings.policy or "", held, trains=False).revoked, held)
-        version = _download_served(agent, held, output, verify, newest=newest)
+    with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
+        if fetched := _folders_by_version([output]):
+            with suppress(NotFound):  # from an old aggregator, whose BeginVisit has another meaning
+                log_revoked(agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked, fetched)
+        version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
     state = State(settings.state)
-    if state.ledger.path.is_file():  # the state folder of an agent, which hears when a release is revoked
-        write_json(state.releases, sorted({*_folders(state), str(output)}), mode=0o600)
+    if state.ledger.path.is_file():  # an agent uses this state folder, and will report revocations
+        write_json(state.releases, sorted({*_registered_folders(state), str(output)}), mode=0o600)
     else:
-        print_line(f"no agent works in {settings.state}, so nobody tells when this is revoked: fetch again regularly")
+        logger.warning(
+            "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
+        )
     _export_frequencies(settings, output)
 
 
 def held_releases(state: State) -> dict[str, Path]:
-    """The folders into which releases were fetched, and in which they still are, by version."""
-    return _versions(map(Path, _folders(state)))
+    """Map the version of each fetched release that is still on disk to its folder."""
+    return _folders_by_version(map(Path, _registered_folders(state)))
 
 
-def _versions(folders: Iterable[Path]) -> dict[str, Path]:
-    """The folders that hold a release, by its version."""
-    found = {}
+def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
+    """Map versions to those of `folders` that contain a release."""
+    by_version = {}
     for folder in folders:
         with suppress(OSError, ValueError, KeyError):
-            found[json.loads((folder / DESCRIPTION).read_bytes())["version"]] = folder
-    return found
+            by_version[json.loads((folder / DESCRIPTION).read_bytes())["version"]] = folder
+    return by_version
 
 
-def _describe(agent: Agent, held: Iterable[str], *, newest: bool = False) -> DescribeReleaseReply:
-    """The release that is served of the policy that the settings name, or the newest one.
+def _describe(agent: Agent, fetched: Iterable[str], *, newest: bool = False) -> DescribeReleaseReply:
+    """Describe the served, or the newest, release of the configured policy.
 
-    If they name none and the site has several policies, the policy is that of the held release, or else the agent's.
+    If no policy is configured and the aggregator has several, use that of a fetched release, or else the agent's.
 
     Args:
-        held: versions, each of which is named after its policy.
+        fetched: local versions, each named POLICY-SUFFIX.
     """
     try:
         return agent.client.describe_release(agent.settings.policy or "", newest=newest)
     except NotFound:
-        policy = next((version.rpartition("-")[0] for version in held), "") or policy_name(agent.settings)
+        policy = next((version.rpartition("-")[0] for version in fetched), "") or policy_name(agent.settings)
         if agent.settings.policy or not policy:
             raise
         return agent.client.describe_release(policy, newest=newest)
 
 
-def tell_revoked(revoked: Iterable[str], held: Mapping[str, Path]) -> None:
-    """Prints which fetched releases nobody may use any more."""
+def log_revoked(revoked: Iterable[str], folders: Mapping[str, Path]) -> None:
+    """Log a critical STOP USING line for each revoked version. `folders` maps versions to their local folders."""
     for version in revoked:
-        print_line(f"STOP USING {held[version]}: {version} {NO_LONGER}; fetch a newer release")
+        logger.critical("STOP USING %s: %s %s; fetch a newer release", folders[version], version, REVOKED)
+
+
+def verify_and_log(release: Path, ca: Path | None) -> None:
+    """Verify a release like `datavector release verify`, but log the checks. `ca=None` skips the signer check."""
+    from datavector.release.verify import verify_release
+
+    report = verify_release(release, ca)
+    for check in report.checks:
+        if check.ok:
+            logger.info("ok    %-12s %s", check.name, check.detail)
+        else:
+            logger.error("FAIL  %-12s %s", check.name, check.detail)
+    if not report.ok:
+        raise ReleaseError(f"{release} does not verify", remedy="fetch or make the release again")
 
 
 def watch_releases(
@@ -121,239 +142,249 @@ def watch_releases(
     triton: str | None = None,
     triton_header: str = "",
 ) -> None:
-    """Keeps `output/current` at the release that is served, or at the newest one, until stopped by a signal.
+    """Keep the symlink `output/current` at the served release, until stopped by a signal.
 
-    `current` is a link. It is turned to a new release once that is whole and verified. Older releases are removed. A
-    revoked release is removed at the next look, even if there is no newer one.
-
-    If the aggregator refuses the certificate, this ends with an error. After other errors it looks again.
+    The link moves to a new release once that is complete and verified, and older releases are deleted. A revoked
+    release is deleted at the next poll, even if there is no newer one. A refused certificate ends the loop with an
+    error; other errors are retried.
 
     Args:
-        triton, triton_header: a Triton to keep up to date, too, from `output/models`; as for `Triton`.
+        newest: follow the newest Ready release, even if the policy's gate holds it back.
+        triton: HTTP address of a Triton server to keep up to date, with `output/models` as its repository.
+        triton_header: KEY=VALUE of Triton's --http-restricted-api; empty for none.
     """
-    require_connection(settings, "with `post` there is no --watch")
+    configure_logging(settings.log_format, settings.log_level)
+    require_connection(settings, "with `offline_dir` there is no --watch")
     output = output.resolve()
     output.mkdir(parents=True, exist_ok=True)
     if triton is None and (output / MODELS).is_dir():
         raise UsageError(f"{output / MODELS} is for a Triton", remedy="name it with --triton, or remove that folder")
     claim_folder(output, "watch", allowed=MODELS)
     with open_agent(settings, patience_seconds=0, reading=True) as agent:
-        driven = None
+        server = None
         if triton is not None:
-            tell = partial(agent.say_once, subject="Triton")
-            driven = Triton(triton, triton_header, output / MODELS, tell, agent.metrics.revoked_answering)
+            on_status = partial(agent.status.update, "Triton")
+            server = Triton(triton, triton_header, output / MODELS, on_status, agent.metrics.serving_revoked)
         if settings.metrics_port:
             try:
                 serve_metrics(agent.metrics.registry, settings.metrics_port)
-            except UsageError as error:  # an agent with the same settings has the port
-                print_line(str(error))
+            except UsageError as error:  # an agent with the same settings may be using the port
+                logger.warning("%s", error)
         failing_since = None
         while not agent.stop.is_set():
             pause = POLL_SECONDS
             try:
-                if _look(agent, output, verify, driven, newest=newest):
+                if _poll(agent, output, verify, server, newest=newest):
                     pause = 0
-                agent.say_once("")
+                agent.status.clear("poll")
                 failing_since = None
             except Interrupted:
                 break
             except (CertificateError, Denied):
                 raise
-            except DataVectorError as error:  # the next look may do better
+                raise
+            except DataVectorError as error:
                 failing_since = failing_since or datetime.now(UTC)
-                agent.say_once(
-                    f"looking again every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
-                )
+                message = f"retrying every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
+                agent.status.update("poll", message, logging.WARNING)
             agent.stop.wait(pause)
-    print_line(f"stopped; {output / CURRENT} stays as it is, also if its release is revoked")
+    logger.info("stopped; %s stays as it is, even if its release is revoked", output / CURRENT)
 
 
-def _look(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
-    """Removes `current` if its release no longer counts, and turns it to a newer release if there is one.
+def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
+    """Remove `current` if its release is revoked, and move it to a newer release if there is one.
 
     Returns:
-        True if there is a newer release, after which another look is due at once.
+        Whether a new release was installed, in which case the next poll is due immediately.
     """
     current = output / CURRENT
-    _end_revoked(agent, agent.client, current, triton)
+    _remove_revoked(agent, agent.client, current, triton)
     _export_frequencies(agent.settings, current)
-    held = _held(current)
+    installed = _linked_version(current)
     release = None
-    with suppress(NotReady):  # there is none yet, or the site is being restored: the held release still counts
-        release = _describe(agent, [held] if held else [], newest=newest)
-    _note_look(agent, output)
-    _clear(output, held, release.version if release else "")
-    if release is None or release.version == held:
+    with suppress(NotReady):  # no release yet, or the aggregator is being restored: the installed one stays valid
+        release = _describe(agent, [installed] if installed else [], newest=newest)
+    offered = release.version if release else ""
+    logger.debug("installed release: %s; offered: %s", installed or "none", offered or "none")
+    _record_confirmation(agent, output)
+    _delete_releases_except(output, installed, offered)
+    if release is None or offered == installed:
         return False
     try:
-        with _looking_on(agent, current, triton):
+        with _polling_revocations(agent, current, triton):
             _download(agent, release, inside(output, release.version), verify)
     except Interrupted:
         raise
-    except DataVectorError as error:  # may be chance: a release's pages are rewritten when a hospital has come by
+    except DataVectorError as error:  # may be a race: a release's reports are rewritten after each evaluation visit
         raise TryAgain(f"{release.version} is not taken: {error.message}", remedy=error.remedy) from error
     turn_link(current, release.version)
-    _clear(output, release.version)
-    print_line(f"{current}: {release.version}")
+    _delete_releases_except(output, release.version)
+    logger.info("%s: %s", current, release.version)
     return True
 
 
 def _export_frequencies(settings: AgentSettings, release: Path) -> None:
     """Put this hospital's class counts beside a release of the same base model, for `datavector predict` and `serve`.
 
-    Every prediction reveals the counts, so small ones are suppressed. A file that a person has written is left alone.
+    Every prediction reveals the counts, so small ones are suppressed. A hand-written file is left alone.
     """
     target = Frequencies.beside(release)
-    with suppress(OSError, KeyError, DataVectorError):  # such as no agent here: releases are fetched all the same
+    with suppress(OSError, KeyError, DataVectorError):  # for example, no agent runs here; the fetch still succeeds
         previous = Frequencies.read(target) if target.is_file() else None
         if previous and not previous.base:
             return
         counts = Frequencies.read(State(settings.state).frequencies) if settings.export_frequencies else None
         if counts is None or counts.base != read_description(release)["base"]["digest"]:
             target.unlink(missing_ok=True)
-        elif (exported := counts.suppressed(settings.visits.smallest_class)) != previous:
+            return
+        exported = counts.suppressed(settings.visits.smallest_class)
+        if exported != previous:
             exported.write(target, mode=0o644)
-            print_line(
-                f"{target}: this hospital's class counts, which predictions reveal; export_frequencies=false omits them"
+            logger.info(
+                "%s: this hospital's class counts, which predictions reveal; export_frequencies=false omits them",
+                target,
             )
 
 
-def _note_look(agent: Agent, output: Path) -> None:
-    """Notes that the site has just said which releases count; for `datavector serve` once in NOTE_SECONDS."""
-    agent.metrics.looked.set_to_current_time()
-    noted = output / CONFIRMATION
-    known = noted.stat()
-    if not known.st_size or abs(time.time() - known.st_mtime) > NOTE_SECONDS:
+def _record_confirmation(agent: Agent, output: Path) -> None:
+    """Record a successful poll for revocations: in a metric, and periodically in a file for `datavector serve`."""
+    agent.metrics.last_poll.set_to_current_time()
+    path = output / CONFIRMATION
+    stat = path.stat()
+    if not stat.st_size or abs(time.time() - stat.st_mtime) > CONFIRMATION_INTERVAL_SECONDS:
         now = datetime.now(UTC).isoformat(timespec="seconds")
-        write_json(noted, {"format": "datavector-watch/1", "confirmed": now})
+        write_json(path, {"format": "datavector-watch/1", "confirmed": now})
 
 
 @contextmanager
-def _looking_on(agent: Agent, current: Path, triton: Triton | None) -> Iterator[None]:
-    """Goes on to end revoked releases while the block downloads another one.
+def _polling_revocations(agent: Agent, current: Path, triton: Triton | None) -> Iterator[None]:
+    """Keep removing revoked releases in a background thread while the block downloads another release.
 
-    This needs a connection of its own: on that of the download, answers would wait behind the model. The site itself
-    ends the download of a release that is revoked.
+    The thread has its own connection, because replies would queue behind the download. If the release being downloaded
+    is revoked, the aggregator aborts the download.
     """
-    ended = Event()
+    finished = Event()
 
-    def look_on() -> None:
+    def poll() -> None:
         try:
-            while not ended.wait(POLL_SECONDS / 3):  # a busy link answers late
-                with suppress(DataVectorError):  # the download ends with the same, and tells
-                    _end_revoked(agent, client, current, triton)
-                    _note_look(agent, current.parent)
-        except BaseException:  # unforeseen: the download must not go on without these looks
+            while not finished.wait(POLL_SECONDS / 3):  # more often, since a busy link delays the replies
+                with suppress(DataVectorError):  # the download fails with the same error, and reports it
+                    _remove_revoked(agent, client, current, triton)
+                    _record_confirmation(agent, current.parent)
+        except BaseException:  # unexpected: the download must not continue without revocation checks
             agent.client.interrupt()
             raise
 
     with connect(agent.settings, patience_seconds=0, reading=True) as client, ThreadPoolExecutor(1) as pool:
-        looks = pool.submit(look_on)
+        polling = pool.submit(poll)
         try:
             yield
         finally:
-            ended.set()
+            finished.set()
             client.interrupt()
-            looks.result()
+            polling.result()
 
 
-def _end_revoked(agent: Agent, client: Client, current: Path, triton: Triton | None) -> None:
-    """Removes `current` with its release if that is revoked, and has Triton serve what counts."""
+def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton | None) -> None:
+    """Delete `current` and its release if that is revoked, and reconcile Triton."""
     try:
-        held = _held(current)
-        versions = {held, *(triton.releases if triton else ())} - {""}
+        installed = _linked_version(current)
+        versions = {installed, *(triton.releases if triton else ())} - {""}
         revoked = client.begin_visit(agent.settings.policy or "", versions, trains=False).revoked if versions else ()
         if triton:
             triton.revoked = revoked
-        if held in revoked:
+        if installed in revoked:
             current.unlink()
-            shutil.rmtree(current.with_name(held), ignore_errors=True)  # `_clear` finds what is left
-            print_line(f"{current} is removed: {held} {NO_LONGER}")
-    finally:  # also while the site is away
+            shutil.rmtree(current.with_name(installed), ignore_errors=True)  # the next poll deletes any remains
+            logger.warning("%s is removed: %s %s", current, installed, REVOKED)
+    finally:  # even while the aggregator is unreachable
         if triton:
-            triton.settle(current.resolve() if current.is_symlink() else None)
+            triton.reconcile(current.resolve() if current.is_symlink() else None)
 
 
-def _held(current: Path) -> str:
-    """The version to which `current` leads; "" if there is none."""
+def _linked_version(current: Path) -> str:
+    """Return the version that the symlink `current` points to; "" if there is no link."""
     return current.readlink().name if current.is_symlink() else ""
 
 
-def _clear(output: Path, *versions: str) -> None:
-    """Removes all releases but these, whole and partial ones."""
-    kept = {MODELS, "lost+found", *versions, *(_partial(output / version).name for version in versions if version)}
+def _delete_releases_except(output: Path, *versions: str) -> None:
+    """Delete all complete and partial releases in `output`, except those of `versions`."""
+    partial_names = [_staging_folder(output / version).name for version in versions if version]
+    protected = {MODELS, "lost+found", *versions, *partial_names}
     for path in output.iterdir():
-        if path.is_dir() and not path.is_symlink() and path.name not in kept:
+        if path.is_dir() and not path.is_symlink() and path.name not in protected:
             shutil.rmtree(path)
 
 
-def _partial(output: Path) -> Path:
-    """The folder of a release that has not arrived as a whole."""
+def _staging_folder(output: Path) -> Path:
+    """Return the folder into which the release for `output` is downloaded."""
     return output.with_name(f".{output.name}.partial")
 
 
-def _download_served(agent: Agent, held: Iterable[str], output: Path, verify: Verify, *, newest: bool) -> str:
-    """Downloads the release that is served, or the newest one. Returns its version.
+def _download_served(agent: Agent, fetched: Iterable[str], output: Path, verify: Verify, *, newest: bool) -> str:
+    """Download the served, or the newest, release and return its version.
 
-    A release's pages are rewritten when a hospital has come by, and signed a moment later. So a release that is not as
-    announced, or does not verify, is fetched again if it has changed since.
+    A release's reports are rewritten after each evaluation visit, and signed a moment later. So a download that fails
+    its checksums or verification is retried if the release has changed meanwhile.
     """
-    release = _describe(agent, held, newest=newest)
-    for left in reversed(range(TRIES)):
+    release = _describe(agent, fetched, newest=newest)
+    for attempt in range(1, MAX_DOWNLOAD_ATTEMPTS + 1):
         try:
             _download(agent, release, output, verify)
             break
         except (ArtifactError, ProtocolError):
             agent.stop.wait(SIGNING_SECONDS)
-            before, release = release, _describe(agent, held, newest=newest)
-            if release == before or not left:
+            previous = release
+            release = _describe(agent, fetched, newest=newest)
+            if release == previous or attempt == MAX_DOWNLOAD_ATTEMPTS:
                 raise
-            print_line("the site has just renewed this release; fetching it again")
+            logger.warning("the aggregator has just updated this release; fetching it again")
     return release.version
 
 
 def _download(agent: Agent, release: DescribeReleaseReply, output: Path, verify: Verify) -> None:
-    """Downloads a release beside `output`, and moves it there once it is whole and verified. Goes on after a cut."""
-    arriving, old = _partial(output), output.with_name(f".{output.name}.old")
-    targets = {inside(arriving, file.name): file for file in release.files}
-    with progress(f"release {release.version}") as show:
-        # The pages come first: they may be rewritten soon, when a hospital has come by, and the model takes long.
-        for target, file in sorted(targets.items(), key=lambda each: each[1].size):
-            agent.client.fetch(file, target, release=release.version, on_progress=show)
-    for path in arriving.rglob("*"):
-        if path.is_file() and path not in targets:  # left by a download of another version, which was cut off
+    """Download a release to a staging folder, resuming if possible, verify it, and move it to `output`."""
+    staging = _staging_folder(output)
+    old = output.with_name(f".{output.name}.old")
+    targets = {inside(staging, file.name): file for file in release.files}
+    with progress(f"release {release.version}") as on_progress:
+        # Small files first: the reports may be rewritten while the model is still downloading.
+        for target in sorted(targets, key=lambda path: targets[path].size):
+            agent.client.fetch(targets[target], target, release=release.version, on_progress=on_progress)
+    for path in staging.rglob("*"):
+        if path.is_file() and path not in targets:  # left by an interrupted download of another version
             path.unlink()
-    verify(arriving)
+    verify(staging)
     shutil.rmtree(old, ignore_errors=True)
     if output.exists():
         output.rename(old)
-    arriving.rename(output)
+    staging.rename(output)
     fsync(output.parent)
     shutil.rmtree(old, ignore_errors=True)
 
 
 def _require_replaceable(output: Path) -> None:
-    """Raises UsageError unless `output` can be replaced: it is absent, empty, or a release with nothing else in it."""
+    """Raise UsageError unless `output` is absent, empty, or a release with no other files in it."""
     if output.is_mount():
         raise UsageError(f"{output} is a volume, and cannot be replaced", remedy=f"give a folder in it: {output}/model")
     if output.is_file():
-        strange: Sequence[str] = [output.name]
+        unexpected: Sequence[str] = [output.name]
     else:
-        strange = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not path.is_dir())
+        unexpected = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not path.is_dir())
         if (output / DESCRIPTION).is_file():
             with suppress(ReleaseError):
-                strange = compare_sums(output).extra
-    if strange:
-        raise UsageError(f"{output} holds other files ({strange[0]})", remedy="give an empty folder")
+                unexpected = compare_sums(output).extra
+    if unexpected:
+        raise UsageError(f"{output} holds other files ({unexpected[0]})", remedy="give an empty folder")
 
 
-def _folders(state: State) -> list[str]:
-    """The folders into which releases were fetched. A damaged list is removed."""
+def _registered_folders(state: State) -> list[str]:
+    """Read the list of folders into which releases were fetched. A damaged list is deleted."""
     try:
         return list(map(str, json.loads(state.releases.read_bytes())))
     except OSError:
         return []
     except ValueError:
         state.releases.unlink()
-        print_line(f"{state.releases} was damaged: fetch your releases again, or nobody tells you when one is revoked")
+        logger.warning("%s was damaged: fetch your releases again, or their revocation is not reported", state.releases)
         return []

@@ -1,18 +1,19 @@
-"""Drives a Triton Inference Server, so that it serves the release that counts, and none that was revoked.
+"""Manages a Triton Inference Server, so that it serves the current release and never a revoked one.
 
-Triton runs with `--model-control-mode=explicit`: it loads and unloads models when told so. Its model repository:
+Triton runs with `--model-control-mode=explicit`, so it loads and unloads models on request. Its model repository:
 
     NAME/config.pbtxt, labels.txt    NAME is the policy's name
-    NAME/N/model.onnx                N grows, so that Triton loads a new release beside the old one
-    NAME/N/release.json              says which release N is, and that the model is ours
+    NAME/N/model.onnx                N increases, so that Triton loads a new release beside the old one
+    NAME/N/release.json              identifies the release, and marks the version as managed by DataVector
 
-Triton's index lists only what is in the repository, even if other models still answer. So a release's files stay until
-the index says that Triton has let it go.
+Triton's index lists only what is in the repository, even if other models are still being served. So a release's files
+stay until the index shows that Triton has unloaded it.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import shutil
@@ -25,33 +26,40 @@ from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
+from typing import Literal
 from urllib.parse import quote, urlsplit
 
 from prometheus_client import Gauge
 
 from datavector.errors import DataVectorError, TryAgain, Unreachable, UsageError
 from datavector.release import CONFIG, DESCRIPTION, LABELS, MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
-from datavector.utils.console import format_list, print_line
+from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write
 
-CALL_SECONDS = 3.0  # Triton goes on with what takes longer
-WAIT_SECONDS = 1.0  # for Triton to let a release go; after that, the next look finds out
-LONGEST_REASON = 300  # characters; Triton may give a traceback
-LARGEST_ANSWER = 1 << 24
-UNFAMILIAR_CONFIG = f'output {{{{ name: "{UNFAMILIAR}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
-ADDRESS = "check that it runs, and that this is its HTTP port, which is 8000 by default"
+logger = logging.getLogger(__name__)
 
-READY, LOADING, UNAVAILABLE, NEVER = "READY", "LOADING", "UNAVAILABLE", ""  # states; there is also UNLOADING
-GONE = UNAVAILABLE, NEVER
+CALL_SECONDS = 3.0  # HTTP timeout; Triton continues a load or unload that takes longer
+UNLOAD_WAIT_SECONDS = 1.0  # a slower unload is noticed by the next poll
+MAX_REASON_CHARACTERS = 300  # Triton may send a traceback
+MAX_RESPONSE_BYTES = 1 << 24
+OOD_OUTPUT_CONFIG = f'output {{{{ name: "{UNFAMILIAR}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
+ADDRESS_REMEDY = "check that it runs, and that this is its HTTP port, which is 8000 by default"
+
+# States of a model version in Triton's index. There is also UNLOADING.
+READY = "READY"
+LOADING = "LOADING"
+UNAVAILABLE = "UNAVAILABLE"
+NEVER_LOADED = ""
+NOT_SERVING = (UNAVAILABLE, NEVER_LOADED)
 
 
 @dataclass(frozen=True)
 class TritonCopy:
-    """A release in Triton's repository.
+    """A release's copy in Triton's repository.
 
     Attributes:
         folder: NAME/N.
-        release: its version, such as lesions-0123456789.
+        release: the release's version, such as lesions-0123456789.
     """
 
     folder: Path
@@ -59,136 +67,152 @@ class TritonCopy:
 
     @property
     def name(self) -> str:
+        """The model's name in Triton."""
         return self.folder.parent.name
 
     @property
-    def whole(self) -> bool:
-        """False if the copy was interrupted. The model comes last."""
-        return (self.folder / Path(MODEL).name).is_file()
+    def model_file(self) -> Path:
+        return self.folder / Path(MODEL).name
 
-    def configure(self) -> None:
-        """Gives the model this release's configuration. What is there stays, else Triton would load the model anew."""
+    @property
+    def is_complete(self) -> bool:
+        """False if copying was interrupted. The model file is written last."""
+        return self.model_file.is_file()
+
+    def install_config(self) -> None:
+        """Make this release's configuration the model's. Identical files are not rewritten, to avoid a reload."""
         for file in (CONFIG, LABELS):
-            target, content = self.folder.parent / file, (self.folder / file).read_bytes()
+            target = self.folder.parent / file
+            content = (self.folder / file).read_bytes()
             if not target.is_file() or target.read_bytes() != content:
                 target.write_bytes(content)
 
     def erase(self) -> None:
-        (self.folder / Path(MODEL).name).unlink(missing_ok=True)  # before the file that says whose it is
+        self.model_file.unlink(missing_ok=True)  # before release.json, which marks the folder as managed
         shutil.rmtree(self.folder)
-        if not _versions(self.folder.parent):
+        if not _version_numbers(self.folder.parent):
             shutil.rmtree(self.folder.parent)
 
 
 class Triton:
-    """A Triton with its model repository, in which other people may have models, too.
+    """A Triton server and its model repository, which may also contain unrelated models.
 
     Args:
-        address: of its HTTP port: localhost:8000, http://localhost:8000/.
-        header: KEY=VALUE, as Triton's --http-restricted-api has it; empty for none.
-        models: the repository.
-        tell: prints a lasting state once, when it begins; "" ends it.
-        answering: is 1 while a revoked release may still answer.
+        address: its HTTP endpoint, such as localhost:8000 or http://localhost:8000/.
+        header: KEY=VALUE of Triton's --http-restricted-api; empty for none.
+        models: the model repository.
+        on_status: called after each `reconcile` with the current problems ("" for none) and their log level.
+        revoked_gauge: set to 1 while a revoked release may still be served.
     Attributes:
-        revoked: the releases that nobody may use any more, as the site last said.
+        revoked: the revoked releases, as the aggregator last reported them.
     """
 
-    def __init__(self, address: str, header: str, models: Path, tell: Callable[[str], None], answering: Gauge) -> None:
-        self._connect, self.url = _parse(address)
+    def __init__(
+        self, address: str, header: str, models: Path, on_status: Callable[[str, int], None], revoked_gauge: Gauge
+    ) -> None:
+        self._connect, self.url = _parse_address(address)
         self._headers = _parse_header(header)
         self._models = models
-        self._tell = tell
-        self._answering = answering
+        self._on_status = on_status
+        self._revoked_gauge = revoked_gauge
         self._remedy = f"see its log; it must run with --model-control-mode=explicit --model-repository={models}"
-        self._silent_since: datetime | None = None
-        self._loading: TritonCopy | None = None  # if the call that loads it took too long
+        self._unreachable_since: datetime | None = None
+        self._loading: TritonCopy | None = None  # set if the load request timed out
         self._served: TritonCopy | None = None
         self.revoked: Collection[str] = ()
 
     @property
     def releases(self) -> list[str]:
-        """The releases in the repository. Triton may serve each of them."""
+        """The releases in the repository, any of which Triton may be serving."""
         return [copy.release for copy in self._copies()]
 
-    def settle(self, release: Path | None) -> None:
-        """Compares what Triton has with what it should have, and does what is due. Errors are printed, not raised.
+    def reconcile(self, release: Path | None) -> None:
+        """Make Triton serve `release` and nothing else of ours. Problems go to `on_status` instead of being raised.
 
         Args:
-            release: folder of the release that counts; None if there is none.
+            release: folder of the release to serve; None to serve none.
         """
-        troubles = []
+        problems = []
         try:
-            served = self._served if self._served and release and self._served.release == release.name else None
-            self._end(self._ended(release), going_on=served.name if served else "")
+            active_model = ""
+            if self._served and release and self._served.release == release.name:
+                active_model = self._served.name
+            self._unload(self._forbidden_copies(release), active_model=active_model)
             if release:
                 served = self._serve(release)
-                self._end([copy for copy in self._copies() if copy != served], going_on=served.name)
+                self._unload([copy for copy in self._copies() if copy != served], active_model=served.name)
         except DataVectorError as error:
-            troubles.append(str(error))
+            problems.append(str(error))
         except OSError as error:
-            troubles.append(f"{self._models} cannot be used ({error.strerror})")
-        left = [copy.release for copy in self._ended(release)]
-        self._answering.set(bool(left))
-        if left:
-            troubles.insert(0, f"REVOKED, BUT {self.url} MAY STILL ANSWER WITH IT: {format_list(left)}")
-        self._tell("; ".join(troubles))
+            problems.append(f"{self._models} cannot be used ({error.strerror})")
+        still_loaded = [copy.release for copy in self._forbidden_copies(release)]
+        self._revoked_gauge.set(1 if still_loaded else 0)
+        if still_loaded:
+            problems.insert(0, f"REVOKED, BUT {self.url} MAY STILL ANSWER WITH IT: {format_list(still_loaded)}")
+        self._on_status("; ".join(problems), logging.CRITICAL if still_loaded else logging.WARNING)
 
-    def _ended(self, release: Path | None) -> list[TritonCopy]:
-        """The releases that must not answer any more."""
+    def _forbidden_copies(self, release: Path | None) -> list[TritonCopy]:
+        """List the copies that must not be served: the revoked ones, or all if there is no current release."""
         return [copy for copy in self._copies() if release is None or copy.release in self.revoked]
 
-    def _end(self, copies: Collection[TritonCopy], *, going_on: str) -> None:
-        """Has Triton let releases go, and erases those that it has let go.
+    def _unload(self, copies: Collection[TritonCopy], *, active_model: str) -> None:
+        """Ask Triton to unload `copies`, and erase those that it has unloaded.
 
         Args:
-            going_on: the model that Triton serves from a newer release. It lets the older one go by itself.
+            active_model: the model that already serves a newer release. Triton unloads its older versions by itself.
         """
-        for name in {copy.name for copy in copies} - {going_on}:
-            if not self._is_loading(name):  # Triton would unload it afterwards, and block one of its threads until then
-                self._order(name, "unload")
-        until = time.monotonic() + WAIT_SECONDS
+        for name in {copy.name for copy in copies} - {active_model}:
+            if not self._is_loading(name):  # the request would block a thread of Triton until the load has ended
+                self._request(name, "unload")
+        deadline = time.monotonic() + UNLOAD_WAIT_SECONDS
         for copy in copies:
-            while (state := self._state(copy)[0]) not in GONE and time.monotonic() < until:
-                time.sleep(WAIT_SECONDS / 10)
-            if state in GONE:
+            state, _ = self._state(copy)
+            while state not in NOT_SERVING and time.monotonic() < deadline:
+                time.sleep(UNLOAD_WAIT_SECONDS / 10)
+                state, _ = self._state(copy)
+            if state in NOT_SERVING:
                 copy.erase()
-                print_line(f"{self.url} has let {copy.release} go; its files are erased")
+                logger.info("%s has unloaded %s; its files are erased", self.url, copy.release)
 
     def _serve(self, release: Path) -> TritonCopy:
-        """Has Triton serve a release. Returns its copy once that is ready.
+        """Make Triton serve a release, and return its copy once that is ready.
 
         Raises:
-            TryAgain: Triton refuses it, or is not done yet. An older release goes on until then.
+            TryAgain: Triton rejects the release, or is still loading it. An older release is served meanwhile.
         """
-        for interrupted in [each for each in self._copies() if not each.whole]:
-            interrupted.erase()
-        copy = next((each for each in self._copies() if each.release == release.name), None) or self._put(release)
+        for copy in self._copies():
+            if not copy.is_complete:
+                copy.erase()
+        existing = [copy for copy in self._copies() if copy.release == release.name]
+        copy = existing[0] if existing else self._add_to_repository(release)
         state, reason = self._state(copy)
-        begun, self._loading = copy == self._loading, None
-        refusal = reason if begun and state == UNAVAILABLE else ""
-        if not refusal and state != LOADING and (state != READY or copy != self._served):
+        was_loading = copy == self._loading
+        self._loading = None
+        refusal = reason if was_loading and state == UNAVAILABLE else ""
+        is_served = state == READY and copy == self._served
+        if not refusal and state != LOADING and not is_served:
             try:
-                copy.configure()
-                self._order(copy.name, "load")
+                copy.install_config()
+                self._request(copy.name, "load")
             except TryAgain as error:
                 refusal = error.message
             state, _ = self._state(copy)
         if refusal:
-            if state != READY:  # else Triton takes no orders, and would go on with what is erased
-                self._take_back(copy)
+            if state != READY:  # if READY, Triton rejects all requests, and would keep serving the erased files
+                self._roll_back(copy)
             raise TryAgain(f"{copy.release} cannot be served: {refusal}", remedy=self._remedy)
         if state != READY:
             self._loading = copy
             raise TryAgain(f"{self.url} is loading {copy.release}", remedy="what it served before answers until then")
         if copy != self._served:
-            print_line(f"{self.url} serves {copy.release} as version {copy.folder.name} of model {copy.name}")
+            logger.info("%s serves %s as version %s of model %s", self.url, copy.release, copy.folder.name, copy.name)
         self._served = copy
         return copy
 
     # --- The repository
 
     def _copies(self) -> list[TritonCopy]:
-        """Our releases in the repository, the newest of a model last."""
+        """List the managed releases in the repository, by ascending version number."""
         copies = {}
         for path in self._models.glob(f"*/*/{DESCRIPTION}"):
             with suppress(OSError, ValueError, KeyError, TypeError):
@@ -196,115 +220,121 @@ class Triton:
                 copies[int(path.parent.name), path] = TritonCopy(path.parent, release)
         return [copy for _, copy in sorted(copies.items())]
 
-    def _put(self, release: Path) -> TritonCopy:
+    def _add_to_repository(self, release: Path) -> TritonCopy:
+        """Copy a release in as its model's next version, with the OOD score as an extra output if it has one."""
         model = self._models / release.name.rpartition("-")[0]
-        ours = {copy.folder for copy in self._copies()}
-        if any(path.parent not in ours for path in model.glob("[0-9]*/[!.]*")):
+        managed_folders = {copy.folder for copy in self._copies()}
+        if any(path.parent not in managed_folders for path in model.glob("[0-9]*/[!.]*")):
             raise TryAgain(f"{model} is somebody else's model", remedy="move it, or give it another name")
-        copy = TritonCopy(model / str(max(_versions(model), default=0) + 1), release.name)
-        with atomic_write(copy.folder / DESCRIPTION) as file:  # first, so that whatever follows is known to be ours
+        copy = TritonCopy(model / str(max(_version_numbers(model), default=0) + 1), release.name)
+        with atomic_write(copy.folder / DESCRIPTION) as file:  # first, to mark the folder as managed
             file.write((release / DESCRIPTION).read_bytes())
         for name in (CONFIG, LABELS):
             shutil.copyfile(release / name, copy.folder / name)
         description = json.loads((release / DESCRIPTION).read_bytes())
         if description.get("unfamiliar"):
-            dims = "-1, 1" if "pictures" in description else "1"  # Triton adds the batch, which a case does not have
+            dims = "-1, 1" if "pictures" in description else "1"  # Triton adds a batch axis, except for case models
             with (copy.folder / CONFIG).open("a", encoding="utf-8") as config:
-                config.write(UNFAMILIAR_CONFIG.format(dims=dims))
-            with atomic_write(copy.folder / Path(MODEL).name) as file:
+                config.write(OOD_OUTPUT_CONFIG.format(dims=dims))
+            with atomic_write(copy.model_file) as file:
                 file.write((release / MODEL).read_bytes() + UNFAMILIAR_OUTPUT)
             return copy
         try:
-            os.link(release / MODEL, copy.folder / Path(MODEL).name)
+            os.link(release / MODEL, copy.model_file)
         except OSError:  # the file system has no hard links
-            shutil.copyfile(release / MODEL, copy.folder / Path(MODEL).name)
+            shutil.copyfile(release / MODEL, copy.model_file)
         return copy
 
-    def _take_back(self, refused: TritonCopy) -> None:
-        """Erases a release that Triton refuses. The one before it goes on, even if Triton was restarted meanwhile."""
-        refused.erase()
-        before = [copy for copy in self._copies() if copy.name == refused.name][-1:]
-        for copy in before:
-            copy.configure()
-            if self._state(copy)[0] != READY:
-                self._order(copy.name, "load")
+    def _roll_back(self, rejected: TritonCopy) -> None:
+        """Erase a release that Triton rejects, and serve its predecessor, even if Triton has restarted meanwhile."""
+        rejected.erase()
+        older = [copy for copy in self._copies() if copy.name == rejected.name]
+        if older:
+            previous = older[-1]
+            previous.install_config()
+            state, _ = self._state(previous)
+            if state != READY:
+                self._request(previous.name, "load")
 
     # --- The protocol
 
-    def _order(self, name: str, what: str) -> None:
-        """Has Triton `load` or `unload` a model. It may still be at it afterwards: the index tells.
+    def _request(self, name: str, action: Literal["load", "unload"]) -> None:
+        """Ask Triton to load or unload a model. It may not have finished on return; the index shows the state.
 
         Raises:
-            TryAgain: Triton refuses.
+            TryAgain: Triton rejects the request.
         """
+        logger.debug("asking %s to %s model %s", self.url, action, name)
         with suppress(Unreachable):
-            self._post(f"models/{quote(name)}/{what}")
+            self._post(f"models/{quote(name)}/{action}")
 
     def _is_loading(self, name: str) -> bool:
-        with suppress(TryAgain):  # one bad link in the repository spoils the index
-            return any(model.get("state") == LOADING for model in self._index() if model.get("name") == name)
+        with suppress(TryAgain):  # a single broken symlink in the repository makes the index fail
+            return any(entry.get("state") == LOADING for entry in self._index() if entry.get("name") == name)
         return False
 
     def _state(self, copy: TritonCopy) -> tuple[str, str]:
-        """The state of a release in Triton, and the reason for it."""
-        model = [each for each in self._index() if each.get("name") == copy.name]
-        if not model:  # it lists whatever is in its repository
+        """Return a release's state in Triton's index, and Triton's reason for that state."""
+        entries = [entry for entry in self._index() if entry.get("name") == copy.name]
+        if not entries:  # the index lists everything in Triton's repository
             raise TryAgain(f"{self.url} does not see {copy.folder.parent}", remedy=self._remedy)
-        found = next((each for each in model if each.get("version") == copy.folder.name), {})
-        return str(found.get("state", NEVER)), str(found.get("reason", ""))
+        entry = next((entry for entry in entries if entry.get("version") == copy.folder.name), {})
+        return str(entry.get("state", NEVER_LOADED)), str(entry.get("reason", ""))
 
     def _index(self) -> list[dict[str, object]]:
-        """Triton's versions of all models in its repository, and the models that it has never loaded."""
+        """Fetch the repository index: an entry per model version, or one without a version for a model never loaded."""
         with suppress(ValueError, RecursionError):
             index = json.loads(self._post("index"))
-            if isinstance(index, list) and all(isinstance(each, dict) for each in index):
+            if isinstance(index, list) and all(isinstance(entry, dict) for entry in index):
                 return index
-        raise TryAgain(f"{self.url} does not answer as a Triton", remedy=ADDRESS)
+        raise TryAgain(f"{self.url} does not answer as a Triton", remedy=ADDRESS_REMEDY)
 
-    def _post(self, what: str) -> bytes:
-        """Calls the model repository extension of the v2 protocol.
+    def _post(self, route: str) -> bytes:
+        """Call the model repository extension of the KServe v2 protocol.
 
         Raises:
-            Unreachable: nobody answers in time.
-            TryAgain: Triton refuses.
+            Unreachable: Triton does not respond in time.
+            TryAgain: Triton responds with an error.
         """
         connection = self._connect(timeout=CALL_SECONDS)
         try:
-            connection.request("POST", f"/v2/repository/{what}", headers=self._headers)
-            answer = connection.getresponse()
-            content = answer.read(LARGEST_ANSWER)
+            connection.request("POST", f"/v2/repository/{route}", headers=self._headers)
+            response = connection.getresponse()
+            content = response.read(MAX_RESPONSE_BYTES)
         except (OSError, HTTPException) as error:
-            self._silent_since = self._silent_since or datetime.now(UTC)
-            since, reason = f"{self._silent_since:%Y-%m-%d %H:%M:%S}Z", getattr(error, "strerror", None) or error
-            raise Unreachable(f"{self.url} has not answered since {since} ({reason})", remedy=ADDRESS) from error
+            self._unreachable_since = self._unreachable_since or datetime.now(UTC)
+            since = f"{self._unreachable_since:%Y-%m-%d %H:%M:%S}Z"
+            reason = getattr(error, "strerror", None) or error
+            raise Unreachable(f"{self.url} has not answered since {since} ({reason})", remedy=ADDRESS_REMEDY) from error
         finally:
             connection.close()
-        self._silent_since = None
-        if answer.status != HTTPStatus.OK:
-            reason = " ".join(content.decode(errors="replace").split())[:LONGEST_REASON]
-            raise TryAgain(f"{self.url} answers {answer.status} {reason}", remedy=self._remedy)
+        self._unreachable_since = None
+        if response.status != HTTPStatus.OK:
+            reason = " ".join(content.decode(errors="replace").split())[:MAX_REASON_CHARACTERS]
+            raise TryAgain(f"{self.url} answers {response.status} {reason}", remedy=self._remedy)
         return content
 
 
-def _versions(model: Path) -> list[int]:
+def _version_numbers(model: Path) -> list[int]:
     return [int(path.name) for path in model.glob("*") if path.name.isdecimal()]
 
 
-def _parse(address: str) -> tuple[Callable[..., HTTPConnection], str]:
-    """A way to connect to an address, and its URL.
+def _parse_address(address: str) -> tuple[Callable[..., HTTPConnection], str]:
+    """Return a connection factory for an address, and its normalised URL.
 
     Raises:
-        UsageError: it is none.
+        UsageError: the address is invalid.
     """
     try:
         parts = urlsplit(address if "://" in address else f"http://{address}")
-        kind = {"http": HTTPConnection, "https": HTTPSConnection}[parts.scheme]
-        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+        connection_type = {"http": HTTPConnection, "https": HTTPSConnection}[parts.scheme]
+        host = (parts.hostname or "").encode("idna").decode()
+        port = parts.port
         if not host or parts.path.strip("/") or parts.query or parts.username:
             raise ValueError(address)
     except (KeyError, ValueError) as error:
         raise UsageError(f"--triton {address} is no address", remedy="give one such as localhost:8000") from error
-    return partial(kind, host, port), f"{parts.scheme}://{parts.netloc}"
+    return partial(connection_type, host, port), f"{parts.scheme}://{parts.netloc}"
 
 
 def _parse_header(header: str) -> dict[str, str]:

@@ -1,1 +1,1 @@
-"""The hospital's images: their parts, what is amiss with them, and what models say of them. Nothing here leaves."""
+"""Local evaluation: dataset checks, splits, and comparisons of models. Nothing in this package sends data."""

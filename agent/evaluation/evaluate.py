@@ -1,4 +1,4 @@
-"""`datavector evaluate`: tries a release on a hospital's own images. Nothing leaves, and no site is asked."""
+"""`datavector evaluate`: evaluates a release on the hospital's images, without contacting the aggregator."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 from rich.table import Table
 
-from agent.evaluation.model_comparison import Comparison, ask_others
+from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import RELEASE
-from agent.evaluation.splits import split
-from agent.evaluation.threshold_check import Points
+from agent.evaluation.splits import assign_splits
+from agent.evaluation.threshold_check import OperatingPoints
 from agent.evaluation.training_history import Taught
 from agent.settings import AgentSettings
 from agent.state_folder import State, read_stored
@@ -36,110 +36,130 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 
 def evaluate(
-    release: Path, settings: AgentSettings, *, by: Sequence[str], every: bool, page: Path, ca: Path | None
+    release: Path, settings: AgentSettings, *, by: Sequence[str], use_all: bool, page: Path, ca: Path | None
 ) -> Comparison:
-    """Prints how a release does on images, beside the hospital's own model where there is one, and writes the page.
+    """Evaluate a release, compare it with the local model if there is one, print the results and write the HTML page.
 
     Args:
-        settings: the data, and the agent's state with the hospital's vector and its base model, if there is any.
-        by: columns of the table by which figures are given, too; empty for sex, age and device.
-        every: takes all images, as none has taught a model. False takes the test part, if there is one.
-        ca: as for `Model.open`.
+        settings: provide the data, and the state folder with the hospital's vector and base model, if any.
+        by: manifest columns that define subgroups; empty for sex, age and device.
+        use_all: evaluate on all images instead of the held-out ones.
+        ca: the CA that must have issued the release's signing certificate; None skips that check.
     """
-    data, model = settings.require_data(), Model.open(release, ca)
+    data = settings.require_data()
+    model = Model.open(release, ca)
     classes = model.classes
-    everybody = Images.read(data.path, replace(data.table(classes), by=by))
-    chosen, notes = _chosen(everybody, settings, every=every)
-    if by and not any(record.traits for record in chosen.records):
-        raise UsageError(f"{data.path} has no columns to give figures by", remedy="give a table, or leave out --by")
-    for note in notes:
-        print_line(note)
-    with progress("reading images") as show:
-        images = chosen.decoded(model.input, max_corrupt=data.max_corrupt, progress=show)
+    dataset = Images.read(data.path, replace(data.table(classes), by=by))
+    selected, caveats = _select_images(dataset, settings, use_all=use_all)
+    if by and not any(record.traits for record in selected.records):
+        raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
+    for caveat in caveats:
+        print_line(caveat)
+    with progress("reading images") as on_progress:
+        images = selected.decoded(model.input, max_corrupt=data.max_corrupt, progress=on_progress)
     if not len(images):
-        raise DataError(f"{data.path} has no image to try a model on", remedy="give labelled images")
-    logits, unfamiliar, decided_by = _ask(model, images)
-    compared = Comparison(
+        raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
+    logits, is_ood, key_images = _run_release(model, images)
+    comparison = Comparison(
         model.version,
         classes,
         images,
         {RELEASE: logits},
-        Frequencies.count(everybody.records, classes, "this hospital"),
-        " ".join(notes),
-        points=_points(release, model),
-        unfamiliar=unfamiliar,
-        decisive=decided_by,
+        Frequencies.count(dataset.records, classes, "this hospital"),
+        " ".join(caveats),
+        points=_operating_points(release, model),
+        is_ood=is_ood,
+        key_images=key_images,
     )
     state = State(settings.state)
-    if base := _base(state, model):
-        sent = read_stored(state.announcement, VectorInfo())
-        own = sent if sent and sent.base_digest == base.digest else None
-        with tempfile.TemporaryDirectory() as folder:
-            device = choose_device("auto")
-            seen = seen_by_all(base, images.images, Path(folder), device)
-            others = ask_others(base, state.vector if own else None, seen, images.sizes, Path(folder), device)
-        taught = list(own.class_counts) if own else []
-        compared = replace(compared, logits={**compared.logits, **others}, taught=taught)
-    _show(compared)
-    compared.write(page)
+    if base := _find_base_model(state, model):
+        comparison = _add_baselines(comparison, base, state)
+    _print_comparison(comparison)
+    comparison.write(page)
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
-    return compared
+    return comparison
 
 
-def _chosen(images: Images, settings: AgentSettings, *, every: bool) -> tuple[Images, list[str]]:
-    """The images that count, and what makes figures on them too good."""
+def _add_baselines(comparison: Comparison, base: BaseModel, state: State) -> Comparison:
+    """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
+    vector = None
+    training_counts = []
+    announcement = read_stored(state.announcement, VectorInfo())
+    if announcement and announcement.base_digest == base.digest:
+        vector = state.vector
+        training_counts = list(announcement.class_counts)
+    images = comparison.images
+    with tempfile.TemporaryDirectory() as folder:
+        device = choose_device("auto")
+        inputs = seen_by_all(base, images.images, Path(folder), device)
+        baselines = run_baselines(base, vector, inputs, images.sizes, Path(folder), device)
+    return replace(comparison, logits={**comparison.logits, **baselines}, training_counts=training_counts)
+
+
+def _select_images(images: Images, settings: AgentSettings, *, use_all: bool) -> tuple[Images, list[str]]:
+    """Return the images to evaluate on, and warnings about any overlap with training data."""
     if settings.visits.as_guest:
-        return images, ["This hospital is a guest: the model may have sums over these patients, with noise."]
-    parts, unit = split(images, settings), images.classes.unit
-    if every:
-        taught = len(images.part("train", "val"))
-        return images, [f"{format_count(taught, unit)} of these are for training, as the data say."] if taught else []
-    if test := parts.part("test"):
-        print_line(f"{len(test)} of {len(images)} {unit}s never teach a model, and count (--all takes every {unit})")
-        whole = Taught.read(State(settings.state)).whole
-        return test, [] if whole else ["Some of them may have taught an older vector of this hospital."]
-    if (held_out := parts.part("val")) and State(settings.state).training.is_dir():
-        return held_out, [f"These {unit}s have chosen the epoch of this hospital's own model."]
-    return images, [f"There is no test part. These {unit}s may have taught a model."]
+        return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
+    with_splits = assign_splits(images, settings)
+    unit = images.classes.unit
+    if use_all:
+        overlap = len(images.part("train", "val"))
+        caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
+        return images, caveats
+    if test := with_splits.part("test"):
+        print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
+        if Taught.read(State(settings.state)).whole:
+            return test, []
+        return test, ["Some of them may have been used to train an older vector of this hospital."]
+    validation = with_splits.part("val")
+    if validation and State(settings.state).training.is_dir():
+        return validation, [f"These {unit}s have chosen the epoch of this hospital's own model."]
+    return images, [f"There is no test split. These {unit}s may have been used in training."]
 
 
-def _ask(model: Model, images: Decoded) -> tuple[FloatArray, NDArray[np.bool_] | None, NDArray[np.int64] | None]:
-    """Asks the release, as its clients do.
+def _run_release(
+    model: Model, images: Decoded
+) -> tuple[FloatArray, NDArray[np.bool_] | None, NDArray[np.int64] | None]:
+    """Run the release's ONNX model as its clients do.
 
     Returns:
-        The logits for each class, up to a constant; and `unfamiliar` and `decisive` of `Comparison`.
+        The logits, up to an additive constant; the out-of-distribution flags, if the release has a detector; and for
+        case-level models the index of the most influential image, shape (cases, classes).
     """
-    answers, decided_by, begin = [], list[NDArray[np.int64]](), 0
-    with progress("asking the release") as show:
+    outputs = []
+    case_key_images: list[NDArray[np.int64]] = []
+    first_image = 0
+    with progress("running the release") as on_progress:
         for number, record in enumerate(images.records, start=1):
             if model.classes.is_case_level:
-                answers.append(model.answer(Images([record]).case(model.input).images))
-                decided_by.append(begin + answers[-1][SHARES].argmax(axis=0))
-                begin += len(record.pictures)
+                output = model.answer(Images([record]).case(model.input).images)
+                case_key_images.append(first_image + output[SHARES].argmax(axis=0))
+                first_image += len(record.pictures)
             else:
-                answers.append(model.answer(decode(record.path, model.input, record.frame)[None]))
-            show(number, len(images))
-    given = np.array([each["probabilities"][0] for each in answers], dtype=np.float32)
-    if model.several:
-        given = np.stack([1 - given, given], axis=2).reshape(len(given), -1)
-    logits: FloatArray = np.log(np.maximum(given, np.float32(1e-30)))
-    unlike = np.array([model.is_unfamiliar(each) for each in answers]) if UNFAMILIAR in model.outputs else None
-    places = np.repeat(decided_by, 2 if model.several else 1, axis=1) if decided_by else None
-    return logits, unlike, places
+                output = model.answer(decode(record.path, model.input, record.frame)[None])
+            outputs.append(output)
+            on_progress(number, len(images))
+    probabilities = np.array([output["probabilities"][0] for output in outputs], dtype=np.float32)
+    if model.several:  # each finding becomes two classes: absent, present
+        probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(probabilities), -1)
+    logits: FloatArray = np.log(np.maximum(probabilities, np.float32(1e-30)))
+    is_ood = np.array([model.is_unfamiliar(output) for output in outputs]) if UNFAMILIAR in model.outputs else None
+    key_images = np.repeat(case_key_images, 2 if model.several else 1, axis=1) if case_key_images else None
+    return logits, is_ood, key_images
 
 
-def _points(release: Path, model: Model) -> Mapping[str, Points]:
-    """The thresholds of a release by class, with what it says of them. A model without its folder tells them alone."""
+def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoints]:
+    """Read the release's operating points by class. A bare ONNX file has only the thresholds, without their metrics."""
     if not (release / DESCRIPTION).is_file():
         return {
             label: {name: {"threshold": threshold} for name, threshold in thresholds.items()}
             for label, thresholds in model.thresholds.items()
         }
-    return {label: figures["points"] for label, figures in figures_by_class(read_description(release)).items()}
+    return {label: metrics["points"] for label, metrics in figures_by_class(read_description(release)).items()}
 
 
-def _base(state: State, model: Model) -> BaseModel | None:
-    """The base model of a release, if the agent has it; else None."""
+def _find_base_model(state: State, model: Model) -> BaseModel | None:
+    """Load the release's base model from the state folder; None if it is not there."""
     digest = model.session.get_modelmeta().custom_metadata_map.get("base", "")
     try:
         return BaseModel.load(state.base(digest), digest=digest)
@@ -147,36 +167,40 @@ def _base(state: State, model: Model) -> BaseModel | None:
         return None
 
 
-def _show(compared: Comparison) -> None:
-    console, kinds = wide_console(), compared.kinds
-    for sentence in (*compared.recognised(), " ".join(compared.remarks())):
+def _print_comparison(comparison: Comparison) -> None:
+    console = wide_console()
+    _, plural = comparison.class_nouns
+    for sentence in (*comparison.class_sentences(), " ".join(comparison.overall_sentences())):
         console.print(sentence, markup=False, highlight=False)
-    if reached := compared.at_thresholds():
-        table = Table("threshold", "found", "false alarms", "above it, have it")
-        for each in reached:
-            shares = (percentages(side.share) for side in (each.found, each.alarms))
-            table.add_row(f"{each.label}, {each.name}", *shares, each.right())
+    if results := comparison.threshold_results():
+        table = Table("threshold", "sensitivity", "false positives", "PPV")
+        for result in results:
+            sensitivity = percentages(result.true_positives.rate)
+            false_positive_rate = percentages(result.false_positives.rate)
+            table.add_row(f"{result.label}, {result.name}", sensitivity, false_positive_rate, result.format_ppv())
         console.print(table)
-    for sentence in compared.broken():
+    for sentence in comparison.threshold_shortfalls():
         console.print(sentence, markup=False, highlight=False)
-    table = Table("model", "balanced accuracy", f"over {kinds[1]}", "mean AUROC")
-    for name, score in compared.scores():
+    table = Table("model", "balanced accuracy", f"over {plural}", "mean AUROC")
+    for name, score in comparison.scores():
         balanced = in_percent(score["balancedAccuracy"], score["balancedMargin"])
-        over = f" over {score['aurocClasses']}" if score["auroc"] and score["aurocClasses"] < score["classes"] else ""
-        table.add_row(name, balanced, compared.over(score["classes"]), f"{_written(score['auroc'])}{over}")
+        auroc = _format_auroc(score["auroc"])
+        if score["auroc"] and score["aurocClasses"] < score["classes"]:
+            auroc += f" over {score['aurocClasses']}"
+        table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
     console.print(table)
-    if groups := compared.groups():
-        by_group = Table("group", "patients", "mean AUROC of the release", f"over {kinds[1]}")
-        for name, patients, area, able in groups:
-            by_group.add_row(name, str(patients), _written(area), compared.over(able))
-        console.print(by_group)
-    right = Table("model", f"right about, of {compared.probable.compared.sum()}", "told how common each is")
-    for row in compared.probable.rows():
-        right.add_row(*map(str, row))
-    console.print(right)
-    for question, _, answer in compared.answers():
+    if subgroups := comparison.subgroups():
+        table = Table("subgroup", "patients", "mean AUROC of the release", f"over {plural}")
+        for name, patients, estimate, class_count in subgroups:
+            table.add_row(name, str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
+        console.print(table)
+    table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
+    for row in comparison.adjusted.rows():
+        table.add_row(*map(str, row))
+    console.print(table)
+    for question, _, answer in comparison.verdicts():
         console.print(f"{question}\n{answer}", markup=False, highlight=False)
 
 
-def _written(area: Sequence[float] | None) -> str:
-    return "{:.2f} ({:.2f} to {:.2f})".format(*area) if area else "too few patients"
+def _format_auroc(estimate: Sequence[float] | None) -> str:
+    return "{:.2f} ({:.2f} to {:.2f})".format(*estimate) if estimate else "too few patients"

@@ -1,7 +1,6 @@
-"""A release beside the hospital's own model and the base model, on the hospital's own patients. Nothing of it leaves.
+"""Comparison of a release with the local model and the base model, on the hospital's patients. It stays local.
 
-`datavector evaluate` writes the page, and so does the agent after each visit. Its words are in
-`comparison.html`.
+`datavector evaluate` writes the HTML page, and so does the agent after each visit. The template is `comparison.html`.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from numpy.typing import NDArray
 
 from agent.evaluation.prevalence_adjusted import (
     BASE,
-    OWN,
+    LOCAL,
     RELEASE,
+    AdjustedAccuracy,
     Gain,
-    Probable,
-    compare,
-    difference,
-    judge,
+    box_style,
+    describe_gain,
     most_probable,
+    paired_difference,
 )
-from agent.evaluation.threshold_check import AtThreshold, Points, at_thresholds
+from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, evaluate_thresholds
 from datavector.artifacts.base_model import WEIGHTS, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build, load_file
@@ -46,331 +45,387 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import called
 
-MISSED_SHOWN = 60  # images that the release did not recognise
-NEVER = np.float32(-1e9)  # the logit of a class that is no answer
+MAX_ERROR_EXAMPLES = 60
+MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
 
 
-class OfClass(NamedTuple):
-    """A class, or finding, on these patients.
+class ClassResult(NamedTuple):
+    """The release's patient-level results for one class or finding.
 
     Attributes:
-        patients: the number of those with it.
-        refused: the number of them who get no answer.
-        others: the number of those without it who get one.
-        recognised: the number of patients with it whose most probable class it was.
-        here: the same if the release is told how common each class is at this hospital.
-        mistaken: the number of others whose most probable class it was.
-        expected: the number of patients with it by the release's probabilities, which is their sum.
-        areas: the AUROC of each of `Comparison.rivals`.
+        patients: number of positive patients, including abstentions.
+        abstentions: positive patients who get no prediction because they are out of distribution.
+        negatives: negative patients who get a prediction.
+        true_positives: positive patients for whom this is the most probable class.
+        adjusted_true_positives: the same after adjusting to the hospital's prevalence.
+        false_positives: negative patients for whom this is the most probable class.
+        expected: the sum of the predicted probabilities, which a calibrated model makes equal to the positives.
+        aurocs: the AUROC of each of `Comparison.compared_models`.
     """
 
     label: str
     patients: int
-    refused: int
-    others: int
-    recognised: int
-    here: int
-    mistaken: int
+    abstentions: int
+    negatives: int
+    true_positives: int
+    adjusted_true_positives: int
+    false_positives: int
     expected: float
-    areas: Sequence[Estimate | None]
+    aurocs: Sequence[Estimate | None]
+
+
+class ErrorExample(NamedTuple):
+    """A misclassified image, for the HTML page.
+
+    Attributes:
+        image_url: the image as a data URL.
+        confidence: the probability of the wrong prediction.
+    """
+
+    image_url: str
+    name: str
+    label: str
+    prediction: str
+    confidence: float
 
 
 @dataclass(frozen=True, eq=False)
 class Comparison:
-    """The answers of several models about the same images.
+    """The predictions of several models on the same images, or cases if the labels are case-level.
 
-    A hospital's own model gives a probability to every class, also to those that the hospital never taught it. Here it
-    does not answer with them, and is compared with the release on patients with the other classes.
+    The local model has outputs for all classes, including those that the hospital never trained. These are masked,
+    and the two models are compared on the patients of the remaining classes.
 
     Attributes:
-        version: the release's.
-        classes: the base model's.
-        logits: of each model, by name; the first is the release. Shape (images, classes).
-        frequencies: of this hospital's patients, these among them.
-        note: what makes the figures better than they are, as a sentence.
-        taught: the number of images of each class that taught the hospital's own model, as the site was told: 0 for a
-            class of too few patients. Empty, or 0 for all, if that is unknown.
-        points: the release's thresholds by class.
-        unfamiliar: for each image whether clients must not use the release's answer, as the image is unlike all that it
-            knows; None if it cannot tell. Patients without another image get no answer.
-        decisive: as `datavector.case_pooling.decisive` returns it for the release; None if labels are of images.
-
-    Where labels are of cases, this is said of cases, not of images.
+        version: the release's version.
+        classes: the base model's classes.
+        logits: by model name, the release first; shape (images, classes).
+        prevalence: class counts of all the hospital's patients, including the evaluated ones.
+        note: a warning about why the results may be optimistic.
+        training_counts: the local model's training images per class, as announced, so 0 for a suppressed class.
+            Empty, or all 0, if unknown.
+        points: the release's operating points by class.
+        is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
+            with only such images gets no prediction.
+        key_images: index of the image that influences the release most, shape (cases, classes); None unless the
+            labels are case-level.
     """
 
     version: str
     classes: Classes
     images: Decoded
     logits: Mapping[str, FloatArray]
-    frequencies: Frequencies
+    prevalence: Frequencies
     note: str = ""
-    taught: Sequence[int] = ()
-    points: Mapping[str, Points] = field(default_factory=dict)
-    unfamiliar: NDArray[np.bool_] | None = None
-    decisive: NDArray[np.int64] | None = None
+    training_counts: Sequence[int] = ()
+    points: Mapping[str, OperatingPoints] = field(default_factory=dict)
+    is_ood: NDArray[np.bool_] | None = None
+    key_images: NDArray[np.int64] | None = None
 
     @property
     def patients(self) -> list[str]:
+        """The patient ID of each image; "" if unknown."""
         return [record.group for record in self.images.records]
 
     @property
     def _labels(self) -> Labels:
-        """The labels of images without those that get no answer."""
+        """The labels, with those of out-of-distribution images set to unknown."""
         labels = self.images.labels.numpy()
-        return labels if self.unfamiliar is None else without_answer(labels, self.unfamiliar)
+        return labels if self.is_ood is None else without_answer(labels, self.is_ood)
 
     @property
-    def rivals(self) -> list[str]:
-        """The release, and the hospital's own model if there is one."""
-        return [name for name in (RELEASE, OWN) if name in self.logits]
+    def compared_models(self) -> list[str]:
+        """The names of the release and, if there is one, of the local model."""
+        return [name for name in (RELEASE, LOCAL) if name in self.logits]
 
     @property
-    def kinds(self) -> tuple[str, str]:
-        """The words for one class and for several."""
+    def class_nouns(self) -> tuple[str, str]:
+        """The singular and plural noun for this model's classes."""
         return ("finding", "findings") if self.classes.is_multilabel else ("class", "classes")
 
-    def over(self, classes: int) -> str:
-        """Over how many classes a figure is a mean, such as "3 of 5"."""
-        return f"{classes} of {len(self.classes.output_names)}"
+    def format_coverage(self, class_count: int) -> str:
+        """Format how many of the classes a mean covers, such as "3 of 5"."""
+        return f"{class_count} of {len(self.classes.output_names)}"
 
     @cached_property
-    def probable(self) -> Probable:
-        """What is probable among these patients."""
-        logits, taught = {name: self._answered(name) for name in self.logits}, self._taught()
-        return Probable.count(self._labels, self.patients, self.classes, logits, self.frequencies, taught)
+    def adjusted(self) -> AdjustedAccuracy:
+        """The accuracy of all models, with and without prevalence adjustment."""
+        logits = {name: self._model_logits(name) for name in self.logits}
+        return AdjustedAccuracy.compute(
+            self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained()
+        )
 
-    def recognised(self) -> list[str]:
-        """The number of patients of each class whom the release recognised, in sentences, the worst first."""
-        there, said = [each for each in self.by_class() if each.patients], list[str]()
-        for each in sorted(there, key=lambda each: each.recognised / each.patients):
-            text = f"Of {format_count(each.patients, 'patient')} with {each.label} {_were(each.recognised)} recognised"
-            if each.refused:
-                text += f", and {each.refused} got no answer"
+    def class_sentences(self) -> list[str]:
+        """Describe the release's sensitivity for each class, the lowest first."""
+        present = [result for result in self.by_class() if result.patients]
+        sentences = []
+        for result in sorted(present, key=lambda result: result.true_positives / result.patients):
+            patients = format_count(result.patients, "patient")
+            text = f"Of {patients} with {result.label} {_count_with_verb(result.true_positives)} recognised"
+            if result.abstentions:
+                text += f", and {result.abstentions} got no prediction"
             if self.classes.is_multilabel:
-                text += f", and of {each.others} without it {_were(each.mistaken)} taken to have it"
-            said.append(f"{text}.")
-        return said
+                false_positives = _count_with_verb(result.false_positives)
+                text += f", and of {result.negatives} without it {false_positives} taken to have it"
+            sentences.append(f"{text}.")
+        return sentences
 
-    def remarks(self) -> list[str]:
-        """Sentences on all patients together."""
-        found, said = self.by_class(), []
+    def overall_sentences(self) -> list[str]:
+        """Describe the overall accuracy, the majority-class baseline, absent classes and abstentions."""
+        results = self.by_class()
+        sentences = []
         if not self.classes.is_multilabel:
-            right, patients = sum(each.recognised for each in found), sum(each.patients for each in found)
-            commonest = max(found, key=lambda each: each.patients)
-            said.append(f"Of all {format_count(patients, 'patient')} {_were(right)} recognised.")
-            said.append(f"Always naming {commonest.label} would be right for {commonest.patients}.")
-        if absent := [each.label for each in found if not each.patients]:
-            said.append(f"Nobody here has {format_list(absent)}.")
-        if self.unfamiliar is not None:
-            images, number = format_count(len(self.images), self.classes.unit), int(self.unfamiliar.sum())
-            said.append(f"The release takes {number or 'none'} of {images} to be unlike all that it knows.")
+            correct = sum(result.true_positives for result in results)
+            patients = sum(result.patients for result in results)
+            majority = max(results, key=lambda result: result.patients)
+            sentences.append(f"Of all {format_count(patients, 'patient')} {_count_with_verb(correct)} recognised.")
+            sentences.append(f"Always naming {majority.label} would be right for {majority.patients}.")
+        if absent := [result.label for result in results if not result.patients]:
+            sentences.append(f"Nobody here has {format_list(absent)}.")
+        if self.is_ood is not None:
+            images = format_count(len(self.images), self.classes.unit)
+            sentences.append(
+                f"The release flags {int(self.is_ood.sum()) or 'none'} of {images} as out of distribution."
+            )
         if not any(self.patients):
-            said.append(f"Nothing tells patients apart, so each {self.classes.unit} counts as one.")
-        return said
+            sentences.append(f"There are no patient IDs, so each {self.classes.unit} counts as one patient.")
+        return sentences
 
-    def by_class(self) -> list[OfClass]:
-        """Each class, or finding, in the order of `classes`."""
-        counts = {name: self._count(name, fewest=0) for name in self.rivals}  # findings that all have, too
-        confusion, places, untaught = counts[RELEASE].confusion, self.classes.output_slice, self.untaught()
-        right = np.diag(confusion)
-        answers = zip(right[places].tolist(), (confusion.sum(axis=0) - right)[places].tolist(), strict=True)
-        found = []
-        refused, here = counts[RELEASE].refused, self.probable.found()[places].tolist()
-        for place, ((label, having, scores), own) in enumerate(zip(self._by_patient(), answers, strict=True)):
-            areas = [
-                auroc(*each.scores[places][place]) if each.scores is not None else None for each in counts.values()
-            ]
-            if OWN in counts and label in untaught:
-                areas[list(counts).index(OWN)] = None
-            lost = 0 if refused is None else int(refused[places][place])
-            known = int(having.sum()), int((~having).sum())
-            patients, expected = (known[0] + lost, lost, known[1]), float(scores.sum())
-            found.append(OfClass(label, *patients, own[0], here[place], own[1], expected, areas))
-        return found
+    def by_class(self) -> list[ClassResult]:
+        """Compute the results for each class or finding, in the model's output order."""
+        # A minimum of 0 also keeps findings that all patients have.
+        counts = {name: self._count(name, min_patients=0) for name in self.compared_models}
+        outputs = self.classes.output_slice
+        confusion = counts[RELEASE].confusion
+        true_positives = np.diag(confusion)[outputs]
+        false_positives = confusion.sum(axis=0)[outputs] - true_positives
+        adjusted_true_positives = self.adjusted.true_positives()[outputs]
+        abstentions = counts[RELEASE].refused
+        untrained = self.untrained_classes()
+        results = []
+        for index, (label, is_positive, probabilities) in enumerate(self._patient_scores()):
+            aurocs: list[Estimate | None] = []
+            for name, model_counts in counts.items():
+                if model_counts.scores is None or (name == LOCAL and label in untrained):
+                    aurocs.append(None)
+                else:
+                    aurocs.append(auroc(*model_counts.scores[outputs][index]))
+            abstained = 0 if abstentions is None else int(abstentions[outputs][index])
+            results.append(
+                ClassResult(
+                    label=label,
+                    patients=int(is_positive.sum()) + abstained,
+                    abstentions=abstained,
+                    negatives=int((~is_positive).sum()),
+                    true_positives=int(true_positives[index]),
+                    adjusted_true_positives=int(adjusted_true_positives[index]),
+                    false_positives=int(false_positives[index]),
+                    expected=float(probabilities.sum()),
+                    aurocs=aurocs,
+                )
+            )
+        return results
 
-    def at_thresholds(self) -> list[AtThreshold]:
-        """These patients at each threshold of the release."""
-        tables = (at_thresholds(*each, self.points.get(each[0], {})) for each in self._by_patient())
-        return [reached for table in tables for reached in table]
+    def threshold_results(self) -> list[ThresholdResult]:
+        """Evaluate all thresholds of the release on these patients."""
+        results: list[ThresholdResult] = []
+        for label, is_positive, probabilities in self._patient_scores():
+            results += evaluate_thresholds(label, is_positive, probabilities, self.points.get(label, {}))
+        return results
 
-    def broken(self) -> list[str]:
-        """What is worse here than the release promises of its thresholds, in sentences."""
-        return [sentence for each in self.at_thresholds() for sentence in each.broken()]
+    def threshold_shortfalls(self) -> list[str]:
+        """Describe the thresholds that perform significantly worse here than the release states."""
+        return [sentence for result in self.threshold_results() for sentence in result.shortfalls()]
 
     def scores(self) -> list[tuple[str, Mapping[str, Any]]]:
-        """The score of each model, as `datavector.release.evaluation` has it.
+        """Return each model's title and metrics (balanced accuracy, AUROC), with the keys of `release.json`.
 
-        If the hospital's own model was not taught all classes, the release's score on the others stands above its own.
+        If the local model lacks classes, it is scored on its own classes, preceded by the release on the same ones.
         """
-        found = [(name, self, name) for name in self.logits]
-        if OWN in self.logits and self.untaught():
-            place, shared = list(self.logits).index(OWN), self._shared()
-            found[place : place + 1] = [
-                (f"{RELEASE}, on what your own model knows", shared, RELEASE),
-                (OWN, shared, OWN),
-            ]
-        scores = ((title, evaluate_site(each._count(name))["site"]) for title, each, name in found)
+        rows = []
+        for name in self.logits:
+            if name == LOCAL and self.untrained_classes():
+                restricted = self._restrict_to_trained()
+                rows.append((f"{RELEASE}, on what your own model knows", restricted._count(RELEASE)))
+                rows.append((LOCAL, restricted._count(LOCAL)))
+            else:
+                rows.append((name, self._count(name)))
+        scores = [(title, evaluate_site(counts)["site"]) for title, counts in rows]
         return [(title, score) for title, score in scores if score]
 
-    def untaught(self) -> list[str]:
-        """The classes, or findings, that the hospital's own model was not taught."""
-        taught = self._taught()[self.classes.output_slice]
-        return [label for label, there in zip(self.classes.output_names, taught, strict=True) if not there]
+    def untrained_classes(self) -> list[str]:
+        """List the classes or findings that the local model was not trained on."""
+        is_trained = self._is_trained()[self.classes.output_slice]
+        return [label for label, trained in zip(self.classes.output_names, is_trained, strict=True) if not trained]
 
-    def groups(self) -> list[tuple[str, int, Estimate | None, int]]:
-        """For each group its patients, the release's mean AUROC, and over how many classes."""
-        traits = [record.traits for record in self.images.records]
-        logits = self.logits[RELEASE]
-        found = {
-            group: scores[self.classes.output_slice]
-            for group, scores in count_groups(self.images.labels, logits, self.patients, traits, fewest=1).items()
-        }
-        return [
-            (f"{trait}: {value}", int(scores.sum(axis=(1, 2)).max()), mean_auroc(scores), count_able(scores))
-            for (trait, value), scores in found.items()
-        ]
+    def subgroups(self) -> list[tuple[str, int, Estimate | None, int]]:
+        """Return per subgroup its name, its patients, the release's mean AUROC, and the classes in that mean."""
+        attributes = [record.traits for record in self.images.records]
+        by_subgroup = count_groups(self.images.labels, self.logits[RELEASE], self.patients, attributes, fewest=1)
+        rows = []
+        for (attribute, value), all_histograms in by_subgroup.items():
+            histograms = all_histograms[self.classes.output_slice]
+            patients = int(histograms.sum(axis=(1, 2)).max())
+            rows.append((f"{attribute}: {value}", patients, mean_auroc(histograms), count_able(histograms)))
+        return rows
 
     def gain(self) -> Gain | None:
-        """By how much the release's balanced accuracy is higher than that of the hospital's own model.
+        """Compute the release's gain in balanced accuracy over the local model, on the local model's classes.
 
         Returns:
-            The difference on the same patients, with classes that both know, and half the width of its 95 % interval.
-            None without an own model.
+            The paired difference and the half-width of its 95% confidence interval; None without a local model.
         """
-        if OWN not in self.logits:
+        if LOCAL not in self.logits:
             return None
-        shared = self._shared()
-        people = People.find(shared.images.labels, self.patients)
-        given = (people.mean(softmax(shared.logits[name], self.classes.softmax_size)) for name in (RELEASE, OWN))
-        release, own = (
-            most_probable(people.labels, each, self.classes.softmax_size)[0] == people.labels for each in given
-        )
-        there = people.tellable(len(self.classes), 1)
-        if there.sum() < 2:  # one class alone; or of every finding, all patients have it, or none
-            return 0.0, 1.0
-        chosen = there[people.labels]
-        return difference((release.astype(float) - own)[chosen], people.labels[chosen], self.classes.softmax_size)
+        restricted = self._restrict_to_trained()
+        patients = People.find(restricted.images.labels, self.patients)
+        softmax_size = self.classes.softmax_size
 
-    def answers(self) -> list[tuple[str, str, str]]:
-        """The two questions about a release, each with the kind of its box, and the answer."""
-        refused = self._count(RELEASE, fewest=0).refused
-        number = 0 if refused is None else count_images(refused, self.classes.softmax_size)
-        left = f" The release gives no answer about {format_count(number, 'other patient')}." if number else ""
-        worst = f"{next(iter(self.recognised()), '')} {self.sentence()}".strip()
-        kind = judge(self.gain()).replace("good", "plain")  # better than another model may still overlook many
+        def is_correct(name: str) -> NDArray[np.bool_]:
+            probabilities = patients.mean(softmax(restricted.logits[name], softmax_size))
+            predictions, _ = most_probable(patients.labels, probabilities, softmax_size)
+            return np.asarray(predictions == patients.labels)
+
+        is_present = patients.tellable(len(self.classes), 1)
+        if is_present.sum() < 2:  # a single class, or no finding with both positive and negative patients
+            return 0.0, 1.0
+        differences = is_correct(RELEASE).astype(float) - is_correct(LOCAL)
+        included = is_present[patients.labels]
+        return paired_difference(differences[included], patients.labels[included], softmax_size)
+
+    def verdicts(self) -> list[tuple[str, str, str]]:
+        """Return the page's two headline questions, each with the style of its box and its answer."""
+        accuracy_answer = self.adjusted.describe()
+        abstentions = self._count(RELEASE, min_patients=0).refused
+        abstained = 0 if abstentions is None else count_images(abstentions, self.classes.softmax_size)
+        if abstained:
+            accuracy_answer += f" The release makes no prediction for {format_count(abstained, 'other patient')}."
+        worst_class = next(iter(self.class_sentences()), "")
+        balanced_answer = f"{worst_class} {self.describe_gain()}".strip()
+        balanced_style = box_style(self.gain())
+        if balanced_style == "good":  # a model that beats another may still miss many patients
+            balanced_style = "plain"
+        _, plural = self.class_nouns
         return [
-            ("What does a patient here probably have?", judge(self.probable.gain()), self.probable.sentence() + left),
-            (f"Are rare {self.kinds[1]} recognised, too? (each counts alike)", kind, worst),
+            ("What does a patient here probably have?", box_style(self.adjusted.gain()), accuracy_answer),
+            (f"Are rare {plural} recognised, too? (each counts alike)", balanced_style, balanced_answer),
         ]
 
-    def sentence(self) -> str:
-        """The comparison with the hospital's own model, in words; "" without one."""
-        if (found := self.gain()) is None:
+    def describe_gain(self) -> str:
+        """Describe the gain in balanced accuracy over the local model; "" without a local model."""
+        gain = self.gain()
+        if gain is None:
             return ""
-        said = f"{compare(found, 'balanced accuracy')}."
-        if untaught := self.untaught():
-            others = format_count(len(self.classes.output_names) - len(untaught), *self.kinds)
-            said += f" Your own model was never taught {format_list(untaught)}, or by too few patients, and so"
-            said += f" both are compared on the other {others}."
-        return said
+        text = f"{describe_gain(gain, 'balanced accuracy')}."
+        if untrained := self.untrained_classes():
+            remaining = format_count(len(self.classes.output_names) - len(untrained), *self.class_nouns)
+            text += f" Your own model was not trained on {format_list(untrained)}, or on too few patients, and so"
+            text += f" both are compared on the other {remaining}."
+        return text
 
-    def missed(self) -> list[dict[str, Any]]:
-        """Images that the release did not recognise, those of which it was surest first.
-
-        Of a case that is the picture on which the answer rests most.
-        """
-        images, labels, answers, sure = self._wrong()
-        surest = np.argsort(-sure, kind="stable")[:MISSED_SHOWN]
-        pictures = [picture for record in self.images.records for picture in record.pictures]
-        found = []
-        for place in surest:
-            number = images[place] if self.decisive is None else self.decisive[images[place], answers[place]]
-            path, frame = pictures[number]
-            found.append(
-                {
-                    "picture": data_address(self.images.images[int(number)].numpy()),
-                    "name": f"{called(path)}{f', picture {frame}' if frame else ''}",
-                    "label": self.classes[labels[place]],
-                    "answer": self.classes[answers[place]],
-                    "sure": sure[place],
-                }
+    def error_examples(self) -> list[ErrorExample]:
+        """List the release's most confident errors. A case is represented by its most influential image."""
+        samples, labels, predictions, confidences = self._errors()
+        most_confident = np.argsort(-confidences, kind="stable")[:MAX_ERROR_EXAMPLES]
+        sources = [source for record in self.images.records for source in record.pictures]
+        examples = []
+        for index in most_confident:
+            image_index = samples[index]
+            if self.key_images is not None:
+                image_index = self.key_images[samples[index], predictions[index]]
+            path, frame = sources[image_index]
+            examples.append(
+                ErrorExample(
+                    image_url=data_address(self.images.images[int(image_index)].numpy()),
+                    name=f"{called(path)}, frame {frame}" if frame else called(path),
+                    label=self.classes[labels[index]],
+                    prediction=self.classes[predictions[index]],
+                    confidence=confidences[index],
+                )
             )
-        return found
+        return examples
 
     def write(self, path: Path) -> None:
-        """Writes the page. Only its owner may read it, because it shows images."""
-        values = {"comparison": self, "wrong": len(self._wrong()[0]), "in_percent": in_percent}
-        page = render(Path(__file__).with_name("comparison.html"), **values)
+        """Write the HTML page, readable only by its owner because it shows patient images."""
+        error_count = len(self._errors()[0])
+        template = Path(__file__).with_name("comparison.html")
+        page = render(template, comparison=self, error_count=error_count, in_percent=in_percent)
         with atomic_write(path, mode=0o600) as file:
             file.write(page.encode(errors="backslashreplace"))
 
-    def _wrong(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
-        """The release's wrong answers: for each its image, label, answer and probability."""
-        images, labels = known_labels(self.images.labels)
+    def _errors(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
+        """Return the sample index, label, prediction and confidence of each of the release's errors."""
+        samples, labels = known_labels(self.images.labels)
         probabilities = softmax(self.logits[RELEASE], self.classes.softmax_size)
-        answers, sure = most_probable(labels, probabilities[images], self.classes.softmax_size)
-        wrong = answers != labels
-        return images[wrong], labels[wrong], answers[wrong], sure[wrong]
+        predictions, confidences = most_probable(labels, probabilities[samples], self.classes.softmax_size)
+        is_wrong = predictions != labels
+        return samples[is_wrong], labels[is_wrong], predictions[is_wrong], confidences[is_wrong]
 
-    def _count(self, name: str, *, fewest: int = 1) -> Counts:
-        """The answers of a model, as `count_answers` counts them."""
-        labels, unfamiliar = self.images.labels, self.unfamiliar if name == RELEASE else None
-        return count_answers(labels, self._answered(name), self.patients, fewest=fewest, unfamiliar=unfamiliar)
+    def _count(self, name: str, *, min_patients: int = 1) -> Counts:
+        """Compute a model's patient-level confusion matrix and score histograms. Only the release abstains."""
+        is_ood = self.is_ood if name == RELEASE else None
+        logits = self._model_logits(name)
+        return count_answers(self.images.labels, logits, self.patients, fewest=min_patients, unfamiliar=is_ood)
 
-    def _by_patient(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
-        """Each class, or finding: of the patients of whom it is known, who has it, and the release's probabilities.
+    def _patient_scores(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
+        """Yield per class or finding its name, which patients are positive, and the release's probabilities.
 
-        Who gets no answer is left out.
+        Patients whose label is unknown, or who get no prediction, are left out.
         """
-        rivals, people = self.classes.softmax_size, People.find(self._labels, self.patients)
-        probabilities = people.mean(softmax(self.logits[RELEASE], rivals))
-        for number in range(len(self.classes))[self.classes.output_slice]:
-            known = people.labels // rivals == number // rivals
-            yield self.classes[number], people.labels[known] == number, probabilities[known, number]
+        softmax_size = self.classes.softmax_size
+        patients = People.find(self._labels, self.patients)
+        probabilities = patients.mean(softmax(self.logits[RELEASE], softmax_size))
+        for index in range(len(self.classes))[self.classes.output_slice]:
+            is_labelled = patients.labels // softmax_size == index // softmax_size
+            yield self.classes[index], patients.labels[is_labelled] == index, probabilities[is_labelled, index]
 
-    def _taught(self) -> NDArray[np.bool_]:
-        """True for each class that the hospital's own model was taught, and for all if that is unknown."""
-        return np.array(self.taught) > 0 if any(self.taught) else np.ones(len(self.classes), dtype=np.bool_)
+    def _is_trained(self) -> NDArray[np.bool_]:
+        """Per class, whether the local model was trained on it; all True if that is unknown."""
+        if any(self.training_counts):
+            return np.array(self.training_counts) > 0
+        return np.ones(len(self.classes), dtype=np.bool_)
 
-    def _answered(self, name: str) -> FloatArray:
-        """The logits of a model: the hospital's own does not answer with what it was not taught."""
-        return self._as_taught(self.logits[name]) if name == OWN else self.logits[name]
+    def _model_logits(self, name: str) -> FloatArray:
+        """Return a model's logits, for the local model with its untrained classes masked."""
+        return self._mask_untrained(self.logits[name]) if name == LOCAL else self.logits[name]
 
-    def _as_taught(self, logits: FloatArray) -> FloatArray:
-        """The logits of a model that answers only with classes that the hospital's own model was taught."""
-        return np.where(self._taught(), logits, NEVER)
+    def _mask_untrained(self, logits: FloatArray) -> FloatArray:
+        return np.where(self._is_trained(), logits, MASKED_LOGIT)
 
-    def _shared(self) -> Comparison:
-        """Release and own model on the classes that both know: no other patients, and no other answers."""
-        labels = torch.from_numpy(keep_classes(self._labels, self._taught()))
-        logits = {name: self._as_taught(self.logits[name]) for name in (RELEASE, OWN)}
+    def _restrict_to_trained(self) -> Comparison:
+        """Restrict the labels, and the predictions of release and local model, to the local model's classes."""
+        labels = torch.from_numpy(keep_classes(self._labels, self._is_trained()))
+        logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, LOCAL)}
         return replace(self, images=replace(self.images, labels=labels), logits=logits)
 
 
-def _were(number: int) -> str:
+def _count_with_verb(number: int) -> str:
+    """Format "none was", "1 was" or "2 were"."""
     return f"{number or 'none'} {'was' if number < 2 else 'were'}"
 
 
-def ask_others(
-    base: BaseModel, vector: Path | None, images: torch.Tensor, sizes: Sizes, folder: Path, device: torch.device
+def run_baselines(
+    base: BaseModel, vector: Path | None, inputs: torch.Tensor, sizes: Sizes, folder: Path, device: torch.device
 ) -> dict[str, FloatArray]:
-    """The logits of the hospital's own model and of the base model.
+    """Compute the logits of the local model and of the base model, by model name.
 
     Args:
-        vector: what the hospital's training changed; None if it has not trained.
-        images, sizes: as for `ask`.
-        folder: for a file that is removed again.
+        vector: file of the hospital's data vector; None if it has not trained.
+        inputs: images, or their cached activations.
+        sizes: the number of images in each case; empty unless the labels are case-level.
+        folder: temporary location for the local model's weights.
     """
-    own = folder / "own.safetensors"
+    local_weights = folder / "own.safetensors"
     try:
         files = {BASE: base.path / WEIGHTS}
         if vector:
-            write_tuned(own, base, vector)
-            files = {OWN: own, **files}
-        found, network = {}, build(base)
+            write_tuned(local_weights, base, vector)
+            files = {LOCAL: local_weights, **files}
+        network = build(base)
+        logits = {}
         for name, weights in files.items():
             load_file(network, base, weights)
-            found[name] = run_inference(network, base, images, sizes=sizes, device=device).logits.numpy()
-        return found
+            logits[name] = run_inference(network, base, inputs, sizes=sizes, device=device).logits.numpy()
+        return logits
     finally:
-        own.unlink(missing_ok=True)
+        local_weights.unlink(missing_ok=True)

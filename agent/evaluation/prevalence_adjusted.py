@@ -1,6 +1,6 @@
-"""What is probable among a hospital's own patients, and which model knows it better.
+"""Prevalence-adjusted accuracy on the hospital's patients, and paired comparisons of the release with the local model.
 
-Models take all classes to be equally common. Here they are told how common each one is at the hospital.
+The models assume a uniform class prior. Adding the log prevalence to their logits adjusts them to the hospital.
 """
 
 from __future__ import annotations
@@ -16,127 +16,142 @@ from datavector.evaluation.patient_counts import People, softmax
 from datavector.labels import Classes, Labels, competing_classes
 from datavector.release.prevalence import Frequencies
 
-RELEASE, OWN, BASE = "the release", "your own model", "the base model"
-TELLING = 0.1  # half the width of an interval that still tells something
+# The models' names in reports.
+RELEASE = "the release"
+LOCAL = "your own model"
+BASE = "the base model"
+
+MAX_CONCLUSIVE_MARGIN = 0.1  # with a wider confidence interval, "no difference" is inconclusive
 
 Gain = tuple[float, float]
-"""By how much the release is better than the hospital's own model, and half the width of the 95 % interval."""
+"""The release's advantage over the local model, and the half-width of its 95% confidence interval."""
 
 
 @dataclass(frozen=True, eq=False)
-class Probable:
-    """The patients about whom models are right.
+class AdjustedAccuracy:
+    """Which patient-level predictions are correct, without and with prevalence adjustment.
 
-    Who gets no answer from the release is left out.
+    A sample is a patient, or for multi-label models a known finding of a patient. Abstentions are left out.
 
     Attributes:
-        labels: the class of each patient; with several labels of each known finding of each patient.
-        compared: whether the models are compared about it: not about findings that the own model was never taught.
-        right: by model whether it is right about each of them, as it answers and told how common each class is here.
-            Shape (2, patients).
+        labels: the class of each sample.
+        is_compared: per sample, False for findings that the local model was not trained on.
+        is_correct: by model name, shape (2, samples): row 0 is unadjusted, row 1 prevalence-adjusted.
     """
 
     classes: Classes
     labels: NDArray[np.int64]
-    compared: NDArray[np.bool_]
-    right: Mapping[str, NDArray[np.bool_]]
+    is_compared: NDArray[np.bool_]
+    is_correct: Mapping[str, NDArray[np.bool_]]
 
     @classmethod
-    def count(
+    def compute(
         cls,
         labels: Labels,
-        patients: Sequence[str],
+        patient_ids: Sequence[str],
         classes: Classes,
         logits: Mapping[str, FloatArray],
-        frequencies: Frequencies,
-        taught: NDArray[np.bool_],
-    ) -> Probable:
-        """Counts the answers.
+        prevalence: Frequencies,
+        is_trained: NDArray[np.bool_],
+    ) -> AdjustedAccuracy:
+        """Score the models' predictions.
 
         Args:
-            labels, patients: as for `People.find`, without the labels of images that get no answer.
-            logits: of each model, by name.
-            frequencies: of the hospital's patients, these among them.
-            taught: for each class whether the hospital's own model was taught it.
+            labels: per image; unknown where the release abstains.
+            patient_ids: per image.
+            logits: by model name.
+            prevalence: class counts of all the hospital's patients, including the evaluated ones.
+            is_trained: per class, whether the local model was trained on it.
         """
-        people, told = People.find(labels, patients), np.log(frequencies.weights(classes, besides=labels))
-        compared = (taught | (not classes.is_multilabel))[people.labels]
+        patients = People.find(labels, patient_ids)
+        log_prior = np.log(prevalence.weights(classes, besides=labels))
+        is_compared = (is_trained | (not classes.is_multilabel))[patients.labels]
 
-        def right(given: FloatArray) -> NDArray[np.bool_]:
-            answers, _ = most_probable(
-                people.labels, people.mean(softmax(given, classes.softmax_size)), classes.softmax_size
-            )
-            return np.asarray(answers == people.labels)
+        def score(image_logits: FloatArray) -> NDArray[np.bool_]:
+            probabilities = patients.mean(softmax(image_logits, classes.softmax_size))
+            predictions, _ = most_probable(patients.labels, probabilities, classes.softmax_size)
+            return np.asarray(predictions == patients.labels)
 
-        found = {name: np.stack([right(given), right(given + told)]) for name, given in logits.items()}
-        return cls(classes, people.labels, compared, found)
+        is_correct = {name: np.stack([score(values), score(values + log_prior)]) for name, values in logits.items()}
+        return cls(classes, patients.labels, is_compared, is_correct)
 
-    def found(self) -> NDArray[np.int64]:
-        """The patients of each class about whom the release is right if it is told: shape (classes,)."""
-        return np.bincount(self.labels[self.right[RELEASE][1]], minlength=len(self.classes))
+    def true_positives(self) -> NDArray[np.int64]:
+        """Count the prevalence-adjusted release's true positives, shape (classes,)."""
+        return np.bincount(self.labels[self.is_correct[RELEASE][1]], minlength=len(self.classes))
 
     def rows(self) -> list[tuple[str, int, int]]:
-        """For each model the number of right answers, as it answers and told how common each class is here."""
-        return [(name, *both[:, self.compared].sum(axis=1).tolist()) for name, both in self.right.items()]
+        """Return each model's name and its numbers of correct predictions, unadjusted and adjusted."""
+        return [(name, *mask[:, self.is_compared].sum(axis=1).tolist()) for name, mask in self.is_correct.items()]
 
     def gain(self) -> Gain | None:
-        """The difference of both models' shares of right answers, where they are told; None without an own model."""
-        if OWN not in self.right:
+        """Compute the release's gain in prevalence-adjusted accuracy; None without a local model."""
+        if LOCAL not in self.is_correct:
             return None
-        if not self.compared.any():
+        if not self.is_compared.any():
             return 0.0, 1.0
-        release, own = (self.right[name][1, self.compared] for name in (RELEASE, OWN))
-        return difference(release.astype(float) - own, self.labels[self.compared] // self.classes.softmax_size, 1)
+        release = self.is_correct[RELEASE][1, self.is_compared]
+        local = self.is_correct[LOCAL][1, self.is_compared]
+        findings = self.labels[self.is_compared] // self.classes.softmax_size  # all 0 for a single-label model
+        return paired_difference(release.astype(float) - local, findings, 1)
 
-    def sentence(self) -> str:
-        """The answer to the question what a patient here probably has, in words."""
-        told, gain = {name: number for name, _, number in self.rows()}, self.gain()
-        kind, unit = ("finding", "answers about findings") if self.classes.is_multilabel else ("class", "patients")
-        right = f"is right about {told[RELEASE]} of {self.compared.sum()} {unit}"
+    def describe(self) -> str:
+        """Describe the prevalence-adjusted accuracy of the release and the local model in a sentence."""
+        correct = {name: adjusted for name, _, adjusted in self.rows()}
+        unit = "predictions about findings" if self.classes.is_multilabel else "patients"
+        result = f"is correct for {correct[RELEASE]} of {self.is_compared.sum()} {unit}"
+        gain = self.gain()
         if gain is None:
-            return f"Told how common each {kind} is here, the release {right}."
-        said = f"{compare(gain, 'accuracy')}: told how common each {kind} is here, it {right}"
-        return f"{said}, and your own model about {told[OWN]}."
+            return f"Adjusted to the prevalence here, the release {result}."
+        comparison = describe_gain(gain, "accuracy")
+        return f"{comparison}: adjusted to the prevalence here, it {result}, and your own model for {correct[LOCAL]}."
 
 
 def most_probable(
     labels: NDArray[np.int64], probabilities: NDArray[np.float64], softmax_size: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
-    """The most probable class of those that compete for each label, and its probability."""
-    classes = competing_classes(labels, softmax_size)
-    given = np.take_along_axis(probabilities, classes, axis=1)
-    return classes[np.arange(len(labels)), given.argmax(axis=1)], given.max(axis=1)
+    """Return, for each label, the argmax class within that label's softmax group, and its probability."""
+    candidates = competing_classes(labels, softmax_size)
+    candidate_probabilities = np.take_along_axis(probabilities, candidates, axis=1)
+    predictions = candidates[np.arange(len(labels)), candidate_probabilities.argmax(axis=1)]
+    return predictions, candidate_probabilities.max(axis=1)
 
 
-def difference(differences: NDArray[np.float64], groups: NDArray[np.int64], apart: int) -> Gain:
-    """The mean of differences between two models on the same patients: over groups that count alike.
+def paired_difference(differences: NDArray[np.float64], strata: NDArray[np.int64], block_size: int) -> Gain:
+    """Macro-average paired differences over strata, with a conservative 95% confidence interval.
 
     Args:
-        apart: so many groups after one another have different patients; others may share theirs.
+        differences: per sample, the difference between two models.
+        strata: per sample, its class or finding. All strata have the same weight.
+        block_size: this many consecutive strata have disjoint patients, so their variances add. Different blocks may
+            share patients, so their standard errors add.
     """
-    own = [differences[groups == group] for group in np.unique(groups)]
-    errors = [(each.var() + 1 / (len(each) + 1)) / (len(each) + 1) for each in own]  # few are never certain
-    together = np.reshape(errors, (-1, min(apart, len(errors)))).sum(axis=1)  # errors of the others need not cancel
-    return float(np.mean([each.mean() for each in own])), float(1.96 * np.sqrt(together).sum() / len(own))
+    by_stratum = [differences[strata == stratum] for stratum in np.unique(strata)]
+    # The added 1 / (n + 1) keeps a small stratum from having zero variance.
+    variances = [(values.var() + 1 / (len(values) + 1)) / (len(values) + 1) for values in by_stratum]
+    block_variances = np.reshape(variances, (-1, min(block_size, len(variances)))).sum(axis=1)
+    mean = float(np.mean([values.mean() for values in by_stratum]))
+    margin = float(1.96 * np.sqrt(block_variances).sum() / len(by_stratum))
+    return mean, margin
 
 
-def judge(found: Gain | None) -> str:
-    """The kind of a box: good, also where both are as good; bad; warn where too few tell; plain without a gain."""
-    if found is None:
+def box_style(gain: Gain | None) -> str:
+    """Choose a verdict's CSS class: good (better or equal), bad (worse), warn (inconclusive) or plain (no gain)."""
+    if gain is None:
         return "plain"
-    gain, margin = found
-    if abs(gain) > margin:
-        return "good" if gain > 0 else "bad"
-    return "warn" if margin > TELLING else "good"
+    difference, margin = gain
+    if abs(difference) > margin:
+        return "good" if difference > 0 else "bad"
+    return "warn" if margin > MAX_CONCLUSIVE_MARGIN else "good"
 
 
-def compare(found: Gain, figure: str) -> str:
-    """A comparison of the release with the hospital's own model in words, without a full stop."""
-    gain, margin = found
-    low, high = 100 * max(gain - margin, -1), 100 * min(gain + margin, 1)
-    points = f"({100 * gain:+.1f} points of {figure}, from {low:+.1f} to {high:+.1f})"
-    if judge(found) == "warn":
+def describe_gain(gain: Gain, metric: str) -> str:
+    """Compare the release with the local model in a sentence without a full stop."""
+    difference, margin = gain
+    low = 100 * max(difference - margin, -1)
+    high = 100 * min(difference + margin, 1)
+    points = f"({100 * difference:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f})"
+    if box_style(gain) == "warn":
         return f"Too few patients to tell whether the release or your own model is better {points}"
-    if abs(gain) <= margin:
+    if abs(difference) <= margin:
         return f"As far as these patients can tell, the release is as good as your own model {points}"
-    return f"The release is {'better' if gain > 0 else 'WORSE'} than your own model {points}"
+    return f"The release is {'better' if difference > 0 else 'WORSE'} than your own model {points}"

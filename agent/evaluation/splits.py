@@ -1,4 +1,4 @@
-"""Which of the hospital's images train a model, which choose the epoch to keep, and which only try releases."""
+"""The split of a hospital's images into training, validation (epoch selection) and test (evaluation of releases)."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from agent.state_folder import State
 from datavector.data import Images
 
 
-def only_tries(settings: AgentSettings) -> bool:
-    """True for a hospital that only tries releases, and has never sent a vector."""
+def is_evaluation_only(settings: AgentSettings) -> bool:
+    """Whether the hospital only evaluates releases: training is disabled, and it has never trained a vector."""
     return not (settings.training.enabled or State(settings.state).vector.is_file())
 
 
-def split(images: Images, settings: AgentSettings) -> Images:
-    """The images with their splits. A hospital that only tries releases has nothing but a test part.
+def assign_splits(images: Images, settings: AgentSettings) -> Images:
+    """Assign every image to a split. For an evaluation-only hospital, all images are in the test split.
 
-    One that began to train before there were test parts gets none: with it, it would train again.
+    A hospital that first trained with a version without test splits gets none, since that would force it to retrain.
     """
-    data, state = settings.require_data(), State(settings.state)
-    if only_tries(settings):
-        return replace(images, records=[replace(each, split="test") for each in images.records])
-    has_test_part = state.test_part.is_file() or not state.training.is_dir()
+    data = settings.require_data()
+    state = State(settings.state)
+    if is_evaluation_only(settings):
+        return replace(images, records=[replace(record, split="test") for record in images.records])
+    has_test_split = state.test_split_marker.is_file() or not state.training.is_dir()
     return images.divided(
         validation=data.validation,
         seed=settings.training.seed,
-        test=data.test if has_test_part else 0,
-        taught=partial(Taught.read(state).has, folder=data.folder),
+        test=data.test if has_test_split else 0,
+        taught=partial(Taught.read(state).contains, folder=data.folder),
     )

@@ -1,4 +1,4 @@
-"""The thresholds of a release on a hospital's own patients, beside what the release promises of them."""
+"""Checks the release's decision thresholds on the hospital's patients against the performance that it states."""
 
 from __future__ import annotations
 
@@ -11,104 +11,123 @@ from numpy.typing import NDArray
 from datavector.evaluation.roc import RULED_IN, SENSITIVITY, SPECIFICITY, Estimate, percentages, share
 from datavector.release.formatting import shown_points
 
-# The share that a threshold's name promises: of those with the class to be found, and of the others to be false alarms.
-FOUND = {"sensitivity95": SENSITIVITY, "screening": SENSITIVITY}
-ALARMS = {"specificity90": 1 - SPECIFICITY, "specificity98": 1 - RULED_IN, "confirming": 1 - SPECIFICITY}
+# The rates that a threshold was chosen for, by its name.
+TARGET_SENSITIVITY = {"sensitivity95": SENSITIVITY, "screening": SENSITIVITY}
+TARGET_FALSE_POSITIVE_RATE = {
+    "specificity90": 1 - SPECIFICITY,
+    "specificity98": 1 - RULED_IN,
+    "confirming": 1 - SPECIFICITY,
+}
 
-Points = Mapping[str, Mapping[str, Any]]
-"""The thresholds of a class by name, as `points` in release.json: `threshold`, and, if the release tells them,
-`sensitivity` and `specificity` with their intervals."""
+OperatingPoints = Mapping[str, Mapping[str, Any]]
+"""The operating points of a class by name, as in `points` of release.json: `threshold`, and optionally `sensitivity`
+and `specificity` with their confidence intervals."""
 
 
-class Reached(NamedTuple):
-    """The number of some patients who reach a threshold, and the share that the release promises, if it says so."""
+class PositiveRate(NamedTuple):
+    """How many of a group of patients reach a threshold.
 
-    number: int
+    Attributes:
+        flagged: the patients who reach the threshold.
+        patients: the size of the group.
+        stated: the rate that the release states, if any.
+    """
+
+    flagged: int
     patients: int
-    promised: Estimate | None
+    stated: Estimate | None
 
     @property
-    def share(self) -> Estimate | None:
-        return share(self.number, self.patients) if self.patients else None
+    def rate(self) -> Estimate | None:
+        """The observed rate with its confidence interval; None for an empty group."""
+        return share(self.flagged, self.patients) if self.patients else None
 
-    def text(self) -> str:
-        """The number and the share, such as "8 of 10: 80 % (49 to 94)"."""
-        return f"{self.number} of {self.patients}: {percentages(self.share)}" if self.share else "nobody here"
+    def format(self) -> str:
+        """Format the count and the rate, such as "8 of 10: 80 % (49 to 94)"."""
+        return f"{self.flagged} of {self.patients}: {percentages(self.rate)}" if self.rate else "nobody here"
 
-    def promise(self) -> str:
-        """What the release promises, such as "95 %", or "32 % (23 to 42)" if that was measured; else ""."""
-        if self.promised is None:
+    def format_stated(self) -> str:
+        """Format the stated rate: "95 %" for a target, "32 % (23 to 42)" for a measurement, "" for none."""
+        if self.stated is None:
             return ""
-        return f"{100 * self.promised.value:.0f} %" if self.is_target else percentages(self.promised)
+        return f"{100 * self.stated.value:.0f} %" if self.is_target else percentages(self.stated)
 
     @property
     def is_target(self) -> bool:
-        """True if the threshold was chosen for what is promised, so that it has no interval."""
-        return self.promised is not None and self.promised.low == self.promised.high
+        """Whether the threshold was chosen for the stated rate, which then has no confidence interval."""
+        return self.stated is not None and self.stated.low == self.stated.high
 
 
-class AtThreshold(NamedTuple):
-    """The patients at one threshold of a class.
+class ThresholdResult(NamedTuple):
+    """The performance of one threshold of a class.
 
     Attributes:
-        name: several, with commas, if they stand for the same threshold.
-        found: of those with the class.
-        alarms: of the others.
+        name: the operating point's name; several, separated by commas, if they share the threshold.
+        true_positives: among the patients with the class.
+        false_positives: among the patients without it.
     """
 
     label: str
     name: str
     threshold: float
-    found: Reached
-    alarms: Reached
+    true_positives: PositiveRate
+    false_positives: PositiveRate
 
-    def target(self) -> str:
-        """What the threshold was chosen for, such as "95 % found"."""
-        sides = ((self.found, "found"), (self.alarms, "false alarms"))
-        return ", ".join(f"{side.promise()} {what}" for side, what in sides if side.is_target)
+    def format_target(self) -> str:
+        """Format what the threshold was chosen for, such as "95 % sensitivity"."""
+        rates = {"sensitivity": self.true_positives, "false positives": self.false_positives}
+        return ", ".join(f"{rate.format_stated()} {name}" for name, rate in rates.items() if rate.is_target)
 
-    def right(self) -> str:
-        """How many of the patients above the threshold have the class."""
-        return f"{self.found.number} of {self.found.number + self.alarms.number}"
+    def format_ppv(self) -> str:
+        """Format the positive predictive value as a fraction, such as "8 of 20"."""
+        return f"{self.true_positives.flagged} of {self.true_positives.flagged + self.false_positives.flagged}"
 
-    def broken(self) -> Iterator[str]:
-        """Sentences on what is worse here than promised. Differences that may be chance are none."""
-        (found, promised), (alarms, allowed) = ((each.share, each.promised) for each in (self.found, self.alarms))
-        if found and promised and found.high < promised.low:
-            yield f"{self.label}, {self.name}: finds {percentages(found)} instead of {self.found.promise()}."
-        if alarms and allowed and alarms.low > allowed.high:
-            yield f"{self.label}, {self.name}: {percentages(alarms)} false alarms instead of {self.alarms.promise()}."
+    def shortfalls(self) -> Iterator[str]:
+        """Describe each rate that is worse than stated, if the two confidence intervals do not overlap."""
+        prefix = f"{self.label}, {self.name}"
+        hits = self.true_positives
+        if hits.rate and hits.stated and hits.rate.high < hits.stated.low:
+            yield f"{prefix}: finds {percentages(hits.rate)} instead of {hits.format_stated()}."
+        alarms = self.false_positives
+        if alarms.rate and alarms.stated and alarms.rate.low > alarms.stated.high:
+            yield f"{prefix}: {percentages(alarms.rate)} false positives instead of {alarms.format_stated()}."
 
 
-def at_thresholds(
-    label: str, having: NDArray[np.bool_], scores: NDArray[np.float64], points: Points
-) -> Iterator[AtThreshold]:
-    """The patients at each threshold of a class, from the lowest on.
+def evaluate_thresholds(
+    label: str, is_positive: NDArray[np.bool_], scores: NDArray[np.float64], points: OperatingPoints
+) -> Iterator[ThresholdResult]:
+    """Evaluate each threshold of a class, in ascending order.
 
     Args:
-        having: for each patient whether it has the class.
-        scores: of each patient, for the class.
-        points: by name. If a threshold has an older and a newer name, it is given once, by the newer.
+        is_positive: per patient, whether they have the class.
+        scores: per patient, the predicted probability of the class.
+        points: the class's operating points. One with both an old and a new name is reported under the new one.
     """
-    shown = shown_points(points)
-    for threshold in sorted({point["threshold"] for point in shown.values()}):
-        names = [name for name, point in shown.items() if point["threshold"] == threshold]
-        point, reaching = shown[names[0]], scores >= threshold
-        found = _named(names, FOUND) or (Estimate(*point["sensitivity"]) if "sensitivity" in point else None)
-        alarms = _named(names, ALARMS)
-        if not alarms and "specificity" in point:
+    points = shown_points(points)
+    for threshold in sorted({point["threshold"] for point in points.values()}):
+        names = [name for name, point in points.items() if point["threshold"] == threshold]
+        point = points[names[0]]
+        sensitivity = _lowest_target(names, TARGET_SENSITIVITY)
+        if not sensitivity and "sensitivity" in point:
+            sensitivity = Estimate(*point["sensitivity"])
+        false_positive_rate = _lowest_target(names, TARGET_FALSE_POSITIVE_RATE)
+        if not false_positive_rate and "specificity" in point:
             value, low, high = point["specificity"]
-            alarms = Estimate(1 - value, 1 - high, 1 - low)
-        yield AtThreshold(
+            false_positive_rate = Estimate(1 - value, 1 - high, 1 - low)
+        is_flagged = scores >= threshold
+        yield ThresholdResult(
             label,
             ", ".join(names),
             threshold,
-            Reached(int((reaching & having).sum()), int(having.sum()), found),
-            Reached(int((reaching & ~having).sum()), int((~having).sum()), alarms),
+            PositiveRate(int((is_flagged & is_positive).sum()), int(is_positive.sum()), sensitivity),
+            PositiveRate(int((is_flagged & ~is_positive).sum()), int((~is_positive).sum()), false_positive_rate),
         )
 
 
-def _named(names: Sequence[str], promises: Mapping[str, float]) -> Estimate | None:
-    """The strictest promise of a threshold's names, as an interval without width."""
-    found = [promises[name] for name in names if name in promises]
-    return Estimate(*3 * [min(found)]) if found else None
+def _lowest_target(names: Sequence[str], targets: Mapping[str, float]) -> Estimate | None:
+    """Return the lowest target among a threshold's names, as an interval of zero width; None if it has no target."""
+    rates = [targets[name] for name in names if name in targets]
+    if not rates:
+        return None
+    lowest = min(rates)
+    return Estimate(lowest, lowest, lowest)

@@ -1,8 +1,9 @@
-"""The memory of this hospital's trainings: whose images have taught a vector, so that they never try a release."""
+"""The record of which patients and files were used in training, which keeps them out of the test split."""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -14,25 +15,26 @@ from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
 from agent.state_folder import State
 from datavector.data import Record
-from datavector.utils.console import print_line
 from datavector.utils.fs import write_json
 
-END = 1 << 14  # bytes at the end of a file by which a picture is known again
-CONTENT = "="  # between the digests of a file's name and of its end
-VARIED = 16  # different bytes that they must have
+logger = logging.getLogger(__name__)
+
+FINGERPRINT_BYTES = 1 << 14  # the tail of a file, by which a renamed image is recognised
+MIN_DISTINCT_BYTES = 16  # a tail with fewer distinct values is padding, and identifies nothing
+SEPARATOR = "="  # between a file's name digest and its fingerprint
 
 
 class Taught(BaseModel):
-    """The trainings from base models, as `taught.json` has them.
+    """The history of the trainings from base models. The attribute names are the keys of `taught.json`.
 
     Attributes:
-        images: digests of the patients and files whose images taught a vector, or chose its epoch.
-        unrevoked: the files that did so since all was last withdrawn, each by the digests of its name and of its end;
-            None if an older version wrote this.
-        whole: False if other vectors are not in this memory, as another version of the agent trained them.
+        images: digests of the patients, file names and file contents that were used for training or validation.
+        unrevoked: the files used since the last complete withdrawal, each as NAME_DIGEST=FINGERPRINT; None if an
+            older version wrote the history.
+        whole: whether the history is complete; False if an agent version without it has trained a vector.
         trained: SHA-256 of the newest vector.
-        delivered: SHA-256 of the newest vector that the site took.
-        seed: number that is added to `training.seed`, as the site took no vector of the seeds before.
+        delivered: SHA-256 of the newest vector that the aggregator accepted.
+        seed: offset to `training.seed`, increased whenever the aggregator rejects a vector as replaced.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -47,13 +49,13 @@ class Taught(BaseModel):
 
     @classmethod
     def read(cls, state: State) -> Taught:
-        """The memory in a state folder; an empty one if there is none yet."""
+        """Read the history from a state folder; an empty one if there is none yet."""
         try:
-            return cls.model_validate_json(state.taught.read_bytes())
+            return cls.model_validate_json(state.training_history.read_bytes())
         except FileNotFoundError:
             return EMPTY
         except ValidationError:
-            print_line(f"{state.taught} cannot be read and is made anew")
+            logger.warning("%s cannot be read and is recreated", state.training_history)
             return EMPTY.model_copy(update={"whole": False})
 
     @field_serializer("images", "unrevoked")
@@ -61,40 +63,51 @@ class Taught(BaseModel):
         return digests if digests is None else sorted(digests)
 
     def write(self, state: State) -> None:
-        write_json(state.taught, self.model_dump(mode="json"), mode=0o600)
+        write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
-    def has(self, record: Record, folder: Path) -> bool:
-        """True if a record's patient, file or picture has taught a vector. `folder` has all images, and may move.
+    def contains(self, record: Record, folder: Path) -> bool:
+        """Whether the record's patient, file name or file content was used in training.
 
-        A new export may give both other names.
+        The content matters because a new export may rename both patients and files.
+
+        Args:
+            folder: the dataset's root, which file names are relative to, so that the dataset can move.
         """
-        return bool(self.images) and not self.images.isdisjoint(chain(_digests(record, folder), _contents(record)))
+        if not self.images:
+            return False
+        return not self.images.isdisjoint(chain(_identity_digests(record, folder), _fingerprints(record)))
 
-    def lacks(self, records: Iterable[Record], folder: Path) -> bool:
-        """True if images have taught models that are not withdrawn, and are not among these records."""
+    def has_removed_images(self, records: Iterable[Record], folder: Path) -> bool:
+        """Whether any image behind a vector that was not withdrawn is missing from `records`."""
         records = list(records)
         if self.unrevoked is None:
-            return not self.images <= {digest for record in records for digest in _digests(record, folder)}
-        names = {_file(path, folder) for record in records for path, _ in record.pictures}
-        moved = {file.partition(CONTENT)[2] for file in self.unrevoked if file.partition(CONTENT)[0] not in names}
-        return bool(moved) and ("" in moved or not moved <= set(chain.from_iterable(map(_contents, records))))
+            return not self.images <= {digest for record in records for digest in _identity_digests(record, folder)}
+        current_names = {_name_digest(path, folder) for record in records for path in _paths(record)}
+        unmatched = set()  # fingerprints of the files that are gone or renamed
+        for file in self.unrevoked:
+            name, _, fingerprint = file.partition(SEPARATOR)
+            if name not in current_names:
+                unmatched.add(fingerprint)
+        if not unmatched:
+            return False
+        return "" in unmatched or not unmatched <= set(chain.from_iterable(map(_fingerprints, records)))
 
-    def learned(self, records: Iterable[Record], folder: Path, sha256: str) -> Taught:
-        """This memory after a training with these records, which gave a vector with this digest."""
-        records = list(records)
-        names = chain.from_iterable(_digests(record, folder) for record in records)
-        files = {f"{_file(path, folder)}{CONTENT}{_content(path)}" for record in records for path in _paths(record)}
-        contents = {file.partition(CONTENT)[2] for file in files} - {""}
-        return self.model_copy(
-            update={
-                "images": self.images.union(names, contents),
-                "unrevoked": (self.unrevoked or frozenset()) | files,
-                "trained": sha256,
-            }
-        )
+    def after_training(self, records: Iterable[Record], folder: Path, sha256: str) -> Taught:
+        """Return the history extended by a training on `records`, which produced the vector `sha256`."""
+        digests: set[str] = set()
+        files = set()
+        for record in records:
+            digests.update(_identity_digests(record, folder))
+            for path in _paths(record):
+                fingerprint = _fingerprint(path)
+                files.add(f"{_name_digest(path, folder)}{SEPARATOR}{fingerprint}")
+                if fingerprint:
+                    digests.add(fingerprint)
+        unrevoked = (self.unrevoked or frozenset()) | files
+        return self.model_copy(update={"images": self.images | digests, "unrevoked": unrevoked, "trained": sha256})
 
-    def withdrawn(self) -> Taught:
-        """This memory after all vectors were taken back."""
+    def after_withdrawal(self) -> Taught:
+        """Return the history after all vectors were withdrawn."""
         return self.model_copy(update={"unrevoked": frozenset()})
 
 
@@ -105,30 +118,31 @@ def _paths(record: Record) -> Iterable[Path]:
     return dict.fromkeys(path for path, _ in record.pictures)
 
 
-def _contents(record: Record) -> Iterator[str]:
-    return filter(None, map(_content, _paths(record)))
+def _fingerprints(record: Record) -> Iterator[str]:
+    return filter(None, map(_fingerprint, _paths(record)))
 
 
-def _content(path: Path) -> str:
-    """The digest of a file's end, which anonymisers leave as it is; "" for a margin, which other pictures have, too."""
+def _fingerprint(path: Path) -> str:
+    """Hash a file's tail, which anonymisers leave unchanged. Return "" if it is unreadable or mere padding."""
     with suppress(OSError), path.open("rb") as file:
-        file.seek(-min(END, file.seek(0, os.SEEK_END)), os.SEEK_END)
-        end = file.read()
-        if len(set(end)) >= VARIED:
-            return hashlib.sha256(end).hexdigest()[:16]
+        size = file.seek(0, os.SEEK_END)
+        file.seek(-min(FINGERPRINT_BYTES, size), os.SEEK_END)
+        tail = file.read()
+        if len(set(tail)) >= MIN_DISTINCT_BYTES:
+            return hashlib.sha256(tail).hexdigest()[:16]
     return ""
 
 
-def _file(path: Path, folder: Path) -> str:
+def _name_digest(path: Path, folder: Path) -> str:
     return _digest(f"file\0{os.path.relpath(path, folder)}")
 
 
-def _digests(record: Record, folder: Path) -> Iterator[str]:
-    """Digests of a record's patient and files, which name nobody."""
-    files = (f"file\0{os.path.relpath(path, folder)}\0{frame}" for path, frame in record.pictures)
-    for name in (*files, f"patient\0{record.group}" if record.group else ""):
-        if name:
-            yield _digest(name)
+def _identity_digests(record: Record, folder: Path) -> Iterator[str]:
+    """Yield digests of the record's frames and patient ID, so that the history stores no names."""
+    for path, frame in record.pictures:
+        yield _digest(f"file\0{os.path.relpath(path, folder)}\0{frame}")
+    if record.group:
+        yield _digest(f"patient\0{record.group}")
 
 
 def _digest(name: str) -> str:

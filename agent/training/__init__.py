@@ -1,1 +1,1 @@
-"""What a hospital does for the models: checks, trainings, and visits to releases."""
+"""The agent's compute steps: preflight checks, fine-tuning, retraining, and evaluation visits."""

@@ -1,13 +1,15 @@
-"""A hospital's visit: one look at the newest release with its own images, in one plain forward pass.
+"""An evaluation visit: federated evaluation of the newest release on the hospital's data, by forward passes only.
 
-The aggregation site's weights and directions are run on patients' images, so this hospital's own settings limit them.
-Only some kilobytes leave: a trial of the release on held-out patients, and sums of features over training images.
+The aggregator chooses the weights and the projection that run on patient images, so local settings limit both. Only a
+few kilobytes are uploaded: evaluation results on held-out patients, and feature statistics of the training images.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from pathlib import Path
 from typing import ClassVar
 
@@ -15,11 +17,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from agent.evaluation.model_comparison import Comparison, ask_others
+from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import RELEASE
 from agent.settings import VisitSettings
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import Ledger, What
+from agent.transport.disclosure_ledger import EntryKind, Ledger
 from datavector.artifacts.base_model import BaseModel, is_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
@@ -49,27 +51,29 @@ from datavector.training.inference import Answers, run_inference
 from datavector.wire.evaluation_visits import put_trial, to_sums_message
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
+logger = logging.getLogger(__name__)
 
-class NotLookedAt(UsageError):
-    """This hospital's settings forbid a look; the message says which."""
+
+class VisitDeclined(UsageError):
+    """The hospital declines to evaluate a release; the message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Visitor:
-    """A hospital that comes by.
+    """Evaluates releases for a regular (not DP-only) hospital.
 
     Attributes:
-        vector: the file of the hospital's own vector; None for a hospital that only tries releases.
-        announced: the number of images of each class, as the site was told; 0 for a class that it shall not know of.
-        load_images: returns the hospital's images of a split.
-        page: the file in which the hospital sees the release beside its own model. It stays here.
-        held_out: the split whose patients are counted: "test", by which nothing was chosen, or "val" if that is empty.
-        records: all of the hospital's images, with their splits.
-        remembered: False if those patients may have taught an older vector of this hospital, which nobody noted.
-        about: what people say of the images.
+        vector: the file of the hospital's data vector; None for an evaluation-only hospital.
+        announced: the announced number of training images per class; 0 for a suppressed class.
+        load_images: returns the decoded images of a split.
+        held_out: the split to evaluate on: "test", or "val" if there is no test split.
+        page: path of the local HTML report, which compares the release with the local model.
+        records: all images of the hospital, with their splits.
+        has_complete_history: False if held-out patients may have been in an older, unrecorded training.
+        about: the dataset description, by field.
     """
 
-    NOTHING: ClassVar = "there is no new release to look at"
+    IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
 
     settings: VisitSettings
     client: Client
@@ -82,228 +86,271 @@ class Visitor:
     page: Path
     device: torch.device
     records: Sequence[Record]
-    remembered: bool = True
+    has_complete_history: bool = True
     about: Mapping[str, str] = field(default_factory=dict)
 
-    def waits(self, begun: BeginVisitReply) -> str:
-        """The reason for looking at a release later, if the hospital has sent as many reports today as it allows.
+    def skip_reason(self, offer: BeginVisitReply) -> str:
+        """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
+        reports = (entry for entry in self.ledger.recent(EntryKind.VISIT) if entry.state == "sending")
+        visits_today = sum("refusal" not in (entry.payload or {}) for entry in reports)
+        if visits_today < self.settings.a_day:
+            return ""
+        return f"{offer.version} is evaluated later: visits.a_day allows {self.settings.a_day} visits within 24 hours"
 
-        Refusals do not count.
-        """
-        sent = (entry for entry in self.ledger.of_late(What.VISIT) if entry.state == "sending")
-        enough = sum("refusal" not in (entry.said or {}) for entry in sent) >= self.settings.a_day
-        most = f"visits.a_day allows {self.settings.a_day} looks within 24 hours"
-        return f"{begun.version} is looked at later: {most}" if enough else ""
-
-    def look(self, begun: BeginVisitReply, folder: Path) -> str:
-        """Looks at a release, and sends the site a report, or the reason for not looking.
+    def visit(self, offer: BeginVisitReply, folder: Path) -> str:
+        """Evaluate a release and upload the report, or the reason for declining.
 
         Args:
-            begun: the site's description of the release, with a version.
-            folder: for the weights, which are removed again.
+            offer: the aggregator's description of the release; its version must be set.
+            folder: temporary location for the release's weights.
         Returns:
-            A sentence: the site's answer, and the reason if the hospital did not look.
+            A summary for the log, with the aggregator's reply.
         """
         try:
-            report = self._report(begun, folder / "weights.safetensors")
-        except NotLookedAt as refusal:
-            report = VisitReport(version=begun.version, refusal=str(refusal))
-            return f"not looked at: {refusal}; told the site so ({self.client.complete_visit(report, self.base).said})"
-        said = self.client.complete_visit(report, self.base).said
+            report = self._build_report(offer, folder / "weights.safetensors")
+        except VisitDeclined as refusal:
+            logger.warning("declined to evaluate %s: %s", offer.version, refusal)
+            reply = send_report(self.client, VisitReport(version=offer.version, refusal=str(refusal)), self.base)
+            return f"not evaluated: {refusal}; told the aggregator so ({reply})"
+        reply = send_report(self.client, report, self.base)
         if report.HasField("validation"):
-            return said
-        fewest = self.settings.smallest_class
-        several = self.base.classes.is_multilabel
-        lacking = f"finding is known to be there in {fewest} and not to be in {fewest}" if several else ""
-        return f"{said}; no figures are told, as no {lacking or f'class has {fewest}'} patients held out"
+            return reply
+        minimum = self.settings.smallest_class
+        if self.base.classes.is_multilabel:
+            shortage = f"no finding has {minimum} positive and {minimum} negative held-out patients"
+        else:
+            shortage = f"no class has {minimum} held-out patients"
+        return f"{reply}; no evaluation results are sent, as {shortage}"
 
-    def _report(self, begun: BeginVisitReply, weights: Path) -> VisitReport:
-        directions, familiar = shown_directions(begun, self.base), shown_familiar(begun, self.base)
-        fetch_weights(self.client, begun, weights)
+    def _build_report(self, offer: BeginVisitReply, weights: Path) -> VisitReport:
+        projection = read_projection(offer, self.base)
+        ood_detector = read_ood_detector(offer, self.base)
+        fetch_weights(self.client, offer, weights)
         network = build(self.base)
         try:
-            if self.vector:  # who has none sends no sums
-                require_near(self.base, self.vector, weights, self.settings.largest_distance)
+            if self.vector:  # a hospital without a vector sends no feature statistics
+                require_near_base(self.base, self.vector, weights, self.settings.largest_distance)
             load_file(network, self.base, weights)
         finally:
             weights.unlink()
-        report, held_out = VisitReport(version=begun.version), self.load_images(self.held_out)
+        report = VisitReport(version=offer.version)
+        held_out = self.load_images(self.held_out)
         if len(held_out):
-            seen = seen_by_all(self.base, held_out.images, weights.parent, self.device)
-            answers = run_inference(network, self.base, seen, sizes=held_out.sizes, device=self.device)
-            logits = answers.logits.numpy()
-            unfamiliar = self._unfamiliar(answers, held_out, familiar) if familiar else None
-            if trial := self._trial(held_out, logits, unfamiliar):
-                put_trial(report, trial)
-            others = ask_others(self.base, self.vector, seen, held_out.sizes, weights.parent, self.device)
-            models = {RELEASE: logits, **others}
-            classes, told = self.base.classes, answers.of_pictures.numpy()
-            places = decisive(told, held_out.sizes, several=classes.is_multilabel) if classes.is_case_level else None
-            Comparison(
-                begun.version,
-                classes,
-                held_out,
-                models,
-                Frequencies.count(self.records, classes, "this hospital"),
-                taught=self.announced,
-                unfamiliar=unfamiliar,
-                decisive=places,
-            ).write(self.page)
-        if len(directions) and self.vector:
+            inputs = seen_by_all(self.base, held_out.images, weights.parent, self.device)
+            outputs = run_inference(network, self.base, inputs, sizes=held_out.sizes, device=self.device)
+            is_ood = self._detect_ood(outputs, held_out, ood_detector) if ood_detector else None
+            if evaluation := self._evaluate(held_out, outputs.logits.numpy(), is_ood):
+                put_trial(report, evaluation)
+            baselines = run_baselines(self.base, self.vector, inputs, held_out.sizes, weights.parent, self.device)
+            self._write_local_report(offer.version, held_out, outputs, baselines, is_ood)
+        if len(projection) and self.vector:
             training = self.load_images("train")
-            sums = self._sums(
-                run_inference(network, self.base, training.images, device=self.device), training, directions
-            )
-            if sums is not None:
-                report.sums.CopyFrom(to_sums_message(sums))
+            outputs = run_inference(network, self.base, training.images, device=self.device)
+            statistics = self._feature_statistics(outputs, training, projection)
+            if statistics is not None:
+                report.sums.CopyFrom(to_sums_message(statistics))
         return report
 
-    def _unfamiliar(self, answers: Answers, images: Decoded, familiar: Familiar) -> NDArray[np.bool_]:
-        """For each image, or case, whether clients must not use the release's answer."""
-        far = familiar.distances(answers.features.numpy()) >= 1
-        return unfamiliar_cases(far, answers.of_pictures.numpy(), images.sizes, several=self.base.classes.is_multilabel)
+    def _write_local_report(
+        self,
+        version: str,
+        images: Decoded,
+        outputs: Answers,
+        baselines: Mapping[str, FloatArray],
+        is_ood: NDArray[np.bool_] | None,
+    ) -> None:
+        """Write the HTML page that compares the release's `outputs` with the logits of the `baselines`."""
+        classes = self.base.classes
+        key_images = None
+        if classes.is_case_level:
+            key_images = decisive(outputs.of_pictures.numpy(), images.sizes, several=classes.is_multilabel)
+        Comparison(
+            version,
+            classes,
+            images,
+            {RELEASE: outputs.logits.numpy(), **baselines},
+            Frequencies.count(self.records, classes, "this hospital"),
+            training_counts=self.announced,
+            is_ood=is_ood,
+            key_images=key_images,
+        ).write(self.page)
 
-    def _trial(self, images: Decoded, logits: FloatArray, unfamiliar: NDArray[np.bool_] | None) -> Trial | None:
-        """The counted answers; None if every class has too few patients to tell of.
+    def _detect_ood(self, outputs: Answers, images: Decoded, detector: Familiar) -> NDArray[np.bool_]:
+        """Flag each image, or case, that is out of distribution, so that the release abstains."""
+        is_far = detector.distances(outputs.features.numpy()) >= 1
+        image_logits = outputs.of_pictures.numpy()
+        return unfamiliar_cases(is_far, image_logits, images.sizes, several=self.base.classes.is_multilabel)
+
+    def _evaluate(self, images: Decoded, logits: FloatArray, is_ood: NDArray[np.bool_] | None) -> Trial | None:
+        """Compute the patient-level evaluation results; None if every class is too small to report.
 
         Args:
-            unfamiliar: as `count_answers` takes it.
+            is_ood: per image or case, whether the release abstains; None if it has no OOD detector.
         """
-        labels, patients = images.labels.numpy(), [record.group for record in images.records]
-        counts = count_answers(labels, logits, patients, fewest=self.settings.smallest_class, unfamiliar=unfamiliar)
+        labels = images.labels.numpy()
+        patients = [record.group for record in images.records]
+        counts = count_answers(labels, logits, patients, fewest=self.settings.smallest_class, unfamiliar=is_ood)
         if not (counts.confusion.any() or (counts.refused is not None and counts.refused.any())):
             return None
-        own = [record.traits for record in images.records]
-        answered = labels if unfamiliar is None else without_answer(labels, unfamiliar)
-        groups = count_groups(answered, logits, patients, own, self.settings.smallest_class)
-        largest = sorted(groups, key=lambda group: -groups[group].sum(axis=(1, 2)).max())[:MOST_GROUPS]
-        told = {group: groups[group] for group in largest}
-        flow = self._flow(counts, labels, patients)
-        return Trial(counts, told, self.about, untouched=self.held_out == "test" and self.remembered, flow=flow)
+        attributes = [record.traits for record in images.records]
+        predicted_labels = labels if is_ood is None else without_answer(labels, is_ood)
+        subgroups = count_groups(predicted_labels, logits, patients, attributes, self.settings.smallest_class)
+        largest = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MOST_GROUPS]
+        reported = {name: subgroups[name] for name in largest}
+        flow = self._patient_flow(counts, labels, patients)
+        is_untouched = self.held_out == "test" and self.has_complete_history
+        return Trial(counts, reported, self.about, untouched=is_untouched, flow=flow)
 
-    def _flow(self, counts: Counts, labels: Labels, patients: Sequence[str]) -> Flow:
-        """The numbers of this hospital's patients.
+    def _patient_flow(self, counts: Counts, labels: Labels, patients: Sequence[str]) -> Flow:
+        """Count the patients in training, held out, and held out but not reported.
 
-        Patients in no count are told in steps of `smallest_class`, rounded up. Else these numbers could tell how many
-        have a rare class.
+        Unreported numbers are rounded up to multiples of `smallest_class`; exact ones could reveal a rare class.
 
         Args:
-            labels, patients: of the images behind `counts`.
+            labels, patients: of the images from which `counts` was computed.
         """
 
-        def number(records: Sequence[Record]) -> int:
-            labels = encode_labels([record.labels for record in records], self.base.classes)
-            return count_patients(labels, [record.group for record in records])
+        def count(records: Sequence[Record]) -> int:
+            encoded = encode_labels([record.labels for record in records], self.base.classes)
+            return count_patients(encoded, [record.group for record in records])
 
-        taught = number([record for record in self.records if record.split != self.held_out])
-        held_out = number([record for record in self.records if record.split == self.held_out])
-        refused = 0 if counts.refused is None else count_images(counts.refused, counts.rivals)
-        counted, fewest = counts.patients + refused, self.settings.smallest_class
+        min_patients = self.settings.smallest_class
+        in_training = count([record for record in self.records if record.split != self.held_out])
+        held_out = count([record for record in self.records if record.split == self.held_out])
+        abstentions = 0 if counts.refused is None else count_images(counts.refused, counts.rivals)
+        reported = counts.patients + abstentions
         if counts.several:
-            people = People.find(labels, patients)
-            there, left = drop_labels(labels, people.tellable(len(self.base.classes), fewest))
-            counted = count_patients(left, [name for name, told in zip(patients, there, strict=True) if told])
-        taught, left_out = (-(-each // fewest) * fewest for each in (taught, held_out - counted))
-        return Flow(taught, counted + left_out, left_out)
+            reportable = People.find(labels, patients).tellable(len(self.base.classes), min_patients)
+            has_label, reported_labels = drop_labels(labels, reportable)
+            reported = count_patients(reported_labels, list(compress(patients, has_label)))
+        unreported = _round_up(held_out - reported, min_patients)
+        return Flow(_round_up(in_training, min_patients), reported + unreported, unreported)
 
-    def _sums(self, answers: Answers, images: Decoded, directions: FloatArray) -> FeatureSums | None:
-        """The sums of features in the directions; None if there are too few images for so many directions.
+    def _feature_statistics(self, outputs: Answers, images: Decoded, projection: FloatArray) -> FeatureSums | None:
+        """Compute the projected feature statistics; None if there are too few images per projection dimension.
 
-        Classes of which the site was not told, or that have too few patients, are left out.
+        Classes that were suppressed in the announcement, or that have too few patients, are left out.
         """
-        if not np.allclose(directions @ directions.T, np.eye(len(directions)), atol=1e-3):
-            raise NotLookedAt("its directions are not orthonormal", remedy="ask the aggregation site")
-        told, settings = np.array(self.announced) > 0, self.settings
-        there, sums = sum_answers(answers, images, directions, self.base.classes, told, settings.smallest_class)
-        return sums if there >= settings.images_per_direction * len(directions) else None
+        if not np.allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-3):
+            raise VisitDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
+        is_announced = np.array(self.announced) > 0
+        sample_count, statistics = sum_answers(
+            outputs, images, projection, self.base.classes, is_announced, self.settings.smallest_class
+        )
+        required = self.settings.images_per_direction * len(projection)
+        if sample_count < required:
+            logger.debug("no feature statistics are sent: %d training samples, %d required", sample_count, required)
+            return None
+        return statistics
 
 
-def shown_directions(begun: BeginVisitReply, base: BaseModel) -> FloatArray:
-    """The directions in which the site wants features summed, shape (directions, features).
+def _round_up(number: int, step: int) -> int:
+    return (number + step - 1) // step * step
+
+
+def send_report(client: Client, report: VisitReport, base: BaseModel) -> str:
+    """Upload a report, and return the text of the aggregator's reply."""
+    return client.complete_visit(report, base).said  # a released name
+
+
+def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:
+    """Decode the feature projection that the aggregator requests, shape (dimensions, features).
 
     Raises:
-        NotLookedAt: the release is of another base model.
+        VisitDeclined: the release or the projection does not match the base model.
     """
-    if begun.base_digest != base.digest:
-        raise NotLookedAt("it is of another base model", remedy="start the agent again")
-    row = FLOAT.itemsize * base.features
-    if begun.directions and (not row or len(begun.directions) % row):
-        raise NotLookedAt("its directions are not of this base model's features", remedy="ask the aggregation site")
-    return np.frombuffer(begun.directions, dtype=FLOAT).reshape(-1, base.features or 1)
+    if offer.base_digest != base.digest:
+        raise VisitDeclined("it is of another base model", remedy="start the agent again")
+    row_bytes = FLOAT.itemsize * base.features
+    if offer.directions and (not row_bytes or len(offer.directions) % row_bytes):
+        raise VisitDeclined(
+            "its projection does not match this base model's features", remedy="ask the aggregator's team"
+        )
+    return np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, base.features or 1)
 
 
-def shown_familiar(begun: BeginVisitReply, base: BaseModel) -> Familiar | None:
-    """What the release takes to be familiar; None if it cannot tell.
+def read_ood_detector(offer: BeginVisitReply, base: BaseModel) -> Familiar | None:
+    """Decode the release's out-of-distribution detector; None if it has none.
 
     Raises:
-        NotLookedAt: it is not of this base model's features.
+        VisitDeclined: the detector does not match the base model's features.
     """
     try:
-        return Familiar.unpack(begun.familiar, base.features) if begun.familiar else None
+        return Familiar.unpack(offer.familiar, base.features) if offer.familiar else None
     except ReleaseError as error:
-        raise NotLookedAt(error.message, remedy=error.remedy) from error
+        raise VisitDeclined(error.message, remedy=error.remedy) from error
 
 
-def fetch_weights(client: Client, begun: BeginVisitReply, target: Path) -> None:
-    """Downloads the weights of a release, and removes what an earlier download of others left."""
-    for half in target.parent.glob(".*.part"):
-        if begun.weights.sha256[:16] not in half.name:
-            half.unlink()
-    client.fetch(begun.weights, target, visit=begun.version)
+def fetch_weights(client: Client, offer: BeginVisitReply, target: Path) -> None:
+    """Download the release's weights, after deleting partial downloads of other releases."""
+    for partial_file in target.parent.glob(".*.part"):
+        if offer.weights.sha256[:16] not in partial_file.name:
+            partial_file.unlink()
+    client.fetch(offer.weights, target, visit=offer.version)
 
 
 def sum_answers(
-    answers: Answers,
+    outputs: Answers,
     images: Decoded,
-    directions: FloatArray,
+    projection: FloatArray,
     classes: Classes,
-    told: NDArray[np.bool_],
-    fewest: int,
+    is_announced: NDArray[np.bool_],
+    min_patients: int,
 ) -> tuple[int, FeatureSums]:
-    """The sums of features that a hospital may tell, and the number of images, or cases, behind them.
+    """Compute the feature statistics that a hospital may disclose.
 
     Args:
-        told: True for each class of which the site knows that the hospital has it.
-        fewest: patients of a class of which the sums may be told.
+        projection: orthonormal rows, shape (dimensions, features).
+        is_announced: per class, whether the aggregator already knows that the hospital has it.
+        min_patients: classes with fewer patients are left out.
+    Returns:
+        The number of images, or cases, that are included, and their statistics.
     """
-    labels, patients = images.labels.numpy(), [record.group for record in images.records]
+    labels = images.labels.numpy()
+    patients = [record.group for record in images.records]
     if solved_apart(classes):
-        labels, told = labels_apart(keep_classes(labels, told), classes), np.repeat(told, 2)
-    there, labels = summable(labels, patients, told, fewest)
-    kept, sizes = there, images.sizes
+        labels = labels_apart(keep_classes(labels, is_announced), classes)
+        is_announced = np.repeat(is_announced, 2)  # a negative and a positive class for each
+    sample_mask, labels = summable(labels, patients, is_announced, min_patients)
+    image_mask = sample_mask
+    case_sizes = images.sizes
     if classes.is_case_level:
-        kept, sizes = np.repeat(there, sizes), np.array(sizes)[there].tolist()
-    features, logits = answers.features.numpy()[kept] @ directions.T, answers.of_pictures.numpy()[kept]
-    values = features_by_label(features, labels, sizes, logits, classes)
-    return int(there.sum()), sum_values(*values, len(told))
+        image_mask = np.repeat(sample_mask, case_sizes)
+        case_sizes = np.array(case_sizes)[sample_mask].tolist()
+    features = outputs.features.numpy()[image_mask] @ projection.T
+    logits = outputs.of_pictures.numpy()[image_mask]
+    rows, row_labels = features_by_label(features, labels, case_sizes, logits, classes)
+    return int(sample_mask.sum()), sum_values(rows, row_labels, len(is_announced))
 
 
-def require_near(base: BaseModel, vector: Path, weights: Path, most: float) -> None:
-    """Checks that weights are not much farther from the base model than those of this hospital's own training.
+def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: float) -> None:
+    """Check that `weights` are not much farther (L2) from the base model than the hospital's own fine-tuned weights.
 
-    Weights that are made to copy images out are far from any that training gives. BatchNorm statistics and other
-    weights are compared separately. The last layer is left out.
+    Weights that are crafted to leak images lie far from any that training produces. BatchNorm statistics and other
+    weights are compared separately. The head is ignored.
 
     Args:
-        vector: file with what this hospital's own training changed.
+        vector: file of the hospital's data vector.
         weights: file to check.
-        most: how many times as far from the base model the weights may be.
+        max_ratio: the highest allowed ratio of the two distances.
     Raises:
-        NotLookedAt: the weights are farther.
+        VisitDeclined: the weights are too far away.
     """
-    own, theirs = {True: 0.0, False: 0.0}, {True: 0.0, False: 0.0}
-    with base.open() as pretrained, open_vector(vector, base) as difference, base.open_tuned(weights) as file:
-        for spec in file.layout.tensors:
-            if spec.name.startswith(f"{base.head}."):  # solved anew, and no features pass through it
+    local_squares = dict.fromkeys(("weights", "BatchNorm statistics"), 0.0)
+    release_squares = dict(local_squares)
+    with base.open() as pretrained, open_vector(vector, base) as local_delta, base.open_tuned(weights) as release:
+        for spec in release.layout.tensors:
+            if spec.name.startswith(f"{base.head}."):  # refitted by the aggregator, and does not affect the features
                 continue
-            kind = is_statistic(spec.name)
-            own[kind] += float(np.square(difference.read(spec.name), dtype=np.float64).sum())
-            theirs[kind] += float(np.square(file.read(spec.name) - pretrained.read(spec.name), dtype=np.float64).sum())
-    for kind, what in {False: "weights", True: "BatchNorm statistics"}.items():
-        if not theirs[kind] <= most**2 * own[kind]:  # `not <=` is also true for NaN
-            times = np.sqrt(theirs[kind] / own[kind]) if own[kind] else np.inf
-            raise NotLookedAt(
-                f"its {what} are {times:.3g} times as far from the base model as this hospital's own, and "
-                f"visits.largest_distance allows {most:g}",
-                remedy="ask the aggregation site what it released",
+            group = "BatchNorm statistics" if is_statistic(spec.name) else "weights"
+            release_delta = release.read(spec.name) - pretrained.read(spec.name)
+            local_squares[group] += float(np.square(local_delta.read(spec.name), dtype=np.float64).sum())
+            release_squares[group] += float(np.square(release_delta, dtype=np.float64).sum())
+    for group, local_square in local_squares.items():
+        if not release_squares[group] <= max_ratio**2 * local_square:  # `not <=` is also true for NaN
+            ratio = np.sqrt(release_squares[group] / local_square) if local_square else np.inf
+            raise VisitDeclined(
+                f"its {group} are {ratio:.3g} times as far from the base model as this hospital's own, and "
+                f"visits.largest_distance allows {max_ratio:g}",
+                remedy="ask the aggregator's team what it released",
             )

@@ -1,7 +1,8 @@
-"""Training at a hospital, from the images to the vector, and the vector's delivery."""
+"""Fine-tuning at a hospital, from the images to the uploaded data vector."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from agent.evaluation.training_history import Taught
 from agent.runtime import Agent
 from agent.state_folder import read_stored
-from agent.training.time_window import Until, must_wait
+from agent.training.time_window import StopOrWindowEnd, must_wait
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import write_vector
@@ -22,219 +23,257 @@ from datavector.data import Decoded, Images, about_unreadable, compare
 from datavector.errors import DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import People
 from datavector.labels import count_labels
-from datavector.utils.console import format_count, print_line, progress
+from datavector.utils.console import format_count, progress
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
     from datavector.training.trainer import EpochReport
 
+logger = logging.getLogger(__name__)
+
 MINUTE = 60.0
 
 
 @dataclass(frozen=True)
-class Ready:
-    """The policy, base model and images that the preflight has found. Every image has its split."""
+class TrainingInputs:
+    """The results of the preflight checks: the policy, its base model, and the images with their splits."""
 
     policy: PolicyInfo
     base: BaseModel
     images: Images
 
 
-def contribute(agent: Agent, ready: Ready) -> VectorInfo:
-    """Trains, and delivers the vector.
+def contribute(agent: Agent, ready: TrainingInputs) -> VectorInfo:
+    """Fine-tune from the base model and upload the vector.
 
-    A site takes no vector that a newer one has replaced. If the newer one was of other images or settings, as when a
-    drive was away, the next seed gives a new vector.
+    The aggregator rejects a vector that a newer one has replaced. That happens when the hospital returns to earlier
+    images or settings, as after a drive was unmounted; training with the next seed then gives a new vector.
     """
-    state, info = agent.state, train_vector(agent, ready)
-    delivery, memory = deliver(agent, info, state.vector), Taught.read(state)
-    if delivery is None and memory.delivered not in ("", info.sha256):
-        print_line("the newer vector was trained otherwise, so this hospital trains again, with the next seed")
-        memory.model_copy(update={"seed": memory.seed + 1}).write(state)
+    state = agent.state
+    info = train_vector(agent, ready)
+    delivery = deliver(agent, info, state.vector)
+    history = Taught.read(state)
+    if delivery is None and history.delivered not in ("", info.sha256):
+        logger.warning("the newer vector had other images or settings; training again with the next seed")
+        history.model_copy(update={"seed": history.seed + 1}).write(state)
         info = train_vector(agent, ready)
-        delivery, memory = deliver(agent, info, state.vector), Taught.read(state)
+        delivery = deliver(agent, info, state.vector)
+        history = Taught.read(state)
     if delivery and delivery.vector:
-        memory.model_copy(update={"delivered": info.sha256}).write(state)
+        history.model_copy(update={"delivered": info.sha256}).write(state)
     return info
 
 
-def train_vector(agent: Agent, ready: Ready) -> VectorInfo:
-    """Trains from the base model. Goes on with a training that was interrupted, and does not repeat a finished one.
+def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
+    """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
 
-    The data vector and its description, which is returned, are then in the state folder.
+    Writes the data vector and its announcement to the state folder, and returns the announcement.
     """
-    state, base, found, memory = agent.state, ready.base, None, Taught.read(agent.state)
-    while found is None:
+    state = agent.state
+    base = ready.base
+    history = Taught.read(state)
+    seed = agent.settings.training.seed + history.seed
+    while True:
         try:
-            seed = agent.settings.training.seed + memory.seed
-            found = fine_tune(agent, ready, state.training, state.vector, seed=seed)
+            training, sha256 = fine_tune(agent, ready, state.training, state.vector, seed=seed)
+            break
         except Interrupted:
             if agent.stop.is_set():
                 raise
-            _wait_for_hours(agent, base.digest)
-    training, sha256 = found
-    # The sequence stays with the vector. Where it is lost, the aggregator still knows the vector by its digest.
-    before = read_stored(state.announcement, VectorInfo()) or VectorInfo()
-    is_same = (before.sha256, before.base_digest) == (sha256, base.digest)
-    images, counts = _counts_to_tell(training, base, agent.settings.visits.smallest_class)
-    if is_same:  # the site keeps the first announcement, so what that left out stays out
-        before_counts = before.class_counts or [0] * len(counts)  # old agents told of no class
-        counts = [min(pair) for pair in zip(counts, before_counts, strict=True)]
-    known = ready.policy.last_sequence, before.sequence, state.ledger.last_sequence(base.digest)
+            _wait_for_training_hours(agent, base.digest)
+    # A vector keeps its sequence number. If that is lost, the aggregator still recognises the vector by its digest.
+    previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    is_unchanged = (previous.sha256, previous.base_digest) == (sha256, base.digest)
+    sample_count, class_counts = _disclosable_counts(training, base, agent.settings.visits.smallest_class)
+    if is_unchanged:  # the aggregator keeps the first announcement, so what that suppressed stays suppressed
+        previous_counts = previous.class_counts or [0] * len(class_counts)  # older agents sent no class counts
+        class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
+    last_sequence = max(ready.policy.last_sequence, previous.sequence, state.ledger.last_sequence(base.digest))
     info = VectorInfo(
         base_digest=base.digest,
         sha256=sha256,
         size=state.vector.stat().st_size,
-        sequence=before.sequence if is_same else 1 + max(known),
-        sample_count=images,
-        class_counts=counts,
+        sequence=previous.sequence if is_unchanged else last_sequence + 1,
+        sample_count=sample_count,
+        class_counts=class_counts,
     )
-    if before.sha256 and before.sha256 != memory.trained:  # by another version of the agent
-        same = all(int(said.get("sampleCount", 0)) == images for said in state.ledger.announced(base.digest))
-        memory = memory.model_copy(update={"delivered": before.sha256, "whole": memory.whole and same})
-    if not state.ledger.standing():
-        memory = memory.withdrawn()
+    if previous.sha256 and previous.sha256 != history.trained:  # trained by an agent version without this history
+        announcements = state.ledger.announcements(base.digest)
+        has_same_size = all(int(earlier.get("sampleCount", 0)) == sample_count for earlier in announcements)
+        history = history.model_copy(update={"delivered": previous.sha256, "whole": history.whole and has_same_size})
+    if not state.ledger.active_vectors():
+        history = history.after_withdrawal()
     folder = agent.settings.require_data().folder
-    memory.learned(ready.images.part("train", "val").records, folder, sha256).write(state)
+    history.after_training(ready.images.part("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info
 
 
-def _wait_for_hours(agent: Agent, base: str) -> None:
-    """Waits for the hours in which to train.
+def _wait_for_training_hours(agent: Agent, base_digest: str) -> None:
+    """Block until `training.hours` begin.
 
     Raises:
         AlreadyWithdrawn: the hospital withdraws meanwhile.
-        Interrupted: the agent shall stop.
+        Interrupted: the agent is stopped.
     """
     from datavector.training.device import give_back_memory
 
     while must_wait(agent, "training"):
         give_back_memory()
-        agent.state.ledger.require_consent(base)
+        agent.state.ledger.require_consent(base_digest)
         if agent.stop.wait(MINUTE):
             raise Interrupted("stopped while waiting for the hours of training", remedy="start it again to go on")
 
 
-def fine_tune(agent: Agent, ready: Ready, folder: Path, vector: Path, **changes: int) -> tuple[Decoded, str]:
-    """Fine-tunes from where `ready.base` starts, and writes the data vector.
+def fine_tune(agent: Agent, ready: TrainingInputs, folder: Path, vector: Path, *, seed: int) -> tuple[Decoded, str]:
+    """Fine-tune from the starting weights of `ready.base`, and write the data vector.
 
     Args:
-        changes: settings of training that replace the agent's, such as `seed`.
+        folder: for checkpoints and the result. A finished training with the same inputs is reused.
+        vector: the file to write.
+        seed: replaces `training.seed`.
     Returns:
         The training images, and the SHA-256 of the vector.
     """
     from datavector.training.train import train
 
-    settings, base, metrics = agent.settings.training, ready.base, agent.metrics
-    ledger = agent.state.ledger
+    settings = agent.settings.training
+    base = ready.base
+    metrics = agent.metrics
     training, validation = load_images(agent, ready, ("train", "val"))
-    _compare(agent, base, [training, validation])
+    _log_dataset_problems(agent, base, [training, validation])
+    has_trained = False
 
-    def show(report: EpochReport) -> None:
-        ledger.require_consent(base.digest)  # a withdrawal ends the training after this epoch
+    def on_epoch(report: EpochReport) -> None:
+        nonlocal has_trained
+        has_trained = True
+        agent.state.ledger.require_consent(base.digest)  # a withdrawal ends the training after this epoch
         metrics.epoch.set(report.epoch)
         metrics.loss.set(report.train_loss)
         metrics.validation.set(report.val_balanced_accuracy)
-        print_line(
-            f"epoch {report.epoch} of {report.epochs}: loss {report.train_loss:.3f}, "
-            f"validation loss {report.val_loss:.3f}, "
-            f"balanced accuracy {report.val_balanced_accuracy:.1%}, {report.images_per_second:.0f} images/s"
+        logger.info(
+            "epoch %d of %d: loss %.3f, validation loss %.3f, balanced accuracy %.1f%%, %.0f images/s",
+            report.epoch,
+            report.epochs,
+            report.train_loss,
+            report.val_loss,
+            100 * report.val_balanced_accuracy,
+            report.images_per_second,
         )
 
-    with progress("training") as show_steps:
+    logger.debug("fine-tuning in %s with seed %d", folder, seed)
+    with progress("training") as on_step:
         result = train(
             base,
             training,
             validation,
-            settings.model_copy(update=changes),
+            settings.model_copy(update={"seed": seed}),
             folder,
-            on_epoch=show,
-            on_step=show_steps,
-            stop=Until(agent.stop, settings.hours),
+            on_epoch=on_epoch,
+            on_step=on_step,
+            stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
     sha256 = write_vector(vector, base, result.tensors(base))
-    taught, size = format_count(result.images, base.classes.unit), vector.stat().st_size
-    print_line(f"trained on {taught}, kept epoch {result.epoch}; vector of {size:,} bytes")
+    samples = format_count(result.images, base.classes.unit)
+    size = format_count(vector.stat().st_size, "byte")
+    if has_trained:
+        logger.info("trained on %s, kept epoch %d; vector of %s", samples, result.epoch, size)
+    else:
+        logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
     return training, sha256
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
-    """Uploads the vector file `path`, however often the link breaks. None if a newer one has replaced it."""
+    """Upload the vector file `path`, retrying after disconnects. Return None if a newer vector has replaced it."""
     uploads = agent.metrics.uploads
-    with progress("upload") as show:
+    with progress("upload") as on_progress:
         try:
-            delivery = upload(agent.client, path, info, on_progress=show)
+            delivery = upload(agent.client, path, info, on_progress=on_progress)
         except DataVectorError as error:
             uploads.labels(type(error).__name__).inc()
             if not isinstance(error, Replaced):
                 raise
-            print_line(f"not sent: {error}")
+            logger.warning("not sent: %s", error)
             return None
     uploads.labels("committed" if delivery.sent else "repeated").inc()
     agent.metrics.sent_bytes.inc(delivery.sent)
-    print_line(f"{delivery} (sequence {info.sequence}, SHA-256 {info.sha256[:16]}...)")
+    logger.info("%s (sequence %d, SHA-256 %s...)", delivery, info.sequence, info.sha256[:16])
     return delivery
 
 
 # --- The images -----------------------------------------------------------------------------------------------
 
 
-def _counts_to_tell(training: Decoded, base: BaseModel, smallest: int) -> tuple[int, list[int]]:
-    """The numbers of training images that the site is told: of all, and of each class.
+def _disclosable_counts(training: Decoded, base: BaseModel, min_patients: int) -> tuple[int, list[int]]:
+    """Count the training images for the announcement, in total and per class, suppressing small counts.
 
-    A class with fewer than `smallest` patients is told as 0. If there is only one such class, the number of all images
-    leaves it out, too. Else its images could be computed. With several labels they could not: a label may be unknown.
+    A class with fewer than `min_patients` patients is reported as 0. If there is only one such class, the total omits
+    it too, since it could otherwise be recovered by subtraction. Multi-label counts do not sum to the total anyway.
     """
-    labels, classes = training.labels.numpy(), len(base.classes)
-    counts = count_labels(labels, classes)
-    told = People.find(labels, [record.group for record in training.records]).tellable(classes, smallest)
+    labels = training.labels.numpy()
+    class_count = len(base.classes)
+    counts = count_labels(labels, class_count)
+    patients = [record.group for record in training.records]
+    is_reportable = People.find(labels, patients).tellable(class_count, min_patients)
+    reported = np.where(is_reportable, counts, 0).tolist()
     if base.classes.is_multilabel:
-        return len(labels), np.where(told, counts, 0).tolist()
-    few = counts[~told & (counts > 0)]
-    return int(counts.sum() - (few[0] if len(few) == 1 else 0)), np.where(told, counts, 0).tolist()
+        return len(labels), reported
+    total = counts.sum()
+    suppressed = counts[~is_reportable & (counts > 0)]
+    if len(suppressed) == 1:
+        total -= suppressed[0]
+    return int(total), reported
 
 
-def load_images(agent: Agent, ready: Ready, splits: Sequence[str]) -> list[Decoded]:
-    """The images of each split. Images that were decoded for earlier settings are removed.
+def load_images(agent: Agent, ready: TrainingInputs, splits: Sequence[str]) -> list[Decoded]:
+    """Decode the images of each split through the cache, and evict stale cache entries.
 
-    Corrupt images are named, and left out. It is an error if they are too many, as a share of the images of all splits.
+    Corrupt images are logged and skipped.
 
     Raises:
-        Interrupted: the agent shall stop.
+        DataError: the fraction of corrupt images, over all of `splits`, exceeds `data.max_corrupt`.
+        Interrupted: the agent is stopped.
     """
-    base, cache, allowed = ready.base, agent.state.images, agent.settings.require_data().max_corrupt
+    base = ready.base
+    cache = agent.state.images
+    max_corrupt = agent.settings.require_data().max_corrupt
     ready.images.clean(base.input, cache)
-    sets: list[Decoded] = []
+    datasets: list[Decoded] = []
     for split in splits:
-        part = ready.images.part(split)
-        with progress(f"decoding {split} images") as show:
-            images = part.decoded(
+        subset = ready.images.part(split)
+        with progress(f"decoding {split} images") as on_progress:
+            images = subset.decoded(
                 base.input,
                 cache=cache,
-                max_corrupt=1,  # judged below, over all splits: one of few validation images may well be corrupt
-                progress=partial(advance, agent, show),
+                max_corrupt=1,  # checked below, over all splits: one image is a large part of a small split
+                progress=partial(report_progress, agent, on_progress),
             )
-        for remark in about_unreadable(part.apart().records, images.corrupt, allowed, base.classes):
-            print_line(f"left out: {remark}")
+        for remark in about_unreadable(subset.apart().records, images.corrupt, max_corrupt, base.classes):
+            logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
-        sets.append(images)
-    ready.images.require_few([each for images in sets for each in images.corrupt], allowed)
-    return sets
+        datasets.append(images)
+    ready.images.require_few([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
+    return datasets
 
 
-def _compare(agent: Agent, base: BaseModel, sets: Sequence[Decoded]) -> None:
-    """Prints what is wrong or unusual about the decoded images, as `datavector check` does. Training goes on."""
-    allowed = agent.settings.require_data().max_corrupt
-    with progress("comparing images") as show:
-        remarks = compare(sets, base.classes, base.input, allowed=allowed, progress=partial(advance, agent, show))
+def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[Decoded]) -> None:
+    """Log what `datavector check` would report about the decoded images. None of it stops the training."""
+    max_corrupt = agent.settings.require_data().max_corrupt
+    with progress("comparing images") as on_progress:
+        remarks = compare(
+            datasets,
+            base.classes,
+            base.input,
+            allowed=max_corrupt,
+            progress=partial(report_progress, agent, on_progress),
+        )
     for remark in remarks:
-        print_line(f"images: {remark}")
+        logger.log(logging.INFO if remark.weight == "note" else logging.WARNING, "images: %s", remark)
 
 
-def advance(agent: Agent, show: Callable[[int, int], None], done: int, total: int) -> None:
-    """Shows the progress, or raises Interrupted if the agent shall stop."""
+def report_progress(agent: Agent, on_progress: Callable[[int, int], None], done: int, total: int) -> None:
+    """Report progress, or raise Interrupted if the agent is stopped."""
     if agent.stop.is_set():
-        raise Interrupted("stopped while looking at images", remedy="start it again to go on")
-    show(done, total)
+        raise Interrupted("stopped while processing images", remedy="start it again to go on")
+    on_progress(done, total)

@@ -1,24 +1,25 @@
-"""The checks before a training. Each prints one line, which passes or says what to do."""
+"""Preflight checks before training. Each check yields one line: `ok` with details, or `FAIL` with a remedy."""
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
-from agent.downloads.base_models import find_base
-from agent.evaluation.splits import only_tries, split
+from agent.downloads.base_models import load_or_fetch_base
+from agent.evaluation.splits import assign_splits, is_evaluation_only
 from agent.evaluation.training_history import Taught
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
 from agent.state_folder import AGENT, State, read_stored
-from agent.training.time_window import are_now
+from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
-from agent.transport.disclosure_ledger import Ledger, What
-from agent.transport.privacy_budget import Budget, spent
+from agent.transport.disclosure_ledger import EntryKind, Ledger
+from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
 from datavector.card_fields import OF_HOSPITAL, read_about
 from datavector.data import Images
@@ -35,15 +36,16 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import days_until, read_credentials
 from datavector.training.disk_usage import FROZEN, RESULT, room, room_for_frozen
-from datavector.utils.console import format_count, format_list
+from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, disk_full_at
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
-RENEW_DAYS = 30  # before the certificate ends
-MOST_OF = 0.8  # the images of the last vector that must still be there
+logger = logging.getLogger(__name__)
 
+RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
+MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images
 
-SETTINGS = {  # by check, the settings that it is about, and the chart's values if their names differ
+SETTINGS = {  # the settings that each check concerns, and the chart's values where their names differ
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
     "state": "state; with Helm state.existingClaim",
     "aggregator": "aggregator",
@@ -51,87 +53,105 @@ SETTINGS = {  # by check, the settings that it is about, and the chart's values 
     "data": "data.path; with Helm data.hostPath, data.nfs, data.existingClaim too",
 }
 
-Found = TypeVar("Found")
+Result = TypeVar("Result")
+
+CheckReporter = Callable[[str, bool], None]
+"""Called with a check's line, and whether the check passed."""
 
 
-class PolicyUnclear(UsageError):
-    """No setting, and no earlier start, says which policy to take part in."""
+class AmbiguousPolicy(UsageError):
+    """Neither the settings nor an earlier start select one of the aggregator's policies."""
+
+
+def print_check(line: str, _passed: bool) -> None:
+    """Print a check's line, as the result of `agent --preflight`."""
+    print_line(line)
+
+
+def log_check(line: str, passed: bool) -> None:
+    """Log a check's line, when the agent starts."""
+    logger.log(logging.INFO if passed else logging.ERROR, "%s", line)
 
 
 class Preflight:
-    """Runs checks, shows each as a line, and keeps the first error. An error names the settings that it is about."""
+    """Runs checks, reports a line for each, and keeps the first error, extended by the settings that it concerns."""
 
-    def __init__(self, show: Callable[[str], None]) -> None:
-        self._show = show
+    def __init__(self, report: CheckReporter) -> None:
+        self._report = report
         self.error: DataVectorError | None = None
 
-    def check(self, name: str, work: Callable[[], str]) -> bool:
-        """Runs one check. Returns True if it passed.
+    def check(self, name: str, run: Callable[[], str]) -> bool:
+        """Run a check, and return whether it passed.
 
         Args:
-            work: returns a sentence about what is good, or raises an error about what is not.
+            run: returns the text of the check's line, or raises DataVectorError.
         """
-        return self.find(name, lambda: (True, work())) is not None
+        return self.check_and_get(name, lambda: (True, run())) is not None
 
-    def find(self, name: str, work: Callable[[], tuple[Found, str]]) -> Found | None:
-        """Runs a check that also finds something.
+    def check_and_get(self, name: str, run: Callable[[], tuple[Result, str]]) -> Result | None:
+        """Run a check that also produces a value, and return that value, or None if the check failed.
 
         Args:
-            work: returns the found object and a sentence, or raises an error.
-        Returns:
-            The found object, or None if the check failed.
+            run: returns the value and the text of the check's line, or raises DataVectorError.
         """
         try:
-            found, detail = work()
+            result, detail = run()
         except DataVectorError as error:
-            if name in SETTINGS and not isinstance(error, Interrupted | PolicyUnclear | NotReady):
+            if name in SETTINGS and not isinstance(error, Interrupted | AmbiguousPolicy | NotReady):
                 error.remedy += f" (set by: {SETTINGS[name]})"
             self.error = self.error or error
-            self._show(f"FAIL  {name:<12} {error}")
+            self._report(f"FAIL  {name:<12} {error}", False)
             return None
-        self._show(f"ok    {name:<12} {detail}")
-        return found
+        self._report(f"ok    {name:<12} {detail}", True)
+        return result
 
-    def demand(self) -> None:
-        """Raises the first error, if there was one."""
+    def raise_first_error(self) -> None:
+        """Raise the error of the first failed check, if any."""
         if self.error is not None:
             raise self.error
 
 
-def certificate(settings: AgentSettings) -> str:
-    """Checks that the certificate is valid, signed by the authority, and this hospital's (any's if none is named)."""
+def check_certificate(settings: AgentSettings) -> str:
+    """Check that the certificate is valid, signed by the CA, and issued to the configured hospital, if one is set."""
     tls = settings.tls
-    found = read_credentials(tls.certificate, tls.key, tls.ca)
-    require_hospital(found.report, settings.hospital)
-    days = days_until(found.ends)
-    soon = f"; renew {found.ending} soon" * (days < RENEW_DAYS)
-    return f"speaks for {found.report.hospital}, valid for {days} days{soon}"
+    credentials = read_credentials(tls.certificate, tls.key, tls.ca)
+    require_hospital(credentials.report, settings.hospital)
+    days = days_until(credentials.ends)
+    detail = f"issued to {credentials.report.hospital}, valid for {days} days"
+    if days < RENEW_DAYS:
+        detail += f"; renew {credentials.ending} soon"
+    return detail
 
 
 def device(settings: AgentSettings) -> str:
-    """Checks that the device for training is there, and describes it."""
+    """Check that the training device is available, and describe it."""
     import torch
 
     from datavector.training.device import choose_device, count_processes, find_cards, try_card, unusable
 
-    threads, reason, chosen = f"{torch.get_num_threads()} threads", unusable(), choose_device(settings.training.device)
-    if chosen.type == "cpu":
-        told = reason and settings.training.device != "cpu"
-        return f"CPU, {threads}{f'; no GPU is used, as {reason}' if told else ''}"
-    if are_now(settings.training.hours):  # else the GPU may be full, as others have it
+    threads = f"{torch.get_num_threads()} threads"
+    gpu_problem = unusable()
+    selected = choose_device(settings.training.device)
+    if selected.type == "cpu":
+        if gpu_problem and settings.training.device != "cpu":
+            return f"CPU, {threads}; no GPU is used, as {gpu_problem}"
+        return f"CPU, {threads}"
+    if is_within_hours(settings.training.hours):  # at other times, other workloads may fill the GPU
         try_card()
-    names, cards = [torch.cuda.get_device_name(each) for each in range(torch.cuda.device_count())], find_cards()
-    others = [name for number, name in enumerate(names) if number not in cards]
-    count = count_processes(settings.training, chosen)
-    more = f"; {len(cards) - count} more left free" * (count < len(cards))
-    return f"{count} x {names[0]}, {threads}{more}{'; left out: ' + format_list(others) if others else ''}"
+    names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    usable = find_cards()
+    excluded = [name for index, name in enumerate(names) if index not in usable]
+    process_count = count_processes(settings.training, selected)
+    detail = f"{process_count} x {names[0]}, {threads}"
+    if process_count < len(usable):
+        detail += f"; {len(usable) - process_count} more left free"
+    if excluded:
+        detail += f"; left out: {format_list(excluded)}"
+    return detail
 
 
-def state(settings: AgentSettings) -> str:
-    """Checks that the state folder is the agent's, and can be written. Creates the folder if it is missing.
-
-    A folder that belongs to this user is closed to others.
-    """
+def check_state(settings: AgentSettings) -> str:
+    """Check that the state folder is an agent's and writable. Create it if needed, and make it private to its owner."""
     try:
         settings.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not os.access(settings.state, os.W_OK):
@@ -139,7 +159,7 @@ def state(settings: AgentSettings) -> str:
         with disk_full_at(settings.state):
             claim_folder(settings.state, AGENT)
         if settings.state.stat().st_uid == os.geteuid():
-            settings.state.chmod(0o700)  # patients' images lie there
+            settings.state.chmod(0o700)  # it holds decoded patient images
     except OSError as error:
         raise UsageError(
             f"{settings.state} cannot be made ({error.strerror})", remedy="set state to a folder on a writable volume"
@@ -147,57 +167,62 @@ def state(settings: AgentSettings) -> str:
     return str(settings.state)
 
 
-def consent(ledger: Ledger, base_digest: str) -> str:
-    """Checks that the hospital has not withdrawn, or has rejoined since. Tells which vectors it has sent."""
+def check_consent(ledger: Ledger, base_digest: str) -> str:
+    """Check that no withdrawal is in force, and list the generations of the vectors sent so far."""
     ledger.require_consent(base_digest)
-    sent = sorted({said.get("generation", 0) for said in ledger.announced(base_digest)})
-    return f"stands; vectors were sent of generation {', '.join(map(str, sent))}" if sent else "stands"
+    generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
+    if not generations:
+        return "granted"
+    return f"granted; vectors were sent of generation {', '.join(map(str, generations))}"
 
 
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
-    """True if this hospital is a guest by its ledger, or, where that is new, by what the site knows."""
-    decided = any(entry.what in (What.GUARANTEE, What.REJOIN) for entry in ledger.entries())
-    return Budget.find(ledger.entries()) is not None if decided else bool(policy.looks)
+    """Whether the hospital was a guest, according to its ledger or, if that has no decision, to the aggregator."""
+    if any(entry.what in (EntryKind.GUARANTEE, EntryKind.REJOIN) for entry in ledger.entries()):
+        return PrivacyBudget.from_ledger(ledger.entries()) is not None
+    return bool(policy.looks)
 
 
-def guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo) -> str:
-    """Checks that a guarantee can hold for all that this hospital has sent. Tells how many looks are left."""
-    ledger.note_looks((look.base_digest, look.sha256, look.noise) for look in policy.looks)
+def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo) -> str:
+    """Check that the privacy budget covers everything sent so far, and state how many DP queries are left."""
+    ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
         raise UsageError(
-            "this hospital is a guest, and without visits.guarantee all that it has learnt would leave",
-            remedy="set visits.guarantee again; or, if vectors shall leave from now on, run `datavector rejoin`",
+            "this hospital is a guest (differential privacy mode), but visits.guarantee is now unset: continuing "
+            "would upload its data vector without noise",
+            remedy="set visits.guarantee again; or, to upload vectors from now on, run `datavector rejoin`",
         )
-    if any(ledger.announced(base) for base in {base for base, _ in ledger.vectors()}):
+    base_digests = {base_digest for base_digest, _ in ledger.vectors()}
+    if any(ledger.announcements(base_digest) for base_digest in base_digests):
         raise UsageError(
-            "this hospital's vector is at the aggregation site, and visits.guarantee would not cover it",
-            remedy="take it back first: run `datavector withdraw`, then `datavector rejoin`; or leave the setting out",
+            "this hospital's vector is at the aggregator, and visits.guarantee would not cover it",
+            remedy="withdraw it first: run `datavector withdraw`, then `datavector rejoin`; or leave the setting out",
         )
-    entries, budget = ledger.entries(), Budget(settings.guarantee, settings.most_looks)
-    if (told := auroc_at(spent(entries))) > budget.auroc + 1e-6:
+    entries = ledger.entries()
+    budget = PrivacyBudget(settings.guarantee, settings.most_looks)
+    spent_auroc = auroc_at(spent_mu(entries))
+    if spent_auroc > budget.auroc + 1e-6:
         raise UsageError(
-            f"visits.guarantee is {budget.auroc:g}, and what left before already tells with an AUROC of {told:.3f}",
-            remedy="nothing can be taken back from who has it: set visits.guarantee higher, or stop the agent",
+            f"visits.guarantee is {budget.auroc:g}, but earlier DP queries already allow an AUROC of {spent_auroc:.3f}",
+            remedy="a spent privacy budget cannot be recovered: set visits.guarantee higher, or stop the agent",
         )
-    said = f"AUROC {budget.auroc:g}, {budget.left(entries)} of {format_count(budget.most_looks, 'look')} left"
-    if policy.last_sequence and not any(entry.what in (What.ANNOUNCEMENT, What.VECTOR) for entry in entries):
-        return f"{said}; it does not cover vectors that the site had, and that this ledger does not know"
-    return said
+    detail = f"AUROC {budget.auroc:g}, {budget.format_remaining(entries)}"
+    if policy.last_sequence and not any(entry.what in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR) for entry in entries):
+        detail += "; it does not cover vectors that the aggregator had, and that this ledger does not know"
+    return detail
 
 
-def about(settings: AgentSettings) -> str:
-    """Reads what people say of the images. Each report of a release prints it."""
+def check_about(settings: AgentSettings) -> str:
+    """Check that the dataset description (setting `about`) is readable, and name its missing fields."""
     stated = read_about(settings.about).stated() if settings.about else {}
+    if not stated:
+        return "no dataset description"
     missing = [name for name in OF_HOSPITAL if name not in stated]
-    return (
-        f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
-        if stated
-        else "nobody says what the images are"
-    )
+    return f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
 
 
-def disk(settings: AgentSettings, policy: PolicyInfo) -> str:
-    """Checks that the state folder has room for what training leaves there."""
+def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
+    """Check that the state folder has space for the base model, checkpoints and vector."""
     needed = room(sum(file.size for file in policy.base_files))
     free = shutil.disk_usage(settings.state).free
     if free < needed:
@@ -205,117 +230,128 @@ def disk(settings: AgentSettings, policy: PolicyInfo) -> str:
     return f"{free / 2**30:.1f} GiB free, about {needed / 2**30:.1f} GiB needed"
 
 
-def aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInfo, str]:
-    """The aggregator's policy that this hospital takes part in, and a sentence about it.
+def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInfo, str]:
+    """Connect to the aggregator, and select the policy to take part in.
 
     Raises:
-        Unreachable, TryAgain: the client's patience is at its end.
-        PolicyUnclear: there are several policies, or others than the settings name.
+        Unreachable, TryAgain: the client has stopped retrying.
+        AmbiguousPolicy: the settings do not select exactly one of the aggregator's policies.
     """
     reply = client.describe()
-    client.server_identity()  # by a separate connection, which each vector and withdrawal needs later
+    client.server_identity()  # uses a separate connection, which every upload and withdrawal will need
     if reply.hospital != client.hospital:
         raise WrongHospital(certificate=reply.hospital, claimed=client.hospital)
     if not reply.policies:
         raise NotReady("the aggregator has no policy yet", remedy="start the agent again when it has one")
-    found = [policy for policy in reply.policies if settings.policy in (None, policy.name)]
-    if len(found) > 1:  # a hospital that takes part in one stays there
-        found = [policy for policy in found if policy.name == policy_name(settings)]
-    if not found:
+    candidates = [policy for policy in reply.policies if settings.policy in (None, policy.name)]
+    if len(candidates) > 1:  # stay with the policy of the last start
+        candidates = [policy for policy in candidates if policy.name == policy_name(settings)]
+    if not candidates:
         names = ", ".join(policy.name for policy in reply.policies)
-        raise PolicyUnclear(
+        raise AmbiguousPolicy(
             f"the aggregator has these policies: {names}",
-            remedy="ask the aggregation site in which one to take part, and set policy to its name",
+            remedy="ask the aggregator's team in which one to take part, and set policy to its name",
         )
-    (policy,) = found
+    (policy,) = candidates
     if settings.base is not None and policy.base_digest != settings.base:
         raise BaseModelError(
             f"policy {policy.name} merges base {policy.base_digest}, but {settings.base} is pinned here",
-            remedy="ask the aggregation site which is right, then change base",
+            remedy="ask the aggregator's team which is right, then change base",
         )
     if not policy.base_digest:
         raise BaseModelError(
-            f"policy {policy.name} has no base model yet", remedy="ask the aggregation site to import it"
+            f"policy {policy.name} has no base model yet", remedy="ask the aggregator's team to import it"
         )
     return policy, f"{client.address}, policy {policy.name}: {policy.waiting_for}"
 
 
-def base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
-    """The policy's base model, and a sentence about it."""
-    base, where = find_base(State(settings.state), client, policy)
-    kind = "findings" if base.classes.is_multilabel else "classes"
-    said = f"{base.architecture}, {len(base.classes.output_names)} {kind}, {base.digest[:19]}, {where}"
+def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+    """Load the policy's base model, downloading it if needed, and describe it."""
+    base, source = load_or_fetch_base(State(settings.state), client, policy)
+    noun = "findings" if base.classes.is_multilabel else "classes"
+    detail = f"{base.architecture}, {len(base.classes.output_names)} {noun}, {base.digest[:19]}, {source}"
     if base.origin.caution:
-        said = f"{said}; warning: {base.origin.caution}"
-    return base, f"{said}; weights of {base.origin}" if base.origin.source else said
+        detail += f"; warning: {base.origin.caution}"
+    if base.origin.source:
+        detail += f"; weights of {base.origin}"
+    return base, detail
 
 
-def data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
-    """Checks that the images can be listed and fit the base model, and that the state folder has room to decode them.
+def check_data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
+    """Check that the images can be indexed, match the base model, and fit into the state folder once decoded.
 
     Returns:
-        The images with their splits, and a sentence about them.
+        The images with their splits, and a summary of them.
     """
-    from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
-
-    given, state = settings.require_data(), State(settings.state)
-    images = Images.read(given.path, replace(given.table(base.classes), alone=settings.visits.as_guest))
+    data = settings.require_data()
+    state = State(settings.state)
+    images = Images.read(data.path, replace(data.table(base.classes), alone=settings.visits.as_guest))
     notes = [*images.notes]
     if settings.visits.as_guest:
-        _require_room(state, base, images)
+        _require_disk_space(state, base, images)
         patients = format_count(len({record.group for record in images.records}), "patient")
         return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
-    if not (only_tries(settings) or state.training.is_dir()):
-        state.test_part.touch()
-    images = split(images, settings)
-    if only_tries(settings):
+    if not (is_evaluation_only(settings) or state.training.is_dir()):
+        state.test_split_marker.touch()
+    images = assign_splits(images, settings)
+    if is_evaluation_only(settings):
         images.require_known()
-        return images, f"{format_count(len(images), base.classes.unit)} to try releases on"
-    if settings.training.enabled and not given.fewer:
-        _require_as_many(state, base, images)
-    if state.ledger.standing() and Taught.read(state).lacks(images.records, given.folder):
+        return images, f"{format_count(len(images), base.classes.unit)} to evaluate releases on"
+    if settings.training.enabled and not data.allow_fewer_images:
+        _require_no_data_loss(state, base, images)
+    if state.ledger.active_vectors() and Taught.read(state).has_removed_images(images.records, data.folder):
         notes.append(
-            "Images that have taught are gone. `datavector uses` says which models still contain what they taught. If "
-            "a patient withdrew consent, run `datavector withdraw`."
+            "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
+            "If a patient withdrew consent, run `datavector withdraw`."
         )
-    summary, pictures = images.summary().demand(), len(images.pictures)
-    more = 0
-    training = settings.training
-    if training.enabled and count_processes(training, choose_device(training.device)) > 1:  # they share a copy
-        more += room_for_frozen(base, pictures) or room(0, pictures, base.input.size)
-    if not (state.training / RESULT).is_file():
-        there = sum(file.stat().st_size for file in state.training.glob(FROZEN.format("*")))
-        more += max(0, room_for_frozen(base, pictures) - there)
-    _require_room(state, base, images, more)
+    summary = images.summary().demand()
+    _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.pictures)))
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 
 
-def _require_room(state: State, base: BaseModel, images: Images, more: int = 0) -> None:
-    """Raises DiskFull if the state folder has no room for the decoded images, and so many bytes more."""
+def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count: int) -> int:
+    """Estimate the further disk space for cached activations, and for the inputs that training processes share."""
+    from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
+
+    training = settings.training
+    folder = State(settings.state).training
+    size = 0
+    if training.enabled and count_processes(training, choose_device(training.device)) > 1:
+        size += room_for_frozen(base, image_count) or room(0, image_count, base.input.size)
+    if not (folder / RESULT).is_file():
+        already_cached = sum(file.stat().st_size for file in folder.glob(FROZEN.format("*")))
+        size += max(0, room_for_frozen(base, image_count) - already_cached)
+    return size
+
+
+def _require_disk_space(state: State, base: BaseModel, images: Images, extra_bytes: int = 0) -> None:
+    """Raise DiskFull unless the state folder has space for the decoded images plus `extra_bytes`."""
     needed, freed = images.room(base.input, state.images)
-    if shutil.disk_usage(state.root).free + freed < needed + more:
-        raise DiskFull(state.root, needed=needed + more)
+    if shutil.disk_usage(state.root).free + freed < needed + extra_bytes:
+        raise DiskFull(state.root, needed=needed + extra_bytes)
 
 
-def _require_as_many(state: State, base: BaseModel, images: Images) -> None:
-    """Raises DataError if a class, or a fifth of the images, is gone since the last vector, unless that is withdrawn.
+def _require_no_data_loss(state: State, base: BaseModel, images: Images) -> None:
+    """Raise DataError if a class, or a fifth of the images, is gone since the last vector, unless that was withdrawn.
 
-    The vector of what is left would replace a better one, which the site then erases for good.
+    A vector from the remaining images would replace a better one, which the aggregator then erases permanently.
     """
     last = read_stored(state.announcement, VectorInfo())
     if last is None or last.base_digest != base.digest:
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # An older agent, to which the hospital had gone back, also trained on what is the test part here.
-    is_ours = Taught.read(state).trained in ("", last.sha256)
-    training = images.part("train") if is_ours else images
-    now = training.counts
-    gone = [label for label, count in zip(base.classes, last.class_counts, strict=False) if count and not now[label]]
-    if gone or len(training) < MOST_OF * last.sample_count:
+    # After a rollback, an older agent may have trained the last vector, and on the test split as well.
+    is_in_history = Taught.read(state).trained in ("", last.sha256)
+    training = images.part("train") if is_in_history else images
+    current_counts = training.counts
+    last_counts = zip(base.classes, last.class_counts, strict=False)
+    lost_classes = [label for label, count in last_counts if count and not current_counts[label]]
+    if lost_classes or len(training) < MIN_REMAINING_FRACTION * last.sample_count:
+        lost = f", none of {format_list(lost_classes)}" if lost_classes else ""
         raise DataError(
-            f"{format_count(last.sample_count, base.classes.unit)} taught this hospital's last vector, and now there are "
-            f"{len(training)}{f', none of {format_list(gone)}' if gone else ''}",
-            remedy="see whether the drive is there, with all its folders, then start again; if the images are meant to "
-            "be gone, set data.fewer = true",
+            f"{format_count(last.sample_count, base.classes.unit)} went into this hospital's last vector, and now "
+            f"there are {len(training)}{lost}",
+            remedy="check that the drive is mounted, with all its folders, then start again; if the images were "
+            "removed on purpose, set data.allow_fewer_images = true",
         )

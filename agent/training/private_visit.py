@@ -1,11 +1,12 @@
-"""A guest's visit: one look at the newest release, of which nothing leaves but sums with a guarantee.
+"""A guest's visit: a DP query on the newest release, answered with noisy feature statistics and nothing else.
 
-Whatever the site shows, the sums tell no more than this hospital's budget allows. So its weights need no check.
+The guarantee holds for any weights and projection that the aggregator sends, so the weights need no distance check.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
@@ -14,10 +15,10 @@ import numpy as np
 import torch
 from google.protobuf.json_format import ParseDict
 
-from agent.training.evaluation_visit import NotLookedAt, fetch_weights, shown_directions
+from agent.training.evaluation_visit import VisitDeclined, fetch_weights, read_projection, send_report
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import Ledger, What, noise_of
-from agent.transport.privacy_budget import Budget
+from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
+from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build, load_file
@@ -31,121 +32,133 @@ from datavector.utils.console import format_count, progress
 from datavector.wire.private_visits import from_frame_message, to_guest_message
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
-AT_ONCE = 32  # images or cases between two looks at whether the agent shall stop
+logger = logging.getLogger(__name__)
+
+PROGRESS_INTERVAL = 32  # images or cases between progress updates, which also check for a stop signal
 
 
 @dataclass(frozen=True)
-class Guest:
-    """A hospital that comes by as a guest.
+class GuestVisitor:
+    """Answers DP queries for a guest, a hospital that sends only differentially private statistics.
 
     Attributes:
-        load_images: returns all of the hospital's images.
-        advance: shows the progress, or raises Interrupted.
+        load_images: returns all images of the hospital.
+        advance: called with a progress callback, the amount done and the total; raises Interrupted on a stop signal.
     """
 
-    NOTHING: ClassVar = (
-        "the aggregation site asks this guest for nothing now: it has all that it wants, or waits until hospitals have "
-        "trained on from its newest model"
+    IDLE_MESSAGE: ClassVar = (
+        "the aggregator has no DP query for this guest now: it has all that it needs, or waits until hospitals have "
+        "retrained from its newest model"
     )
 
-    budget: Budget
+    budget: PrivacyBudget
     client: Client
     ledger: Ledger
     base: BaseModel
     load_images: Callable[[], Decoded]
-    advance: Callable[[Callable[[int, int], None], int, int], None]
+    report_progress: Callable[[Callable[[int, int], None], int, int], None]
     device: torch.device
 
-    def waits(self, begun: BeginVisitReply) -> str:
-        """The reason for not looking at a release, or not yet; "" if there is none."""
-        if not begun.HasField("frame"):
-            return "the aggregation site is older than guests are, and nothing leaves: ask it to upgrade"
+    def skip_reason(self, offer: BeginVisitReply) -> str:
+        """Explain why the query is not answered, or not yet; return "" if it can be answered."""
+        if not offer.HasField("frame"):
+            return "the aggregator is too old for guests, and nothing leaves: ask it to upgrade"
         try:
-            self._shown(begun)
-        except (NotLookedAt, ProtocolError) as error:
-            return f"{begun.version} is not looked at, and nothing leaves: {error}"
-        if self._sent(begun) is not None:
+            self._read_query(offer)
+        except (VisitDeclined, ProtocolError) as error:
+            return f"{offer.version} is not evaluated, and nothing leaves: {error}"
+        if self._earlier_report(offer) is not None:
             return ""
-        entries = self.ledger.entries()
-        if not self.budget.left(entries):
+        if not self.budget.remaining_queries(self.ledger.entries()):
+            queries = format_count(self.budget.max_queries, "DP query", "DP queries")
             return (
-                f"{begun.version} is not looked at, and nothing leaves: too little is left of the guarantee "
-                f"(visits.guarantee = {self.budget.auroc:g}, for {format_count(self.budget.most_looks, 'look')})"
+                f"{offer.version} is not evaluated, and nothing leaves: the privacy budget is spent "
+                f"(visits.guarantee = {self.budget.auroc:g}, for {queries})"
             )
-        if noise_of([*self.ledger.of_late(What.VISIT), *self.ledger.of_late(What.LOOK)]):
-            return f"{begun.version} is looked at later: a guest looks once a day"
+        if noise_scales([*self.ledger.recent(EntryKind.VISIT), *self.ledger.recent(EntryKind.RECOVERED_QUERY)]):
+            return f"{offer.version} is evaluated later: a guest answers one DP query a day"
         return ""
 
-    def look(self, begun: BeginVisitReply, folder: Path) -> str:
-        """Looks at a release, and sends the sums.
+    def visit(self, offer: BeginVisitReply, folder: Path) -> str:
+        """Answer the DP query on a release.
 
-        A report that may have got lost is sent again as it was. Another one would cost another part of the guarantee.
+        A report that may have been lost is resent unchanged, since fresh noise would spend more of the budget.
 
+        Args:
+            folder: temporary location for the release's weights.
         Returns:
-            A sentence: the site's answer, and what is left.
+            A summary for the log, with the aggregator's reply and the remaining budget.
         """
-        report = self._sent(begun)
+        report = self._earlier_report(offer)
         if report is None:
-            report = VisitReport(version=begun.version)
-            report.guest.CopyFrom(to_guest_message(self._sum(begun, folder / "weights.safetensors")))
-        said = self.client.complete_visit(report, self.base).said
-        left = self.budget.left(self.ledger.entries())
-        return f"{said}; the guarantee suffices for {left} of {format_count(self.budget.most_looks, 'look')} more"
+            report = VisitReport(version=offer.version)
+            report.guest.CopyFrom(to_guest_message(self._compute_statistics(offer, folder / "weights.safetensors")))
+        else:
+            logger.debug("resending the earlier report on %s", offer.version)
+        reply = send_report(self.client, report, self.base)
+        return f"{reply}; privacy budget: {self.budget.format_remaining(self.ledger.entries())}"
 
-    def _sent(self, begun: BeginVisitReply) -> VisitReport | None:
-        """The report on a release that the ledger has already, unless it was withdrawn."""
+    def _earlier_report(self, offer: BeginVisitReply) -> VisitReport | None:
+        """Find a report on this release in the ledger, unless it was withdrawn."""
         withdrawn = self.ledger.vectors(withdrawn=True)
         for entry in self.ledger.entries():
-            is_sent = entry.what == What.VISIT and entry.version == begun.version and noise_of([entry])
-            if is_sent and (entry.base, entry.sha256) not in withdrawn:
-                return ParseDict(dict(entry.said or {}), VisitReport())
+            is_match = entry.what == EntryKind.VISIT and entry.version == offer.version and noise_scales([entry])
+            if is_match and (entry.base, entry.sha256) not in withdrawn:
+                return ParseDict(dict(entry.payload or {}), VisitReport())
         return None
 
-    def _shown(self, begun: BeginVisitReply) -> tuple[FloatArray, Frame]:
-        directions = shown_directions(begun, self.base)
-        return directions, from_frame_message(begun.frame, len(directions))
+    def _read_query(self, offer: BeginVisitReply) -> tuple[FloatArray, Frame]:
+        """Decode and validate the query's projection, and its normalisation of the projected features."""
+        projection = read_projection(offer, self.base)
+        return projection, from_frame_message(offer.frame, len(projection))
 
-    def _sum(self, begun: BeginVisitReply, weights: Path) -> GuestSums:
-        directions, frame = self._shown(begun)
-        fetch_weights(self.client, begun, weights)
+    def _compute_statistics(self, offer: BeginVisitReply, weights: Path) -> GuestSums:
+        projection, normalisation = self._read_query(offer)
+        fetch_weights(self.client, offer, weights)
         network = build(self.base)
         try:
             load_file(network, self.base, weights)
         finally:
             weights.unlink()
         images = self.load_images()
-        with progress("looking at images") as show:
-            answers = [*self._ask(network, images, directions, show)]
-        features, logits = (np.concatenate(each) for each in zip(*answers, strict=True))
-        return sum_images(features, logits, images, frame, self.base, self.budget.look)
+        with progress("computing features") as on_progress:
+            features, logits = self._forward_separately(network, images, projection, on_progress)
+        return sum_images(features, logits, images, normalisation, self.base, self.budget.mu_per_query)
 
-    def _ask(
-        self, network: torch.nn.Module, images: Decoded, directions: FloatArray, show: Callable[[int, int], None]
-    ) -> Iterator[tuple[FloatArray, FloatArray]]:
-        """Features in the directions, and logits.
+    def _forward_separately(
+        self, network: torch.nn.Module, images: Decoded, projection: FloatArray, on_progress: Callable[[int, int], None]
+    ) -> tuple[FloatArray, FloatArray]:
+        """Return the projected features and the logits of all images.
 
-        Each image, or case, is computed by itself: no other patient changes even a rounding.
+        Every image, or case, is a batch of its own, so that other patients cannot even affect its rounding.
         """
-        sizes = images.sizes or [1] * len(images)
-        parts = torch.split(images.images, list(sizes))
-        for first in range(0, len(parts), AT_ONCE):
-            self.advance(show, first, len(parts))
-            for part in parts[first : first + AT_ONCE]:
-                answers = run_inference(network, self.base, part, device=self.device, batch=len(part))
-                yield answers.features.numpy() @ directions.T, answers.of_pictures.numpy()
+        batch_sizes = images.sizes or [1] * len(images)
+        batches = torch.split(images.images, list(batch_sizes))
+        features = []
+        logits = []
+        for index, batch in enumerate(batches):
+            if index % PROGRESS_INTERVAL == 0:
+                self.report_progress(on_progress, index, len(batches))
+            outputs = run_inference(network, self.base, batch, device=self.device, batch=len(batch))
+            features.append(outputs.features.numpy() @ projection.T)
+            logits.append(outputs.of_pictures.numpy())
+        return np.concatenate(features), np.concatenate(logits)
 
 
 def sum_images(
-    features: FloatArray, logits: FloatArray, images: Decoded, frame: Frame, base: BaseModel, distance: float
+    features: FloatArray, logits: FloatArray, images: Decoded, normalisation: Frame, base: BaseModel, mu: float
 ) -> GuestSums:
-    """The sums that a guest tells.
+    """Compute a guest's differentially private feature statistics.
 
     Args:
-        features: of all images, in the directions of the visit.
-        logits: of all images. They only count where labels are of cases.
-        distance: what the sums may tell, as `datavector.differential_privacy` has it.
+        features: projected features of all images, shape (images, dimensions).
+        logits: of all images; used only to pool the images of a case.
+        normalisation: the aggregator's transform of the features before clipping.
+        mu: the privacy cost of this query, in Gaussian differential privacy.
     """
-    classes, labels = apart(base.classes), labels_apart(images.labels.numpy(), base.classes)
-    rows, truth = features_by_label(features, labels, images.sizes, logits, base.classes)
-    patients = [images.records[record].group for record in known_labels(labels)[0]]
-    return sum_as_guest(rows, truth, patients, frame, len(classes), classes.softmax_size, distance)
+    classes = apart(base.classes)
+    labels = labels_apart(images.labels.numpy(), base.classes)
+    rows, row_labels = features_by_label(features, labels, images.sizes, logits, base.classes)
+    record_indices, _ = known_labels(labels)
+    patients = [images.records[index].group for index in record_indices]
+    return sum_as_guest(rows, row_labels, patients, normalisation, len(classes), classes.softmax_size, mu)

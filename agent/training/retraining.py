@@ -1,20 +1,21 @@
-"""Further trainings that the site asks for, as far as this hospital's settings allow them, and their files.
+"""Retraining at the aggregator's request, within the limits of the hospital's settings.
 
-Most are from merged networks. If the site has none that may be used, it asks for another vector from the base model.
+A retraining normally starts from a merged model. If none may be used, the aggregator asks for one from the base model.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import shutil
 from dataclasses import replace
 from pathlib import Path
 
 from agent.runtime import Agent
 from agent.state_folder import State
-from agent.training.finetune import Ready, deliver, fine_tune
+from agent.training.finetune import TrainingInputs, deliver, fine_tune
 from agent.training.time_window import must_wait
-from agent.transport.disclosure_ledger import What
+from agent.transport.disclosure_ledger import EntryKind
 from datavector.errors import (
     AlreadyWithdrawn,
     DataVectorError,
@@ -25,107 +26,115 @@ from datavector.errors import (
     TryAgain,
     Unreachable,
 )
-from datavector.utils.console import print_line
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
 
-PASSING = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # errors after which another try may succeed
+logger = logging.getLogger(__name__)
+
+TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later attempt may succeed
 
 
-def train_on(agent: Agent, ready: Ready, network: Network | None, announced: VectorInfo) -> str:
-    """Trains from the network that the site names, if this hospital's settings allow it now.
+def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announced: VectorInfo) -> str:
+    """Retrain from the weights that the aggregator names and upload the vector, if the settings allow it now.
 
-    Files of earlier networks are removed, as those networks may be revoked.
+    Files of earlier retrainings are deleted, since their starting weights may have been revoked.
 
     Args:
-        network: a merged one, or the base model if it has no version.
-        announced: the vector that was trained from the base model. The new one is announced with the same images.
+        start: a merged model, or the base model if its version is empty; None if no retraining is requested.
+        announced: the announcement of the hospital's first vector, whose image counts the new one repeats.
     Returns:
-        The reason for not training, or not yet, as a sentence; "" if there is nothing to say.
+        Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
-        Interrupted: the agent shall stop. The next call goes on.
+        Interrupted: the agent is stopped. The next call resumes.
     """
-    training = agent.settings.training
-    if network and (not agent.settings.trains_on or _how(network) in agent.refused):
-        network = None
-    folder = _folder(agent, network) if network else None
-    forget_networks(agent, but=folder)
-    if network is None or folder is None:
+    if start and (not agent.settings.accepts_retraining or start.version in agent.failed_retrainings):
+        logger.debug("ignoring the request to retrain %s: disabled, or failed before", _describe_start(start))
+        start = None
+    if start is None:
+        delete_retraining_files(agent)
         return ""
-    how, most = _how(network), f"training.most_again is {training.most_again}"
-    if max(network.generation, 1) > training.most_again:
-        return f"not trained {how}, which would be generation {network.generation}: {most}"
-    if not _is_repeat(agent, network) and _trained_lately(agent, announced) >= training.most_again:
-        return f"training {how} comes later: {most}, also within 24 hours"
-    if must_wait(agent, f"training {how}"):
+    folder = _folder(agent, start)
+    delete_retraining_files(agent, keep=folder)
+    settings = agent.settings.training
+    origin = _describe_start(start)
+    if max(start.generation, 1) > settings.max_generation:
+        return (
+            f"not retrained {origin}, which would be generation {start.generation}: "
+            f"training.max_generation is {settings.max_generation}"
+        )
+    if not _is_repeat(agent, start) and _count_recent_retrainings(agent, announced) >= settings.max_retrains_per_day:
+        return f"retraining {origin} is postponed: training.max_retrains_per_day is {settings.max_retrains_per_day}"
+    if must_wait(agent, f"retraining {origin}"):
         return ""
-    print_line(f"training {how}, for generation {network.generation}")
+    logger.info("retraining %s, for generation %d", origin, start.generation)
     try:
-        _train(agent, ready, network, announced, folder)
-    except (AlreadyWithdrawn, Interrupted) as error:
-        if isinstance(error, AlreadyWithdrawn) or agent.stop.is_set():
+        _train(agent, ready, start, announced, folder)
+    except Interrupted:
+        if agent.stop.is_set():
             raise
-        return ""  # its hours are over
-    except PASSING as error:
-        return f"training {how} is tried again: {error}"
-    except DataVectorError as error:  # another try would end in the same way
-        agent.refused.add(how)
-        print_line(f"not trained {how}: {error}")
+        return ""  # `training.hours` have ended
+    except AlreadyWithdrawn:
+        raise
+    except TRANSIENT_ERRORS as error:
+        return f"retraining {origin} will be retried: {error}"
+    except DataVectorError as error:  # a retry would fail in the same way
+        agent.failed_retrainings.add(start.version)
+        logger.error("not retrained %s: %s", origin, error)
     shutil.rmtree(folder)
     return ""
 
 
-def _train(agent: Agent, ready: Ready, network: Network, announced: VectorInfo, folder: Path) -> None:
-    from agent.training.evaluation_visit import require_near
+def _train(agent: Agent, ready: TrainingInputs, start: Network, announced: VectorInfo, folder: Path) -> None:
+    from agent.training.evaluation_visit import require_near_base
 
-    files, start = State(folder), folder / "start.safetensors"
-    if network.version:
-        agent.client.fetch(network.weights, start, visit=network.version)
-        require_near(ready.base, agent.state.vector, start, agent.settings.visits.largest_distance)
-    # Two policies may have the same network, and each needs a vector of its own. The aggregator takes no vector twice,
-    # so the seeds differ.
+    files = State(folder)
+    if start.version:
+        weights = folder / "start.safetensors"
+        agent.client.fetch(start.weights, weights, visit=start.version)
+        require_near_base(ready.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
+        ready = replace(ready, base=ready.base.going_on(weights))
+    # Two policies may have identical merged weights, and the aggregator accepts no vector twice, so the seed depends on
+    # the version.
     seed = agent.settings.training.seed ^ int(folder.name[:7], 16)
-    going_on = replace(ready, base=ready.base.going_on(start)) if network.version else ready
-    _, sha256 = fine_tune(agent, going_on, files.training, files.vector, seed=seed)
+    _, sha256 = fine_tune(agent, ready, files.training, files.vector, seed=seed)
     info = VectorInfo(
         base_digest=ready.base.digest,
         sha256=sha256,
         size=files.vector.stat().st_size,
-        sequence=1 + network.last_sequence,
+        sequence=1 + start.last_sequence,
         sample_count=announced.sample_count,
         class_counts=announced.class_counts,
-        start=network.version,
-        generation=network.generation,
+        start=start.version,
+        generation=start.generation,
     )
     deliver(agent, info, files.vector)
 
 
-def _how(network: Network) -> str:
-    """The kind of a training, as a part of sentences."""
-    return f"on from {network.version}" if network.version else "anew from the base model, as the site asks"
+def _describe_start(start: Network) -> str:
+    return f"from {start.version}" if start.version else "from the base model, as the aggregator asks"
 
 
-def _folder(agent: Agent, network: Network) -> Path:
-    """The folder for one training. Its name is a hash, so that no name from the site becomes a path."""
-    name = network.version or f"anew after {network.last_sequence}"
-    return agent.state.further / hashlib.sha256(name.encode()).hexdigest()[:16]
+def _folder(agent: Agent, start: Network) -> Path:
+    """Return the folder of a retraining. Its name is a hash, so that no text from the aggregator becomes a path."""
+    name = start.version or f"anew after {start.last_sequence}"  # also determines the seed, so it must not change
+    return agent.state.retrainings / hashlib.sha256(name.encode()).hexdigest()[:16]
 
 
-def _is_repeat(agent: Agent, network: Network) -> bool:
-    """True if a vector from this merged network has left before, as one that a restored aggregator has lost."""
+def _is_repeat(agent: Agent, start: Network) -> bool:
+    """Whether a vector from this merged model was sent before, which a restored aggregator may have lost."""
     entries = agent.state.ledger.entries()
-    return bool(network.version) and any(
-        entry.what == What.VECTOR and entry.version == network.version for entry in entries
+    return bool(start.version) and any(
+        entry.what == EntryKind.VECTOR and entry.version == start.version for entry in entries
     )
 
 
-def _trained_lately(agent: Agent, announced: VectorInfo) -> int:
-    """The number of vectors that this hospital has sent within 24 hours, without the `announced` one."""
-    return len({entry.sha256 for entry in agent.state.ledger.of_late(What.VECTOR)} - {announced.sha256})
+def _count_recent_retrainings(agent: Agent, announced: VectorInfo) -> int:
+    """Count the vectors sent within the last 24 hours, apart from the `announced` first one."""
+    return len({entry.sha256 for entry in agent.state.ledger.recent(EntryKind.VECTOR)} - {announced.sha256})
 
 
-def forget_networks(agent: Agent, but: Path | None = None) -> None:
-    """Removes the files of all trainings from merged networks, except for the folder `but`."""
-    for folder in agent.state.further.glob("*"):
-        if folder != but:
+def delete_retraining_files(agent: Agent, keep: Path | None = None) -> None:
+    """Delete the folders of all retrainings, except `keep`."""
+    for folder in agent.state.retrainings.glob("*"):
+        if folder != keep:
             shutil.rmtree(folder, ignore_errors=True)  # the next call tries again

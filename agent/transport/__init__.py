@@ -1,1 +1,1 @@
-"""Talks to the aggregation site: the connection, the upload of the vector, and the ledger of everything that leaves."""
+"""Communication with the aggregator: gRPC client, uploads, offline bundles, and the ledger of everything sent."""

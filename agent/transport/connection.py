@@ -1,8 +1,9 @@
-"""A hospital's connection to the aggregator, with mutual TLS. Calls are repeated while nobody answers."""
+"""The gRPC channel to the aggregator: mutual TLS, certificate reloading, retries, and diagnosis of TLS errors."""
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import random
 import re
@@ -21,7 +22,7 @@ from typing import Any, Self, TypedDict, TypeVar
 import grpc
 from cryptography import x509
 
-from agent.transport.disclosure_ledger import Sending
+from agent.transport.disclosure_ledger import Disclosure
 from agent.transport.http_proxy import dial, split_address
 from datavector.errors import (
     CertificateError,
@@ -46,13 +47,16 @@ from datavector.wire.error_status import read_error
 from datavector.wire.upload_chunks import MAX_MESSAGE
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeStub
 
-FIRST_DELAY, LONGEST_DELAY = 0.5, 2.5  # seconds between tries; with 4, some uploads ended 5 s after the link was back
+logger = logging.getLogger(__name__)
+
+MIN_RETRY_DELAY_SECONDS = 0.5
+MAX_RETRY_DELAY_SECONDS = 2.5  # with 4, some uploads finished only 5 s after the link was back
 CALL_SECONDS = 60.0
 CONNECT_SECONDS = 5
-OTHER_NAME = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
-OTHER_TIME = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
-NO_TLS = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
-HANG_UPS = 3  # in a row, right after the handshake, mean a refusal; fewer may come from a server that stops
+NAME_MISMATCH_CODES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
+VALIDITY_PERIOD_CODES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
+TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
+MAX_HANG_UPS = 3  # this many in a row after the handshake mean a refusal; fewer may come from a server shutdown
 
 Result = TypeVar("Result")
 
@@ -61,13 +65,13 @@ _OPTIONS = [
     ("grpc.max_send_message_length", MAX_MESSAGE),
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
-    # A fixed window, as the receiver has. One that grows with the link is measured with pings, and on a slow link these
-    # wait behind the data for so long that they count as lost.
+    # A fixed flow-control window, like the receiver's. BDP probing uses pings, which on a slow link queue behind the
+    # data until they time out.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 4 << 20),
     ("grpc.min_reconnect_backoff_ms", CONNECT_SECONDS * 1000),
-    ("grpc.initial_reconnect_backoff_ms", int(FIRST_DELAY * 1000)),
-    ("grpc.max_reconnect_backoff_ms", int(LONGEST_DELAY * 1000)),
+    ("grpc.initial_reconnect_backoff_ms", int(MIN_RETRY_DELAY_SECONDS * 1000)),
+    ("grpc.max_reconnect_backoff_ms", int(MAX_RETRY_DELAY_SECONDS * 1000)),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
 ]
@@ -83,35 +87,34 @@ class CertificateFiles:
 
 
 class ConnectionOptions(TypedDict, total=False):
-    """The options of a `Connection`, which describes them."""
+    """The keyword arguments of `Connection`, which documents them."""
 
     hospital: str | None
     reading: bool
-    on_waiting: Callable[[str], None] | None
-    on_return: Callable[[str], None] | None
+    on_retry: Callable[[str], None] | None
+    on_reconnect: Callable[[str], None] | None
     patience_seconds: float | None
     proxy: str | None
     keepalive_seconds: float
 
 
 class Connection:
-    """A hospital's connection to an aggregator. Calls are made from one thread. `interrupt` may come from any.
+    """A connection to the aggregator. Calls must come from one thread; `interrupt` is thread-safe.
 
-    The certificate's files are looked at before every call, and renewed ones are used at once. If the renewed files
-    cannot be used, that is logged, and the old certificate stays in use.
+    The certificate files are checked before every call, and renewed ones take effect immediately. If renewed files
+    are unusable, that is logged and the old certificate stays in use.
 
     Args:
         address: host:port.
         hospital: if given, the certificate must be this hospital's.
-        reading: accepts a reader's certificate, too.
-        on_waiting: called with a sentence whenever the aggregator cannot be reached and a new try is due.
-        on_return: called with a sentence when it answers again.
-        patience_seconds: how long calls keep trying after the last sign of life. None is for ever, 0 a single try.
-        proxy: the HTTP proxy through which the address is dialled, as `find_proxy` returns it. With None there is no
-            proxy, whatever the environment says.
-        keepalive_seconds: the time after which a silent link is asked for a sign of life. The link is given up after
-            half as long again if no packet gets through. It is given up after three times as long if a proxy takes the
-            packets, as the answer may only wait behind what a slow link still carries.
+        reading: also accept the certificate of a read-only client.
+        on_retry: called with a message before each retry.
+        on_reconnect: called with a message when the aggregator is reachable again.
+        patience_seconds: how long to retry after the last sign of life; None is forever, 0 a single attempt.
+        proxy: URL of the HTTP proxy, from `find_proxy`. None connects directly, regardless of the environment.
+        keepalive_seconds: idle time before a keepalive ping. The link is dropped after half as long again if no packet
+            gets through, and after three times as long if a proxy acknowledges the packets, because on a slow link
+            the reply may merely be queued behind data.
     """
 
     def __init__(
@@ -121,21 +124,22 @@ class Connection:
         *,
         hospital: str | None = None,
         reading: bool = False,
-        on_waiting: Callable[[str], None] | None = None,
-        on_return: Callable[[str], None] | None = None,
+        on_retry: Callable[[str], None] | None = None,
+        on_reconnect: Callable[[str], None] | None = None,
         patience_seconds: float | None = None,
         proxy: str | None = None,
         keepalive_seconds: float = 10,
     ) -> None:
         self.address = address
         self.files = files
-        self._expected = hospital
+        self._expected_hospital = hospital
         self._reading = reading
-        self._renewable = Renewable(files.certificate, files.key, files.ca, self._require_own)
-        self.hospital = self._expected = self.report.hospital or ""
-        self._on_waiting = on_waiting or (lambda _: None)
-        self._on_return = on_return or (lambda _: None)
-        self._patience = patience_seconds
+        self._renewable = Renewable(files.certificate, files.key, files.ca, self._require_identity)
+        self.hospital = self.report.hospital or ""
+        self._expected_hospital = self.hospital  # a renewed certificate must be for the same hospital
+        self._on_retry = on_retry or (lambda _: None)
+        self._on_reconnect = on_reconnect or (lambda _: None)
+        self._patience_seconds = patience_seconds
         self._proxy = proxy
         self._stall_seconds = 3 * keepalive_seconds
         self._options = [
@@ -146,137 +150,143 @@ class Connection:
             ("grpc.http2.ping_timeout_ms", int(self._stall_seconds * 1000)),
         ]
         self._channel: grpc.Channel | None = None
-        self._active: set[Any] = set()
+        self._active_calls: set[Any] = set()
         self._stopping = threading.Event()
-        self._answered = False
-        self._away = False
-        self._server = ""
+        self._has_responded = False
+        self._is_unreachable = False
+        self._server_identity = ""
 
     @property
     def report(self) -> CertificateReport:
-        """The report on the certificate in use."""
+        """The identity and validity of the certificate in use."""
         return self._renewable.current.report
 
     def expiry(self) -> float:
-        """The time at which the certificate in use expires, or its authority's, in Unix time."""
+        """Return the Unix time at which the certificate in use, or its CA, expires."""
         return self._renewable.current.ends.timestamp()
 
-    def ending(self) -> str:
-        """A sentence each day, if the certificate in use ends soon; else ""."""
+    def expiry_warning(self) -> str:
+        """Return a warning, which changes daily, if the certificate in use expires soon; otherwise ""."""
         return self._renewable.current.warning()
 
     # --- One call
 
-    def unary(self, method: str, request: Any, _reply: type[Result]) -> Result:
-        """Makes one try of a call with one request and one reply."""
-        return self.result(getattr(self._stub(), method).future(request, timeout=CALL_SECONDS), _reply)
+    def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
+        """Make a unary call, without retrying."""
+        logger.debug("RPC %s", method)
+        return self.result(getattr(self._stub(), method).future(request, timeout=CALL_SECONDS), _reply_type)
 
-    def result(self, call: Any, _reply: type[Result]) -> Result:
-        """The reply of a running call. gRPC's errors become DataVectorErrors."""
+    def result(self, call: Any, _reply_type: type[Result]) -> Result:
+        """Wait for the reply to a running call. gRPC errors are raised as DataVectorErrors."""
         with self.streaming(call):
             reply: Result = call.result()
         return reply
 
     @contextmanager
     def streaming(self, call: Any) -> Iterator[Any]:
-        """Cancels a running call at the end of the block, or at `interrupt`. gRPC's errors become DataVectorErrors."""
-        self._active.add(call)
+        """Track a running call, and cancel it on exit or `interrupt`. gRPC errors are raised as DataVectorErrors."""
+        self._active_calls.add(call)
         try:
             if self._stopping.is_set():
                 raise Interrupted("stopped", remedy="start it again to go on")
             yield call
-            self._heard()
+            self._mark_reachable()
         except (grpc.RpcError, grpc.FutureCancelledError) as error:
             raise self._translate(call) from error
         finally:
-            self._active.discard(call)
+            self._active_calls.discard(call)
             call.cancel()
 
     def _translate(self, call: Any) -> DataVectorError:
         if self._stopping.is_set():
             return Interrupted("stopped", remedy="start it again to go on")
         details = call.details() or ""
+        logger.debug("RPC failed with %s: %s", call.code(), details)
         translated = read_error(call.code(), details, call.trailing_metadata())
         if not isinstance(translated, Unreachable):
-            self._heard()
+            self._mark_reachable()
             return translated
         if "CERTIFICATE_VERIFY_FAILED" in details:
             with suppress(Unreachable):
-                self._names_shown()  # raises what gRPC does not tell: what is wrong with the server's certificate
-            return _foreign_server(self.address, "certificate verify failed")
-        return self._refusal(details) or self._unreachable(_reason(details))
+                self._probe_tls()  # raises the specific certificate error, which gRPC hides
+            return _untrusted_server_error(self.address, "certificate verify failed")
+        return self._error_for_tls_alert(details) or self._unreachable_error(_root_cause(details))
 
-    def _heard(self) -> None:
-        """Notes a sign of life."""
-        self._answered = True
-        if self._away:
-            self._away = False
-            self._on_return(f"{self.address}: reachable again")
+    def _mark_reachable(self) -> None:
+        """Record that the aggregator has responded."""
+        self._has_responded = True
+        if self._is_unreachable:
+            self._is_unreachable = False
+            self._on_reconnect(f"{self.address}: reachable again")
 
-    def _unreachable(
+    def _unreachable_error(
         self, reason: str, remedy: str = "check the address, the network, and whether the aggregator runs"
     ) -> Unreachable:
         message = f"the aggregator at {self.address} is not reachable ({reason})"
         return Unreachable(message, remedy=remedy, reason=reason)
 
-    def patiently(self, attempt: Callable[[], Result], sending: Sending | None = None) -> Result:
-        """Calls `attempt` until it succeeds, with growing pauses, as long as the errors are ones that pass.
+    def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
+        """Call `attempt` until it succeeds, retrying transient errors with exponential backoff and jitter.
 
         Args:
-            sending: what each try sends. The hospital's consent is then checked before every try.
+            sending: the disclosure that each attempt makes. If given, consent is checked before every attempt.
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn since `sending` began.
-            Unreachable, TryAgain: patience is at its end.
+            Unreachable, TryAgain: `patience_seconds` have passed.
             Interrupted: `interrupt` was called.
-            DataVectorError: the aggregator refuses, or the certificates do not fit. Neither is tried again.
+            DataVectorError: the aggregator refuses the call, or a certificate is rejected. Neither is retried.
         """
-        began, since, delay = time.monotonic(), datetime.now(UTC), FIRST_DELAY
+        started = time.monotonic()
+        outage_start = datetime.now(UTC)
+        delay = MIN_RETRY_DELAY_SECONDS
         while True:
-            self._answered = False
+            self._has_responded = False
             if sending is not None:
                 sending.require_consent()
             try:
                 return attempt()
             except (Unreachable, TryAgain) as error:
-                if self._answered:  # it worked in between: a new outage
-                    since, delay = datetime.now(UTC), FIRST_DELAY
+                if self._has_responded:  # the link worked in between, so this is a new outage
+                    outage_start = datetime.now(UTC)
+                    delay = MIN_RETRY_DELAY_SECONDS
                     if isinstance(error, Unreachable):
-                        began = time.monotonic()
+                        started = time.monotonic()
                 else:
                     try:
-                        self._handshake()  # tells what gRPC does not: a refused certificate, a proxy's demands
-                    except Unreachable as found:
-                        error = found
-                if self._patience is not None and time.monotonic() - began + delay > self._patience:
+                        self._handshake()  # finds what gRPC hides: a refused certificate, a proxy's login
+                    except Unreachable as diagnosis:
+                        error = diagnosis
+                if self._patience_seconds is not None and time.monotonic() - started + delay > self._patience_seconds:
                     raise error
-                pause = delay * random.uniform(0.75, 1)  # noqa: S311  many agents must not come back in step
-                what, reason = error.message, ""
+                pause = delay * random.uniform(0.75, 1)  # noqa: S311  jitter
+                since = f"since {outage_start:%H:%M:%S}Z"
+                problem = f"{error.message} {since}"
                 if isinstance(error, Unreachable):
-                    what, reason = "not reachable", f" ({error.reason})"
-                    self._away = True
-                self._on_waiting(f"{self.address}: {what} since {since:%H:%M:%S}Z{reason}; next try in {pause:.1f} s")
+                    problem = f"not reachable {since} ({error.reason})"
+                    self._is_unreachable = True
+                self._on_retry(f"{self.address}: {problem}; next try in {pause:.1f} s")
             self._disconnect()
             if self._stopping.wait(pause):
                 raise Interrupted("stopped while waiting for the aggregator", remedy="start it again to go on")
-            delay = min(2 * delay, LONGEST_DELAY)
+            delay = min(2 * delay, MAX_RETRY_DELAY_SECONDS)
 
     # --- The connection
 
     def server_identity(self) -> str:
-        """The SPIFFE ID in the server's certificate, which must be that of this collaboration's aggregator."""
+        """Return the server's SPIFFE ID, after checking that it is this collaboration's aggregator."""
         self._renew()
-        if not self._server:
-            names = self.patiently(self._handshake)
+        if not self._server_identity:
+            names = self.with_retries(self._handshake)
             expected = Bearer(self.report.identity.trust_domain, AGGREGATOR).uri
             if expected not in names:
-                raise _foreign_server(self.address, f"it names {', '.join(names) or 'nobody'}, not {expected}")
-            self._server = expected
-        return self._server
+                raise _untrusted_server_error(self.address, f"it names {', '.join(names) or 'nobody'}, not {expected}")
+            self._server_identity = expected
+        return self._server_identity
 
     def interrupt(self) -> None:
-        """Ends the running call and every later one with Interrupted. For signal handlers."""
+        """Make the running call and all later ones raise Interrupted. Safe to call from a signal handler."""
         self._stopping.set()
-        for call in list(self._active):
+        for call in list(self._active_calls):
             call.cancel()
 
     def close(self) -> None:
@@ -291,58 +301,59 @@ class Connection:
         self.close()
 
     def _stub(self) -> ExchangeStub:
-        return ExchangeStub(self._connected())  # type: ignore[no-untyped-call]
+        return ExchangeStub(self._get_channel())  # type: ignore[no-untyped-call]
 
-    def _connected(self) -> grpc.Channel:
+    def _get_channel(self) -> grpc.Channel:
         self._renew()
         if self._channel is None:
+            logger.debug("opening a channel to %s%s", self.address, " through a proxy" if self._proxy else "")
             current = self._renewable.current
             credentials = grpc.ssl_channel_credentials(current.ca, current.key, current.certificate)
             self._channel = grpc.secure_channel(self.address, credentials, options=self._options)
         return self._channel
 
     def _renew(self) -> None:
-        """Drops the channel if the certificate's files were renewed. Does nothing while a call is running."""
-        if not self._active and self._renewable.renew():
+        """Drop the channel if the certificate files were renewed, unless a call is running."""
+        if not self._active_calls and self._renewable.renew():
             self._disconnect()
-            self._server = ""
+            self._server_identity = ""
 
-    def _require_own(self, report: CertificateReport) -> None:
+    def _require_identity(self, report: CertificateReport) -> None:
         if not (self._reading and report.identity.role == READER):
-            require_hospital(report, self._expected)
+            require_hospital(report, self._expected_hospital)
 
     def _disconnect(self) -> None:
-        """Drops the channel, so that the next call dials at once, without the channel's own pause."""
+        """Drop the channel, so that the next call reconnects immediately, bypassing gRPC's own backoff."""
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
     def _handshake(self) -> list[str]:
-        """Makes TLS handshakes without gRPC, which does not tell a refused certificate from an absent aggregator.
+        """Probe the server with plain TLS, since gRPC cannot distinguish a refused certificate from an outage.
 
         Returns:
-            The URIs that the aggregator's certificate names.
+            The URI SANs of the aggregator's certificate.
 
         Raises:
             CertificateError: either side refuses the other's certificate.
-            Unreachable: nobody answers.
+            Unreachable: the server does not respond.
         """
-        for hang_ups in range(HANG_UPS):
-            if hang_ups and self._stopping.wait(FIRST_DELAY):
+        for hang_ups in range(MAX_HANG_UPS):
+            if hang_ups and self._stopping.wait(MIN_RETRY_DELAY_SECONDS):
                 raise Interrupted("stopped while waiting for the aggregator", remedy="start it again to go on")
-            names = self._names_shown()
+            names = self._probe_tls()
             if names is not None:
                 return names
-        raise self._refused("closes the connection on seeing it")
+        raise self._refused_certificate_error("closes the connection on seeing it")
 
-    def _names_shown(self) -> list[str] | None:
-        """The URIs that the server's certificate names in one handshake; None if the server hangs up right after it."""
+    def _probe_tls(self) -> list[str] | None:
+        """Make one TLS handshake. Return the server's URI SANs, or None if it hangs up right afterwards."""
         host, _ = split_address(self.address)
         plain = None
         try:
             with (
                 dial(self.address, self._proxy, timeout=CONNECT_SECONDS) as plain,
-                self._tls().wrap_socket(plain, server_hostname=host) as secure,
+                self._tls_context().wrap_socket(plain, server_hostname=host) as secure,
             ):
                 if secure.version() is None:  # the server was gone before the handshake, which Python skips
                     raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
@@ -351,55 +362,58 @@ class Connection:
                 # alert.
                 return _uris(secure.getpeercert() or {}) if secure.recv(1) else None
         except ssl.SSLCertVerificationError as error:
-            if error.verify_code in OTHER_NAME:
-                raise _misnamed_server(self.address, host) from error
-            if error.verify_code in OTHER_TIME:
+            if error.verify_code in NAME_MISMATCH_CODES:
+                raise _hostname_mismatch_error(self.address, host) from error
+            if error.verify_code in VALIDITY_PERIOD_CODES:
                 with suppress(OSError, ValueError, Unreachable):
                     self._require_current_server()
-            raise _foreign_server(self.address, error.verify_message) from error
+            raise _untrusted_server_error(self.address, error.verify_message) from error
         except OSError as error:
             tls_reason = error.reason if isinstance(error, ssl.SSLError) else None
-            if tls_reason and (refusal := self._refusal(tls_reason)):
+            if tls_reason and (refusal := self._error_for_tls_alert(tls_reason)):
                 raise refusal from error
             if plain and isinstance(error, TimeoutError):
-                raise self._unreachable(NO_TLS, remedy="ask whoever runs the network, or set a smaller MTU") from error
-            raise self._unreachable(tls_reason or error.strerror or str(error)) from error
+                raise self._unreachable_error(
+                    TLS_TIMEOUT_REASON, remedy="ask whoever runs the network, or set a smaller MTU"
+                ) from error
+            raise self._unreachable_error(tls_reason or error.strerror or str(error)) from error
 
     def _require_current_server(self) -> None:
-        """Raises CertificateError if the server's certificate is not valid now. Python does not tell its dates."""
+        """Raise CertificateError with the validity dates, which `ssl` omits, if the server's certificate is expired."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # it is only looked at
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE  # the certificate is only inspected; nothing is sent
         host, _ = split_address(self.address)
         with (
             dial(self.address, self._proxy, timeout=CONNECT_SECONDS) as plain,
             context.wrap_socket(plain, server_hostname=host) as secure,
         ):
-            shown = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
+            certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
         name = f"the certificate of the server at {self.address}"
-        require_current(shown, name, datetime.now(UTC), renewal="tell the aggregation site")
+        require_current(certificate, name, datetime.now(UTC), renewal="tell the aggregator's team")
 
-    def _refusal(self, details: str) -> CertificateError | None:
-        """The error for a TLS library's text, if that says that the server refuses the hospital's certificate."""
+    def _error_for_tls_alert(self, details: str) -> CertificateError | None:
+        """Translate a TLS alert that rejects the hospital's certificate; return None for any other text."""
         match = _CLIENT_REFUSED.search(details)
-        return self._refused(match[1].lower().replace("_", " ")) if match else None
+        return self._refused_certificate_error(match[1].lower().replace("_", " ")) if match else None
 
-    def _refused(self, reason: str) -> CertificateError:
-        """The error for a refused certificate. If it has expired since this process began, raises that."""
-        own = read_credentials(self.files.certificate, self.files.key, self.files.ca).report
+    def _refused_certificate_error(self, reason: str) -> CertificateError:
+        """Build the error for a refused certificate. If the certificate has expired meanwhile, raise that instead."""
+        report = read_credentials(self.files.certificate, self.files.key, self.files.ca).report
         return CertificateError(
             f"the aggregator refuses this hospital's certificate ({reason}), which is valid from "
-            f"{minute(own.not_before)} until {minute(own.not_after)}",
-            remedy="use one that the aggregator's own authority issued, and ask the aggregation site whether it holds, "
+            f"{minute(report.not_before)} until {minute(report.not_after)}",
+            remedy="use one that the aggregator's own CA issued, and ask the aggregator's team whether it is valid, "
             f"and whether the clock there says {minute(datetime.now(UTC))}, too",
         )
 
-    def _tls(self) -> ssl.SSLContext:
-        """A context with gRPC's demands and its credentials. The files are not read again: they may be half renewed."""
+    def _tls_context(self) -> ssl.SSLContext:
+        """Build a TLS context equivalent to gRPC's, from the loaded credentials: the files may be mid-renewal."""
         current = self._renewable.current
         context = ssl.create_default_context(cadata=current.ca.decode())
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python's default since 3.13, which gRPC does not share
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the issuing authority is enough, as for gRPC
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the issuing CA is enough, as for gRPC
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # Python reads a key only from a file. If there is shared memory, the key is never written to a disk.
         with tempfile.NamedTemporaryFile(dir=MEMORY if MEMORY.is_dir() else None) as pair:
@@ -411,10 +425,10 @@ class Connection:
 
 
 def require_hospital(report: CertificateReport, expected: str | None) -> None:
-    """Checks that a certificate is a hospital's. If a hospital is expected, it must be that one's.
+    """Check that a certificate is a hospital's, and that of `expected` unless that is None.
 
     Raises:
-        CertificateError: the certificate is no hospital's.
+        CertificateError: the certificate is not a hospital's.
         WrongHospital: the certificate is another hospital's.
     """
     if report.hospital is None:
@@ -426,27 +440,27 @@ def require_hospital(report: CertificateReport, expected: str | None) -> None:
 _CLIENT_REFUSED = re.compile(r"ALERT_(UNKNOWN_CA|CERTIFICATE_\w+|BAD_CERTIFICATE|DECRYPT_ERROR|ACCESS_DENIED)", re.I)
 
 
-def _foreign_server(address: str, reason: str) -> CertificateError:
+def _untrusted_server_error(address: str, reason: str) -> CertificateError:
     return CertificateError(
         f"the server at {address} shows a certificate that is not to be trusted ({reason})",
-        remedy="check the address, and that tls.ca is the authority that signed the aggregator's certificate",
+        remedy="check the address, and that tls.ca is the CA that signed the aggregator's certificate",
     )
 
 
-def _misnamed_server(address: str, host: str) -> CertificateError:
+def _hostname_mismatch_error(address: str, host: str) -> CertificateError:
     return CertificateError(
         f"the server at {address} shows a certificate that is not for the name {host}",
-        remedy="dial a name that is in it, or have the aggregation site add this one: "
+        remedy="dial a name that is in it, or have the aggregator's team add this one: "
         f"datavector certs issue --aggregator --server-name {host}",
     )
 
 
 def _uris(certificate: Mapping[str, Any]) -> list[str]:
-    """The URIs that a certificate names, in the form of `ssl.SSLSocket.getpeercert`."""
+    """Extract the URI SANs from the result of `ssl.SSLSocket.getpeercert`."""
     return [str(name) for kind, name in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
-def _reason(details: str) -> str:
-    """The last cause in gRPC's text, without the addresses that it tried and the system's number of the error."""
+def _root_cause(details: str) -> str:
+    """Extract the root cause from gRPC's error details, without addresses and errno."""
     cause = details.rpartition("last error: ")[2].rpartition(": ")[2]
     return re.sub(r"( \(\d+\))?[])]*$", "", cause) or "no answer"

@@ -1,13 +1,14 @@
-"""The ledger: a JSON line for each announcement, vector, visit and withdrawal, written before it is sent.
+"""The disclosure ledger: an append-only, write-ahead JSON Lines log of everything that the hospital sends.
 
-A "sending" line is on disk before the first byte goes out. A "sent" line follows when the aggregator has confirmed the
-arrival. Whatever stops the agent in between, the first line stays. Lines are only ever appended.
+A "sending" entry is on disk before the first byte goes out, and a "sent" entry follows once the aggregator has
+confirmed receipt. If the agent dies in between, the first entry remains.
 
-Withdrawals are lines, too. While one stands, nothing but withdrawals may leave. A person ends it with a rejoin.
+The ledger also holds consent: after a withdrawal, nothing but withdrawals may be sent until a rejoin.
 """
 
 from __future__ import annotations
 
+import builtins
 import fcntl
 import json
 import os
@@ -26,42 +27,42 @@ from datavector.utils.fs import disk_full_at, fsync
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
 
 
-class What(StrEnum):
-    """The kinds of lines."""
+class EntryKind(StrEnum):
+    """The kinds of entries. The values are stored in the ledger."""
 
     WITHDRAWAL = "withdrawal"
     REJOIN = "rejoin"
-    GUARANTEE = "guarantee"  # of a guest
+    GUARANTEE = "guarantee"  # a guest's privacy budget
     VISIT = "visit"
-    LOOK = "visit, by the site"  # a guest's, of which only the site still knew
+    RECOVERED_QUERY = "visit, by the site"  # a DP query that was missing here, and that the aggregator reported
     ANNOUNCEMENT = "announcement"  # of a vector
     VECTOR = "vector"
-    AGAIN = "withdrawal, again"
-    BY_SITE = "withdrawal, by the site"
-    PREVIEW = "withdrawal, preview"
+    WITHDRAWAL_REPLAY = "withdrawal, again"
+    AGGREGATOR_WITHDRAWAL = "withdrawal, by the site"
+    WITHDRAWAL_PREVIEW = "withdrawal, preview"
 
 
-WITHDRAWALS: Final = (What.WITHDRAWAL, What.AGAIN, What.PREVIEW)
+WITHDRAWALS: Final = (EntryKind.WITHDRAWAL, EntryKind.WITHDRAWAL_REPLAY, EntryKind.WITHDRAWAL_PREVIEW)
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A line of the ledger.
+    """A line of the ledger. Attribute names are the stored keys, except that `payload` is stored as `said`.
 
     Attributes:
         time: RFC 3339, UTC.
         state: "sending" before the first byte, "sent" once confirmed, "unconfirmed" if the call failed (some or all
-            bytes may have left), "decided" for a decision, with which nothing is sent. "written" stands for what is in
-            a letter; "sent" or "unconfirmed" follows with the site's answer.
-        what: one of `What`; a newer version may have others.
-        bytes: in a "sending" line the size of what is to be sent; in the line that follows, the bytes that have left.
-            Of a vector fewer bytes leave if its upload goes on after a cut, and more if some are sent twice.
-        sha256: of what is sent.
+            bytes may have left), "decided" for a local decision that sends nothing. "written" means written to an
+            offline bundle; "sent" or "unconfirmed" follows with the aggregator's reply.
+        what: an `EntryKind`; newer versions may write other values.
+        bytes: in a "sending" entry the size of the content; in the closing entry the bytes actually sent. For a vector
+            that is less after a resumed upload, and more if chunks were sent twice.
+        sha256: digest of the content.
         to: address and identity of the aggregator.
-        base: digest of the base model, if the line concerns one.
-        version: the merged version, if the line concerns one.
-        said: in a "sending" line the whole message, by the names of the protocol; None for a vector. Else what was
-            decided, where that needs more words.
+        base: digest of the base model, if the entry concerns one.
+        version: the merged version, if the entry concerns one.
+        payload: in a "sending" entry the complete protobuf message as JSON, or None for a vector. In a "decided" entry
+            the parameters of the decision, if it has any.
     """
 
     time: str
@@ -72,18 +73,36 @@ class Entry:
     to: str
     base: str = ""
     version: str = ""
-    said: Mapping[str, Any] | None = None
+    payload: Mapping[str, Any] | None = None
+
+    def to_json(self) -> str:
+        """Serialise the entry as it is stored."""
+        stored = asdict(self)
+        stored[_PAYLOAD_KEY] = stored.pop("payload")
+        return json.dumps(stored)
+
+    @classmethod
+    def from_json(cls, line: builtins.bytes) -> Entry | None:
+        """Parse a stored line, ignoring keys of newer versions. Return None if the line is damaged."""
+        try:
+            stored = json.loads(line)
+            values = {name: value for name, value in stored.items() if name in _PLAIN_KEYS}
+            return cls(**values, payload=stored.get(_PAYLOAD_KEY))
+        except (ValueError, TypeError, AttributeError):
+            return None
 
 
-_FIELDS = frozenset(each.name for each in fields(Entry))
+_PAYLOAD_KEY = "said"
+_PLAIN_KEYS = frozenset(field.name for field in fields(Entry)) - {"payload"}
 
 
 class Ledger:
-    """A ledger file (mode 0600), to which lines are appended durably."""
+    """A ledger file (mode 0600), to which entries are appended durably."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._read: tuple[tuple[int, ...] | None, list[Entry]] = (None, [])  # state of the file, and its lines
+        self._cached_entries: list[Entry] = []
+        self._cached_signature: tuple[int, ...] | None = None
 
     @contextmanager
     def sending(
@@ -95,219 +114,237 @@ class Ledger:
         sha256: str = "",
         base: str = "",
         version: str = "",
-        said: Mapping[str, Any] | None = None,
-        arrives: EntryState = "sent",
-    ) -> Iterator[Sending]:
-        """Records that something leaves while the block runs, and whether it arrived.
+        payload: Mapping[str, Any] | None = None,
+        success_state: EntryState = "sent",
+    ) -> Iterator[Disclosure]:
+        """Record a disclosure before the block runs, and its outcome afterwards.
 
-        If only the end shows size and digest, the block gives them with `Sending.measured`.
+        If size and digest are only known later, the block reports them with `Disclosure.update`.
 
         Args:
-            arrives: the state once the block has ended well.
+            success_state: the state of the closing entry if the block raises nothing.
         Raises:
-            AlreadyWithdrawn: the hospital has withdrawn. Nothing but another withdrawal may leave.
-            DiskFull: the line cannot be written. Nothing may be sent then.
+            AlreadyWithdrawn: the hospital has withdrawn, and this is not a withdrawal.
+            DiskFull: the entry cannot be written, so nothing may be sent.
         """
         if what not in WITHDRAWALS:
             self.require_consent(base)
-        sending = Sending(self, Entry(_now(), "sending", what, bytes, sha256, to, base, version, said))
+        sending = Disclosure(self, Entry(_now(), "sending", what, bytes, sha256, to, base, version, payload))
         self.append(sending.entry)
         try:
             yield sending
         except BaseException:
-            self.append(replace(sending.entry, time=_now(), state="unconfirmed", said=None))
+            self.append(replace(sending.entry, time=_now(), state="unconfirmed", payload=None))
             raise
-        self.append(replace(sending.entry, time=_now(), state=arrives, said=None))
+        self.append(replace(sending.entry, time=_now(), state=success_state, payload=None))
 
-    def answered(self, sha256: str, *, taken: bool) -> None:
-        """Records that the aggregation site has answered what was written into a letter."""
+    def record_reply(self, sha256: str, *, accepted: bool) -> None:
+        """Record the aggregator's reply to a message that was written to an offline bundle."""
         last = next((entry for entry in reversed(self.entries()) if entry.sha256 == sha256), None)
         if last and last.state == "written":
-            self.append(replace(last, time=_now(), state="sent" if taken else "unconfirmed"))
+            self.append(replace(last, time=_now(), state="sent" if accepted else "unconfirmed"))
 
-    def may_leave(self, sha256: str) -> bool:
-        """True unless this hospital has withdrawn since it wrote something into a letter."""
+    def may_send(self, sha256: str) -> bool:
+        """Whether a spooled message may still go into a bundle: not if the hospital has withdrawn since writing it."""
         entries = self.entries()
-        since = max((number for number, entry in enumerate(entries) if entry.sha256 == sha256), default=None)
-        if since is None or (about := entries[since]).what in WITHDRAWALS:
+        position = max((index for index, entry in enumerate(entries) if entry.sha256 == sha256), default=None)
+        if position is None or entries[position].what in WITHDRAWALS:
             return True
-        decided = (entry for entry in entries[since:] if entry.what == What.WITHDRAWAL and entry.state == "decided")
-        return not any(entry.base in ("", about.base) for entry in decided)
+        affected_bases = ("", entries[position].base)
+        return not any(
+            entry.what == EntryKind.WITHDRAWAL and entry.state == "decided" and entry.base in affected_bases
+            for entry in entries[position:]
+        )
 
     def require_consent(self, base: str) -> None:
-        """Checks that the hospital takes part with a base model.
+        """Check that the hospital consents to sending data for the base model with the digest `base`.
 
-        Args:
-            base: the base model's digest.
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn from this base model, or from all, and has not rejoined since.
         """
-        if (standing := self.withdrawal(base)) is not None:
-            who = "the aggregation site took back this hospital's vector" if standing.what == What.BY_SITE else ""
-            raise AlreadyWithdrawn(
-                f"{who or 'this hospital withdrew'} on {standing.time}, so nothing leaves any more",
-                remedy="to take part again run `datavector rejoin`, then train with another seed or other images",
-            )
+        withdrawal = self.active_withdrawal(base)
+        if withdrawal is None:
+            return
+        by_aggregator = withdrawal.what == EntryKind.AGGREGATOR_WITHDRAWAL
+        event = "the aggregator withdrew this hospital's vector" if by_aggregator else "this hospital withdrew"
+        raise AlreadyWithdrawn(
+            f"{event} on {withdrawal.time}, so nothing leaves any more",
+            remedy="to take part again run `datavector rejoin`, then train with another seed or other images",
+        )
 
-    def withdrawal(self, base: str) -> Entry | None:
-        """The withdrawal from a base model that stands now; None if there is none. Cheap while nothing is written.
+    def active_withdrawal(self, base: str) -> Entry | None:
+        """Return the withdrawal in force for a base model, if any. Cheap while the file is unchanged.
 
-        A withdrawal by the site stands only while the site has no other vector of this hospital for the base model.
+        A withdrawal by the aggregator is in force only while the hospital has no other active vector for that base.
         """
-        standing = None
+        active = None
         for entry in self.decisions():
             if entry.base in ("", base):
-                if entry.what == What.REJOIN:
-                    standing = None
-                elif standing is None or standing.what != entry.what:  # said again, it stands since the first time
-                    standing = entry
-        if standing and standing.what == What.BY_SITE:
-            left = set(self.vectors()) - set(self.vectors(withdrawn=True))
-            return None if any(each == standing.base for each, _ in left) else standing
-        return standing
+                if entry.what == EntryKind.REJOIN:
+                    active = None
+                elif active is None or active.what != entry.what:  # a repeated withdrawal keeps its first date
+                    active = entry
+        if active and active.what == EntryKind.AGGREGATOR_WITHDRAWAL:
+            bases_with_vectors = {vector_base for vector_base, _ in self.active_vectors()}
+            if active.base in bases_with_vectors:
+                return None
+        return active
 
-    def standing(self) -> set[tuple[str, str]]:
-        """Those of `vectors` that were not taken back."""
+    def active_vectors(self) -> set[tuple[str, str]]:
+        """Return base digest and SHA-256 of every vector and DP report that was sent and not withdrawn."""
         return set(self.vectors()) - set(self.vectors(withdrawn=True))
 
     def vectors(self, *, withdrawn: bool = False) -> list[tuple[str, str]]:
-        """Base model and SHA-256 of every vector, and of every guest's report, that may have reached the aggregator.
+        """Return base digest and SHA-256 of every vector and DP report that may have reached the aggregator.
 
-        Each was announced first. Old ledgers lack what an announcement said, so the lines of vectors count, too.
+        Every vector is announced first, but old ledgers lack the announcement's payload, so uploads count too.
 
         Args:
-            withdrawn: gives only the vectors that were taken back since.
+            withdrawn: return only those that were withdrawn since.
         """
-        sent, taken_back = dict[tuple[str, str], None](), dict[tuple[str, str], None]()  # sets that keep the order
+        # Dictionaries serve as ordered sets.
+        sent: dict[tuple[str, str], None] = {}
+        withdrawn_since: dict[tuple[str, str], None] = {}
         for entry in self.entries():
-            if entry.what == What.ANNOUNCEMENT and entry.said:
-                sent[entry.base, entry.said["sha256"]] = None
-            elif (entry.what == What.VECTOR and entry.sha256) or noise_of([entry]):
+            if entry.what == EntryKind.ANNOUNCEMENT and entry.payload:
+                sent[entry.base, entry.payload["sha256"]] = None
+            elif (entry.what == EntryKind.VECTOR and entry.sha256) or noise_scales([entry]):
                 sent[entry.base, entry.sha256] = None
-            elif entry.what == What.WITHDRAWAL:
-                taken_back |= {vector: None for vector in sent if entry.base in ("", vector[0])}
-            elif entry.what == What.BY_SITE:
-                taken_back[entry.base, entry.sha256] = None
-        return list(taken_back if withdrawn else sent)
+            elif entry.what == EntryKind.WITHDRAWAL:
+                withdrawn_since |= {vector: None for vector in sent if entry.base in ("", vector[0])}
+            elif entry.what == EntryKind.AGGREGATOR_WITHDRAWAL:
+                withdrawn_since[entry.base, entry.sha256] = None
+        return list(withdrawn_since if withdrawn else sent)
 
-    def announced(self, base: str) -> list[Mapping[str, Any]]:
-        """The announcements of a base model's vectors, one for each vector that was not taken back."""
-        standing, found = self.standing(), dict[str, Mapping[str, Any]]()
+    def announcements(self, base: str) -> list[Mapping[str, Any]]:
+        """Return the latest announcement of each active vector of a base model."""
+        active = self.active_vectors()
+        by_digest: dict[str, Mapping[str, Any]] = {}
         for entry in self.entries():
-            if entry.what == What.ANNOUNCEMENT and entry.said and (base, digest := entry.said["sha256"]) in standing:
-                found[digest] = entry.said
-        return [*found.values()]
+            if entry.what == EntryKind.ANNOUNCEMENT and entry.payload and (base, entry.payload["sha256"]) in active:
+                by_digest[entry.payload["sha256"]] = entry.payload
+        return [*by_digest.values()]
 
     def last_sequence(self, base: str) -> int:
-        """The highest sequence of the `announced` vectors of a base model; 0 if there are none."""
-        return max((int(said.get("sequence", 0)) for said in self.announced(base)), default=0)
+        """Return the highest sequence number among a base model's active vectors; 0 if there are none."""
+        return max((int(announcement.get("sequence", 0)) for announcement in self.announcements(base)), default=0)
 
     def decisions(self) -> list[Entry]:
-        """Withdrawals and rejoins, oldest first."""
-        return [entry for entry in self.entries() if entry.what in (What.WITHDRAWAL, What.BY_SITE, What.REJOIN)]
+        """Return the withdrawals and rejoins, oldest first."""
+        return [
+            entry
+            for entry in self.entries()
+            if entry.what in (EntryKind.WITHDRAWAL, EntryKind.AGGREGATOR_WITHDRAWAL, EntryKind.REJOIN)
+        ]
 
     def entries(self) -> list[Entry]:
-        """All lines, oldest first. The file is read again only if it has changed."""
-        if (now := _state_of(self.path)) != self._read[0]:
-            self._read = now, read_ledger(self.path)
-        return self._read[1]
+        """Return all entries, oldest first. The file is read again only if it has changed."""
+        signature = _stat_signature(self.path)
+        if signature != self._cached_signature:
+            self._cached_entries = read_ledger(self.path)
+            self._cached_signature = signature
+        return self._cached_entries
 
-    def of_late(self, what: str) -> list[Entry]:
-        """The lines of the last 24 hours about one thing, such as VISIT."""
-        return [each for each in self.entries() if each.what == what and is_of_late(datetime.fromisoformat(each.time))]
+    def recent(self, what: str) -> list[Entry]:
+        """Return the entries of one kind from the last 24 hours."""
+        entries = (entry for entry in self.entries() if entry.what == what)
+        return [entry for entry in entries if is_of_late(datetime.fromisoformat(entry.time))]
 
     def decide(
         self,
-        what: Literal[What.WITHDRAWAL, What.REJOIN, What.GUARANTEE],
+        what: Literal[EntryKind.WITHDRAWAL, EntryKind.REJOIN, EntryKind.GUARANTEE],
         base: str = "",
-        said: Mapping[str, Any] | None = None,
+        payload: Mapping[str, Any] | None = None,
     ) -> None:
-        """Records a person's decision for one base model, or for all if `base` is empty.
+        """Record a person's decision for one base model, or for all if `base` is empty.
 
-        The decision holds at once, even before the aggregator is told.
+        The decision takes effect immediately, before the aggregator knows of it.
         """
-        self.append(Entry(_now(), "decided", what, 0, "", "nobody", base, said=said))
+        self.append(Entry(_now(), "decided", what, 0, "", "nobody", base, payload=payload))
 
-    def note_looks(self, looks: Iterable[tuple[str, str, int]]) -> None:
-        """Records a guest's looks that only the aggregation site knows of, as after this ledger was lost.
+    def record_missing_queries(self, queries: Iterable[tuple[str, str, int]]) -> None:
+        """Record the DP queries that the aggregator reports and this ledger lacks, as after the loss of the ledger.
 
         Args:
-            looks: base model, SHA-256 of the report, and the noise in it.
+            queries: base digest, SHA-256 of the report, and noise scale of each query.
         """
-        known = noise_of(self.entries())
-        for base, sha256, noise in looks:
-            if sha256 not in known and noise > 0:
+        recorded = noise_scales(self.entries())
+        for base, sha256, noise in queries:
+            if sha256 not in recorded and noise > 0:
+                payload = {"guest": {"noise": noise}}
                 self.append(
-                    Entry(_now(), "decided", What.LOOK, 0, sha256, "nobody", base, said={"guest": {"noise": noise}})
+                    Entry(_now(), "decided", EntryKind.RECOVERED_QUERY, 0, sha256, "nobody", base, payload=payload)
                 )
 
-    def note_site(self, vectors: Iterable[tuple[str, str]]) -> list[str]:
-        """Records which vectors the aggregation site has taken back. `withdrawal` then says whether one stands.
+    def record_aggregator_withdrawals(self, vectors: Iterable[tuple[str, str]]) -> list[str]:
+        """Record which of this hospital's vectors the aggregator has withdrawn.
 
         Args:
-            vectors: base model and SHA-256 of each.
+            vectors: base digest and SHA-256 of each vector that the aggregator lists as withdrawn.
         Returns:
-            The digests of the vectors that the ledger did not yet know as taken back.
+            The SHA-256 digests of those that were still active in the ledger.
         """
-        news = set(vectors).intersection(self.vectors()) - set(self.vectors(withdrawn=True))
-        for base, sha256 in sorted(news):
-            self.append(Entry(_now(), "decided", What.BY_SITE, 0, sha256, "nobody", base))
-        return sorted(sha256 for _, sha256 in news)
+        newly_withdrawn = self.active_vectors().intersection(vectors)
+        for base, sha256 in sorted(newly_withdrawn):
+            self.append(Entry(_now(), "decided", EntryKind.AGGREGATOR_WITHDRAWAL, 0, sha256, "nobody", base))
+        return sorted(sha256 for _, sha256 in newly_withdrawn)
 
     def append(self, entry: Entry) -> None:
-        """Writes one line and waits until it is on disk."""
-        fresh = not self.path.exists()
+        """Append an entry and fsync it."""
+        is_new_file = not self.path.exists()
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with disk_full_at(self.path):
             descriptor = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
-                line = json.dumps(asdict(entry)).encode() + b"\n"
-                _write(descriptor, line if _ends_with_a_line(descriptor) else b"\n" + line)
+                line = entry.to_json().encode() + b"\n"
+                _write_all(descriptor, line if _ends_with_newline(descriptor) else b"\n" + line)
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-        if fresh:
+        if is_new_file:
             fsync(self.path.parent)
 
 
-class Sending:
-    """A message or vector on its way out."""
+class Disclosure:
+    """A message or vector that is being sent."""
 
     def __init__(self, ledger: Ledger, entry: Entry) -> None:
         self.entry = entry
         self._ledger = ledger
 
     @property
-    def consented(self) -> bool:
-        """True while more may leave. A withdrawal ends a sending, however far it is."""
-        return self._ledger.withdrawal(self.entry.base) is None
+    def has_consent(self) -> bool:
+        """Whether sending may continue. A withdrawal stops it at any point."""
+        return self._ledger.active_withdrawal(self.entry.base) is None
 
     def require_consent(self) -> None:
-        """Checks that more may leave.
+        """Check that sending may continue.
 
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn since the sending began.
         """
         self._ledger.require_consent(self.entry.base)
 
-    def measured(self, *, bytes: int, sha256: str) -> None:
+    def update(self, *, bytes: int, sha256: str) -> None:
+        """Set the size and digest that the closing entry will record."""
         self.entry = replace(self.entry, bytes=bytes, sha256=sha256)
 
 
-def noise_of(entries: Iterable[Entry]) -> dict[str, int]:
-    """The noise in each report of a guest, by the report's SHA-256."""
-    guests = (
-        (entry.sha256, (entry.said or {}).get("guest")) for entry in entries if entry.what in (What.VISIT, What.LOOK)
-    )
-    return {sha256: int(sums["noise"]) for sha256, sums in guests if sums}
+def noise_scales(entries: Iterable[Entry]) -> dict[str, int]:
+    """Map the SHA-256 of each DP report among `entries` to its noise scale."""
+    scales = {}
+    for entry in entries:
+        if entry.what in (EntryKind.VISIT, EntryKind.RECOVERED_QUERY) and entry.payload and entry.payload.get("guest"):
+            scales[entry.sha256] = int(entry.payload["guest"]["noise"])
+    return scales
 
 
 def read_ledger(path: Path) -> list[Entry]:
-    """The lines of a ledger, oldest first. A line torn by a crash is left out. A missing file is an empty ledger.
+    """Read a ledger, oldest entry first, skipping lines torn by a crash. A missing file is an empty ledger.
 
     Raises:
-        UnreadableData: the file is there, but none of its lines. A withdrawal may be lost with them.
+        UnreadableData: the file exists but has no readable entry, so a withdrawal may have been lost.
     """
     try:
         lines = path.read_bytes().split(b"\n")
@@ -315,7 +352,7 @@ def read_ledger(path: Path) -> list[Entry]:
         return []
     except OSError as error:
         raise UnreadableData(f"{path} cannot be read ({error.strerror})", remedy="check its permissions") from error
-    entries = [entry for line in lines if (entry := _parse(line)) is not None]
+    entries = [entry for entry in map(Entry.from_json, lines) if entry is not None]
     if not entries:
         raise UnreadableData(
             f"{path} is empty or damaged, so nobody knows whether this hospital has withdrawn",
@@ -325,29 +362,21 @@ def read_ledger(path: Path) -> list[Entry]:
     return entries
 
 
-def _state_of(path: Path) -> tuple[int, ...]:
-    """A value that changes with every line that is appended to the file."""
+def _stat_signature(path: Path) -> tuple[int, ...]:
+    """Return a value that changes whenever a line is appended to the file."""
     try:
-        found = path.stat()
+        stat = path.stat()
     except FileNotFoundError:
         return ()
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns
+    return stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
 
 
-def _parse(line: bytes) -> Entry | None:
-    """The entry of a line; None if that is damaged. Fields that only newer versions know are passed over."""
-    try:
-        return Entry(**{name: value for name, value in json.loads(line).items() if name in _FIELDS})
-    except (ValueError, TypeError, AttributeError):
-        return None
-
-
-def _ends_with_a_line(descriptor: int) -> bool:
+def _ends_with_newline(descriptor: int) -> bool:
     size = os.fstat(descriptor).st_size
     return size == 0 or os.pread(descriptor, 1, size - 1) == b"\n"
 
 
-def _write(descriptor: int, data: bytes) -> None:
+def _write_all(descriptor: int, data: bytes) -> None:
     while data:
         data = data[os.write(descriptor, data) :]
 

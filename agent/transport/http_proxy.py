@@ -1,4 +1,4 @@
-"""The way out of the building: directly, or through the HTTP proxy that the environment names."""
+"""TCP connections to the aggregator, direct or through the HTTP proxy from the environment."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ from datavector.errors import Unreachable, UsageError
 
 
 def find_proxy(address: str) -> str | None:
-    """The proxy that the environment names for an address (host:port); None if the address is dialled directly.
+    """Return the environment's proxy for an address (host:port), or None for a direct connection.
 
-    The first of grpc_proxy, https_proxy and http_proxy counts. Loopback addresses are dialled directly, and so is what
-    no_proxy lists: names, domains, addresses, networks, or "*". Windows' way of writing it counts, too:
-    "*.example.org; 10.*".
+    The first of grpc_proxy, https_proxy and http_proxy applies. Loopback addresses bypass the proxy, as do the entries
+    of no_proxy: names, domains, addresses, networks, or "*". The Windows syntax "*.example.org; 10.*" also works.
 
     Returns:
         http://[user:password@]host:port
@@ -33,9 +32,11 @@ def find_proxy(address: str) -> str | None:
     host, _ = split_address(address)
     proxies = getproxies_environment()
     proxy = proxies.get("grpc") or proxies.get("https") or proxies.get("http")
-    listed = re.split(r"[\s,;]+", proxies.get("no", ""))
-    python_reads = {"no": ",".join(each.replace("*.", ".") for each in listed)}
-    if not proxy or _is_loopback(host) or proxy_bypass_environment(address, python_reads) or _is_within(host, listed):
+    exclusions = re.split(r"[\s,;]+", proxies.get("no", ""))
+    urllib_exclusions = {"no": ",".join(entry.replace("*.", ".") for entry in exclusions)}
+    if not proxy or _is_loopback(host):
+        return None
+    if proxy_bypass_environment(address, urllib_exclusions) or _matches_network_or_glob(host, exclusions):
         return None
     with suppress(ValueError):
         parts = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
@@ -48,11 +49,11 @@ def find_proxy(address: str) -> str | None:
 
 
 def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
-    """A TCP connection to host:port, through a proxy's CONNECT if one is given.
+    """Open a TCP connection to host:port, through HTTP CONNECT if a proxy is given.
 
     Raises:
-        OSError: nobody answers.
-        Unreachable: it is the proxy that does not answer, refuses, or wants a login.
+        OSError: the direct connection fails.
+        Unreachable: the proxy is unreachable, refuses the tunnel, or requires a login.
     """
     if proxy is None:
         return socket.create_connection(split_address(address), timeout)
@@ -60,18 +61,21 @@ def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
     try:
         connection = socket.create_connection((parts.hostname or "", parts.port or 80), timeout)
     except OSError as error:
-        raise _stopped(address, parts, f"is not reachable itself ({error.strerror or error})") from error
+        raise _proxy_error(address, parts, f"is not reachable itself ({error.strerror or error})") from error
     try:
-        connection.sendall(f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{_credentials(parts)}\r\n".encode())
-        with HTTPResponse(connection, method="CONNECT") as answer:  # HTTPConnection would hide the headers of a refusal
-            answer.begin()
-            if answer.status == PROXY_AUTHENTICATION_REQUIRED and "Proxy-Authenticate" in answer.headers:
-                raise _wants_login(address, parts, ", ".join(answer.headers.get_all("Proxy-Authenticate", [])))
-            if answer.status != OK:
-                raise _stopped(address, parts, f"refuses the way there ({answer.status} {answer.reason})")
+        connection.sendall(
+            f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{_authorization_header(parts)}\r\n".encode()
+        )
+        # HTTPConnection would hide the headers of a refusal.
+        with HTTPResponse(connection, method="CONNECT") as response:
+            response.begin()
+            if response.status == PROXY_AUTHENTICATION_REQUIRED and "Proxy-Authenticate" in response.headers:
+                raise _login_error(address, parts, ", ".join(response.headers.get_all("Proxy-Authenticate", [])))
+            if response.status != OK:
+                raise _proxy_error(address, parts, f"refuses the way there ({response.status} {response.reason})")
     except (OSError, HTTPException) as error:
         connection.close()
-        raise _stopped(address, parts, f"does not answer as one ({error})") from error
+        raise _proxy_error(address, parts, f"does not answer as one ({error})") from error
     except Unreachable:
         connection.close()
         raise
@@ -79,40 +83,41 @@ def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of host:port; an IPv6 address loses its brackets."""
+    """Split host:port, removing the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
-def _credentials(proxy: SplitResult) -> str:
-    """The header that gRPC sends, too."""
+def _authorization_header(proxy: SplitResult) -> str:
+    """Build the Proxy-Authorization header that gRPC also sends; "" without a user name."""
     if proxy.username is None:
         return ""
     pair = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
     return f"Proxy-Authorization: Basic {b64encode(pair.encode()).decode()}\r\n"
 
 
-def _wants_login(address: str, proxy: SplitResult, challenges: str) -> Unreachable:
-    """The error for a proxy that answers with these challenges, such as `Digest realm="out", nonce="1"`."""
-    words = (each.partition(" ")[0] for each in parse_http_list(challenges))
-    kinds = [word for word in words if "=" not in word]
-    if "basic" in map(str.lower, kinds):
-        what = f"{'refuses this' if proxy.username else 'wants a'} user and password"
+def _login_error(address: str, proxy: SplitResult, challenges: str) -> Unreachable:
+    """Build the error for a 407 response with these challenges, such as `Digest realm="out", nonce="1"`."""
+    first_words = (item.partition(" ")[0] for item in parse_http_list(challenges))
+    schemes = [word for word in first_words if "=" not in word]
+    if "basic" in map(str.lower, schemes):
+        problem = f"{'refuses this' if proxy.username else 'wants a'} user and password"
         remedy = "set https_proxy to http://user:password@host:port"
     else:
-        what = f"wants a login with {' or '.join(kinds)}, and gRPC can only do Basic"
+        problem = f"wants a login with {' or '.join(schemes)}, and gRPC can only do Basic"
         remedy = f"have the proxy let {split_address(address)[0]} through without a login, or use a proxy with Basic"
-    return _stopped(address, proxy, what, remedy)
+    return _proxy_error(address, proxy, problem, remedy)
 
 
-def _stopped(address: str, proxy: SplitResult, what: str, remedy: str = "") -> Unreachable:
-    """The error for a way that ends at the proxy.
+def _proxy_error(address: str, proxy: SplitResult, problem: str, remedy: str = "") -> Unreachable:
+    """Build the error for a connection that fails at the proxy.
 
     Args:
-        what: the proxy's doing, as in "refuses".
-        remedy: by default, a way through the proxy or past it.
+        problem: completes the sentence "the proxy HOST:PORT ...".
+        remedy: by default, to allow the aggregator at the proxy or to bypass the proxy.
     """
-    host, reason = split_address(address)[0], f"the proxy {proxy.hostname}:{proxy.port} {what}"
+    host, _ = split_address(address)
+    reason = f"the proxy {proxy.hostname}:{proxy.port} {problem}"
     remedy = remedy or f"have the proxy let {host} through, or add {host} to no_proxy if there is a way without"
     return Unreachable(
         f"the aggregator at {address} is not reachable ({reason})", remedy=remedy, reason=f"{reason}: {remedy}"
@@ -125,12 +130,12 @@ def _is_loopback(host: str) -> bool:
     return host == "localhost"
 
 
-def _is_within(host: str, listed: Iterable[str]) -> bool:
-    """True if an entry of no_proxy is a network that contains the address `host`, or a pattern such as 10.*.
+def _matches_network_or_glob(host: str, exclusions: Iterable[str]) -> bool:
+    """Whether a no_proxy entry is a CIDR network that contains `host`, or a matching glob such as 10.*.
 
-    Python's own function reads neither.
+    urllib supports neither.
     """
-    for entry in listed:
+    for entry in exclusions:
         if fnmatchcase(host.lower(), entry.lower()):
             return True
         with suppress(ValueError):

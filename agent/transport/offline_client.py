@@ -1,8 +1,9 @@
-"""A hospital without any connection: the same calls as with one, in letters that somebody carries."""
+"""The client of an air-gapped hospital, which makes the same calls through offline bundles (`*.letter`)."""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -12,11 +13,11 @@ from typing import Any, ClassVar, Self, TypeVar, Unpack
 
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles, ConnectionOptions
-from agent.transport.disclosure_ledger import EntryState, Ledger, Sending, What
-from agent.transport.offline_spool import QUESTIONS, Letterbox
+from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
+from agent.transport.offline_spool import QUERIES, OfflineSpool
 from datavector.errors import AlreadyWithdrawn, DataVectorError, NotReady, TryAgain, UsageError
 from datavector.pki.certificate import AGGREGATOR, Bearer
-from datavector.utils.console import Progress, print_line
+from datavector.utils.console import Progress
 from datavector.wire.offline_bundles import subject_of
 from datavector.wire.upload_chunks import read_request
 from datavector.wire.v1.exchange_pb2 import (
@@ -31,134 +32,143 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 
-CARRY = "carry this hospital's letter to the site, and its answer back"
+logger = logging.getLogger(__name__)
+
+CARRY_REMEDY = "carry this hospital's bundle to the aggregator, and its answer back"
 
 Result = TypeVar("Result")
 
 
-class Post(Client):
-    """The aggregator's calls. Each is answered by the site's last letter, and goes into this hospital's next one.
+class OfflineClient(Client):
+    """A client that answers each call from the aggregator's last bundle, and spools it for the hospital's next one.
 
-    That is written when the outermost of these clients is closed.
+    Clients may be nested. The outermost one imports the incoming bundle on entry and writes the outgoing one on exit.
 
     Args:
-        letters: the folder in which letters come and go, such as a stick.
+        medium: the folder through which bundles are exchanged, such as a USB drive.
         state: the agent's state folder.
-        question: what every letter asks about releases.
-        options: those of `Connection`, of which only `hospital` and `reading` count.
+        poll_request: the BeginVisit request that every bundle repeats.
+        options: passed on to `Connection`; only `hospital` and `reading` have an effect.
     """
 
     ledger: Ledger
-    arrives: ClassVar[EntryState] = "written"
-    _open: ClassVar[int] = 0  # of these clients, in this process
+    SUCCESS_STATE: ClassVar[EntryState] = "written"
+    _nesting_depth: ClassVar[int] = 0
 
     def __init__(
         self,
-        letters: Path,
+        medium: Path,
         state: Path,
-        question: BeginVisitRequest,
+        poll_request: BeginVisitRequest,
         files: CertificateFiles,
         *,
         ledger: Ledger,
         **options: Unpack[ConnectionOptions],
     ) -> None:
-        super().__init__("a letter", files, ledger=ledger, **options)
+        super().__init__("a letter", files, ledger=ledger, **options)  # this address is stored in the ledger
         if not self.hospital:
-            raise UsageError(f"{files.certificate} is a reader's", remedy="only hospitals write letters")
-        self._box = Letterbox(state, letters, question, self.report.identity, files, ledger)
-        self._needs_letter = not options.get("reading")  # false if the command's work is done without a new letter
+            raise UsageError(f"{files.certificate} is a reader's", remedy="only hospitals write offline bundles")
+        self._spool = OfflineSpool(state, medium, poll_request, self.report.identity, files, ledger)
+        self._needs_bundle = not options.get("reading")  # whether the command fails if no bundle can be written
 
     def __enter__(self) -> Self:
-        if not Post._open:
-            self._box.take()
-        Post._open += 1
+        if not OfflineClient._nesting_depth:
+            self._spool.import_bundle()
+        OfflineClient._nesting_depth += 1
         return super().__enter__()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        Post._open -= 1
+        OfflineClient._nesting_depth -= 1
         super().__exit__(kind, error, trace)
-        if Post._open:
+        if OfflineClient._nesting_depth:
             return
         try:
-            self._box.write()
+            self._spool.export_bundle()
         except DataVectorError as failure:
-            if isinstance(error, NotReady) or (error is None and self._needs_letter):
+            if isinstance(error, NotReady) or (error is None and self._needs_bundle):
                 raise
-            print_line(f"warning: {failure}")
+            logger.warning("%s", failure)
 
-    def unary(self, method: str, request: Any, _reply: type[Result]) -> Result:
-        if method in QUESTIONS:
+    def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
+        logger.debug("offline call %s", method)
+        if method in QUERIES:
             if getattr(request, "newest", False):
-                raise UsageError("letters bring the model that is served", remedy="leave --newest out")
-            held = {*getattr(request, "held", ())}
-            if (told := self._box.ask(method, request)) is None:
-                raise NotReady("the aggregation site has not answered that yet", remedy=CARRY)
-            reply: Any = _reply.FromString(told)  # type: ignore[attr-defined]
+                raise UsageError("offline bundles bring the model that is served", remedy="leave --newest out")
+            fetched_versions = {*getattr(request, "held", ())}
+            stored_reply = self._spool.query(method, request)
+            if stored_reply is None:
+                raise NotReady("the aggregator has not answered that yet", remedy=CARRY_REMEDY)
+            reply: Any = _reply_type.FromString(stored_reply)  # type: ignore[attr-defined]
             if method == "BeginVisit":
-                reply.revoked[:] = held.intersection(reply.revoked)
+                reply.revoked[:] = fetched_versions.intersection(reply.revoked)
             return reply  # type: ignore[no-any-return]
         content = request.SerializeToString(deterministic=True)
-        self._box.keep(method, hashlib.sha256(content).hexdigest(), [content])
-        if method == "BeginUpload" and (told := self._box.reply(method, subject_of(request))):
-            reply = BeginUploadReply.FromString(told)
+        self._spool.enqueue(method, hashlib.sha256(content).hexdigest(), [content])
+        if method == "BeginUpload" and (stored_reply := self._spool.reply(method, subject_of(request))):
+            reply = BeginUploadReply.FromString(stored_reply)
             return reply if reply.committed else BeginUploadReply()  # type: ignore[return-value]
         if method == "CompleteVisit":
-            self._box.acted_on("version")
-            return VisitReply(said="that is in the letter")  # type: ignore[return-value]
-        return _reply()
+            self._spool.mark_handled("version")
+            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # a released name
+            return acknowledgement  # type: ignore[no-any-return]
+        return _reply_type()
 
-    def _fetch_rest(self, _request: FetchRequest, info: FileInfo, partial: Path, on_progress: Progress | None) -> None:
-        if (found := self._box.file(info.sha256)) is None:
-            raise NotReady(f"{info.name} has come with no letter", remedy=CARRY)
-        shutil.copyfile(found, partial)
+    def _fetch_remainder(
+        self, _request: FetchRequest, info: FileInfo, partial: Path, on_progress: Progress | None
+    ) -> None:
+        source = self._spool.file(info.sha256)
+        if source is None:
+            raise NotReady(f"{info.name} has not arrived in any bundle", remedy=CARRY_REMEDY)
+        shutil.copyfile(source, partial)
         if on_progress:
             on_progress(info.size, info.size)
 
-    def announcing(self, info: VectorInfo) -> AbstractContextManager[Sending]:
+    def announcing(self, info: VectorInfo) -> AbstractContextManager[Disclosure]:
         if (info.base_digest, info.sha256) in self.ledger.vectors(withdrawn=True):
             raise AlreadyWithdrawn("this vector was withdrawn", remedy="train with another seed or other images")
         return super().announcing(info)
 
     def send_upload(self, messages: Iterator[bytes]) -> UploadReply:
-        last = first = next(messages)
+        first = next(messages)
+        last = first
         info = read_request(first).open.vector  # type: ignore[union-attr]
 
-        def everything() -> Iterator[bytes]:
+        def all_messages() -> Iterator[bytes]:
             nonlocal last
             yield first
             for message in messages:
                 last = message
                 yield message
 
-        self._box.keep("Upload", info.sha256, everything())
-        end = read_request(last)
-        if isinstance(end, memoryview) or not end.HasField("final"):
-            self._box.forget("Upload")
-            raise TryAgain("the vector is not in the letter, as this hospital withdrew", remedy="run it again")
-        self._box.acted_on("network", "anew")
+        self._spool.enqueue("Upload", info.sha256, all_messages())
+        last_request = read_request(last)
+        if isinstance(last_request, memoryview) or not last_request.HasField("final"):
+            self._spool.discard("Upload")
+            raise TryAgain("the vector is not in the bundle, as this hospital withdrew", remedy="run it again")
+        self._spool.mark_handled("network", "anew")
         return UploadReply()
 
-    def patiently(self, attempt: Callable[[], Result], sending: Sending | None = None) -> Result:
+    def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
         if sending is not None:
             sending.require_consent()
         return attempt()
 
     def server_identity(self) -> str:
-        if not self._box.knows_site():
-            raise NotReady("the aggregation site has not written yet", remedy=CARRY)
+        if not self._spool.has_aggregator_key():
+            raise NotReady("the aggregator has not written yet", remedy=CARRY_REMEDY)
         return Bearer(self.report.identity.trust_domain, AGGREGATOR).uri
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
-        is_again = method == "RepeatWithdrawal"  # which every letter says, as a site may have lost it
-        told = self._box.reply(method, subject_of(request), once=what == What.WITHDRAWAL)
-        if told is None or is_again:
+        is_replay = method == "RepeatWithdrawal"  # goes into every bundle, since the aggregator may have lost it
+        stored_reply = self._spool.reply(method, subject_of(request), consume=what == EntryKind.WITHDRAWAL)
+        if stored_reply is None or is_replay:
             super()._withdraw(what, method, request)
-        if what == What.WITHDRAWAL:  # nobody needs to know beforehand any more what that does
-            self._box.forget("PreviewWithdrawal")
-        if told is None:
-            raise NotReady("the aggregation site has not answered that yet", remedy=CARRY)
-        if not is_again:
-            self._needs_letter = False
-        return WithdrawReply.FromString(told)
+        if what == EntryKind.WITHDRAWAL:  # makes a pending preview obsolete
+            self._spool.discard("PreviewWithdrawal")
+        if stored_reply is None:
+            raise NotReady("the aggregator has not answered that yet", remedy=CARRY_REMEDY)
+        if not is_replay:
+            self._needs_bundle = False
+        return WithdrawReply.FromString(stored_reply)

@@ -1,18 +1,19 @@
-"""The letters of a hospital without a connection, and what is known between them.
+"""The spool of an air-gapped hospital: pending calls, and the aggregator's last replies.
 
-A call is kept here, and goes into every letter until the site has answered it. So a lost letter costs a journey, and
-nothing else.
+A call stays in the spool, and is repeated in every outgoing bundle, until the aggregator has answered it. A lost bundle
+therefore only costs time.
 
-    calls/METHOD-SHA256/    the messages of a call without an answer, one file each
-    asked/                  questions that each letter has, by method and subject
-    replies/                what the site has answered last, likewise
-    files/SHA256            the files that its answers name
-    key.pem                 opens the site's letters
-    post.json               the site's key, and the numbers of the last letters
+    calls/METHOD-SHA256/    the messages of a pending call, one file each
+    asked/METHOD-SUBJECT    read-only queries, which every bundle repeats
+    replies/METHOD-SUBJECT  the aggregator's last reply to each query or call
+    files/SHA256            the files that these replies refer to
+    key.pem                 private key that decrypts the aggregator's bundles
+    post.json               the aggregator's public key, and the sequence numbers of the last bundles
 """
 
 from __future__ import annotations
 
+import logging
 import re
 import shutil
 from collections.abc import Iterable, Iterator
@@ -66,37 +67,40 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 
-QUESTIONS: dict[str, type[Any]] = {  # asked in every letter, with their replies
+logger = logging.getLogger(__name__)
+
+QUERIES: dict[str, type[Any]] = {  # read-only methods, with their reply types
     "Describe": DescribeReply,
     "BeginVisit": BeginVisitReply,
     "DescribeRelease": DescribeReleaseReply,
 }
-CALLS = {  # in the order in which the site shall hear them
+CALLS = {  # the other methods, with their descriptions, in the order in which the aggregator must process them
     "Withdraw": "a withdrawal",
     "RepeatWithdrawal": "an earlier withdrawal",
     "Upload": "a vector",
     "BeginUpload": "an announcement",
-    "CompleteVisit": "a look",
+    "CompleteVisit": "an evaluation report",
     "PreviewWithdrawal": "a question",
 }
-MOST_ASKED = 8  # questions; older ones are asked no more
-MOST_HELD = 100  # releases of which other commands know
-REQUESTS: dict[str, type[Any]] = {
+MAX_QUERIES = 8  # older ones are dropped
+MAX_CARRIED_VERSIONS = 100  # fetched versions that a poll takes over from earlier commands
+REQUESTS: dict[str, type[Any]] = {  # request types of the calls whose reply is stored
     "BeginUpload": VectorInfo,
     "Withdraw": WithdrawRequest,
     "RepeatWithdrawal": WithdrawRequest,
     "PreviewWithdrawal": WithdrawRequest,
 }
-PASSING = (DiskFull, InternalError, TryAgain)  # refusals after which a call goes into the next letter, too
+TRANSIENT_ERRORS = (DiskFull, InternalError, TryAgain)  # after these errors a call stays in the spool
 _SHA256 = re.compile("[0-9a-f]{64}")
 
 
 class _Known(BaseModel):
-    """What `post.json` has.
+    """The content of `post.json`; the attribute names are its keys.
 
     Attributes:
-        site: the key for which letters to the site are sealed; "" before it has written.
-        taken, written: numbers of the last letters from and to the site.
+        site: the aggregator's public key, for which outgoing bundles are encrypted; "" before its first bundle.
+        taken: sequence number of the last imported bundle.
+        written: sequence number of the last exported bundle.
     """
 
     format: str = "datavector-post/1"
@@ -105,323 +109,350 @@ class _Known(BaseModel):
     written: int = 0
 
 
-class Letterbox:
-    """What was called without an answer, and what the site has answered last.
+class OfflineSpool:
+    """Pending calls and stored replies, and their exchange with the removable medium.
 
     Args:
-        state: the agent's state folder, where all this has a folder of its own.
-        letters: the folder in which letters come and go, such as a stick.
-        question: what every letter asks about releases.
+        state: the agent's state folder; the spool is its subfolder `post`.
+        medium: the folder through which bundles are exchanged, such as a USB drive.
+        poll_request: the BeginVisit request that every bundle repeats.
     """
 
     def __init__(
         self,
         state: Path,
-        letters: Path,
-        question: BeginVisitRequest,
+        medium: Path,
+        poll_request: BeginVisitRequest,
         hospital: Bearer,
         files: CertificateFiles,
         ledger: Ledger,
     ) -> None:
-        self._root, self._bases, self._letters = state / "post", state / "bases", letters
+        self._root = state / "post"
+        self._bases = state / "bases"
+        self._medium = medium
         self._key = self._root / "key.pem"
-        self._question, self._hospital, self._files, self._ledger = question, hospital, files, ledger
+        self._poll_request = poll_request
+        self._hospital = hospital
+        self._files = files
+        self._ledger = ledger
         for name in ("calls", "asked", "replies", "files"):
             (self._root / name).mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    # --- Between letters
+    # --- Calls and replies
 
-    def keep(self, method: str, sha256: str, messages: Iterable[bytes]) -> None:
-        """Puts a call into the next letters, until it is answered."""
-        folder, half = self._root / "calls" / f"{method}-{sha256}", self._root / "half"
-        with locked(self._root / "lock"), disk_full_at(half):
-            shutil.rmtree(half, ignore_errors=True)
-            half.mkdir()
+    def enqueue(self, method: str, sha256: str, messages: Iterable[bytes]) -> None:
+        """Spool a call atomically. It is repeated in every bundle until it is answered."""
+        folder = self._root / "calls" / f"{method}-{sha256}"
+        staging = self._root / "half"
+        with locked(self._root / "lock"), disk_full_at(staging):
+            shutil.rmtree(staging, ignore_errors=True)
+            staging.mkdir()
             for number, message in enumerate(messages):
-                (half / f"{number:06}").write_bytes(message)
-                fsync(half / f"{number:06}")
+                (staging / f"{number:06}").write_bytes(message)
+                fsync(staging / f"{number:06}")
             shutil.rmtree(folder, ignore_errors=True)
-            half.rename(folder)
+            staging.rename(folder)
             fsync(folder.parent)
 
-    def forget(self, method: str) -> None:
-        """Takes the calls of a method out again."""
+    def discard(self, method: str) -> None:
+        """Remove the pending calls of a method."""
         for call in (self._root / "calls").glob(f"{method}-*"):
             shutil.rmtree(call)
 
-    def ask(self, method: str, request: Any) -> bytes | None:
-        """What the site has answered last to a question, which from now on each letter has; None if it has not."""
+    def query(self, method: str, request: Any) -> bytes | None:
+        """Add a read-only query to all future bundles, and return its last reply, or None if there is none yet."""
         subject = self._subject(request)
         path = self._root / "asked" / f"{method}-{subject}"
-        if isinstance(request, BeginVisitRequest) and path.is_file():  # other commands know of other releases
-            before = BeginVisitRequest.FromString(path.read_bytes()).held
-            request.held.extend(sorted({*before} - {*request.held})[-MOST_HELD:])
+        if isinstance(request, BeginVisitRequest) and path.is_file():  # other commands may have fetched other versions
+            earlier_versions = BeginVisitRequest.FromString(path.read_bytes()).held
+            request.held.extend(sorted({*earlier_versions} - {*request.held})[-MAX_CARRIED_VERSIONS:])
         _write(path, request)
         return self.reply(method, subject)
 
-    def reply(self, method: str, subject: str, *, once: bool = False) -> bytes | None:
-        """What the site has answered last; None if it has not.
+    def reply(self, method: str, subject: str, *, consume: bool = False) -> bytes | None:
+        """Return the aggregator's last reply, serialised, or None if there is none yet.
 
         Args:
-            subject: as `subject_of` has it.
-            once: forgets the answer.
+            subject: the key that identifies the request, from `subject_of`.
+            consume: delete the stored reply.
         Raises:
-            DataVectorError: the site has refused it.
+            DataVectorError: the aggregator refused the request.
         """
         path = self._root / "replies" / f"{method}-{subject}"
         if not path.is_file():
             return None
         part = Part.FromString(path.read_bytes())
-        if once or (part.HasField("refusal") and method not in QUESTIONS):
+        if consume or (part.HasField("refusal") and method not in QUERIES):
             path.unlink()
         if part.HasField("refusal"):
             raise read_refusal(part.refusal)
         return part.message
 
-    def acted_on(self, *fields: str) -> None:
-        """Takes out of the last news about releases what this hospital has acted on."""
-        path = self._root / "replies" / f"BeginVisit-{self._subject(self._question)}"
+    def mark_handled(self, *fields: str) -> None:
+        """Clear these fields of the stored BeginVisit reply, so that the agent does not act on them twice."""
+        path = self._root / "replies" / f"BeginVisit-{self._subject(self._poll_request)}"
         if path.is_file():
             part = Part.FromString(path.read_bytes())
-            begun = BeginVisitReply.FromString(part.message)
+            offer = BeginVisitReply.FromString(part.message)
             for field in fields:
-                begun.ClearField(field)
-            part.message = begun.SerializeToString()
+                offer.ClearField(field)
+            part.message = offer.SerializeToString()
             _write(path, part)
 
     def _subject(self, request: Any) -> str:
-        """What a question is about. To name the only policy is to name none."""
-        policies = [policy.name for policy in self._replied("Describe") for policy in policy.policies]
+        """Return the key of a query. Naming the only policy gives the same key as naming none."""
+        policies = [policy.name for reply in self._stored_replies("Describe") for policy in reply.policies]
         if [getattr(request, "policy", "")] == policies:
             request = type(request).FromString(request.SerializeToString())
             request.ClearField("policy")
         return subject_of(request)
 
     def file(self, sha256: str) -> Path | None:
-        """A file that has come with a letter."""
+        """Return the file with this digest, if a bundle has brought it."""
         path = self._root / "files" / sha256
         return path if path.is_file() else None
 
-    def knows_site(self) -> bool:
-        """True once the site has written, so that something can be sealed for it."""
-        return bool(self._known().site)
+    def has_aggregator_key(self) -> bool:
+        """Whether a bundle from the aggregator has arrived, so that outgoing bundles can be encrypted for it."""
+        return bool(self._read_state().site)
 
-    # --- A letter comes
+    # --- Incoming bundles
 
-    def take(self) -> None:
-        """Take the newest letter of the site, if it is new. A letter that cannot be read is named, and left alone."""
-        if not self._letters.is_dir():
-            raise UsageError(f"{self._letters} is no folder", remedy="plug in the stick, or make the folder")
+    def import_bundle(self) -> None:
+        """Import the aggregator's newest bundle, if it is new. Unreadable bundles are logged and left in place."""
+        if not self._medium.is_dir():
+            raise UsageError(f"{self._medium} is no folder", remedy="plug in the removable medium, or make the folder")
         with locked(self._root / "lock"):
-            self._take_newest()
-        if last := self._known().taken:
-            print_line(f"the aggregation site wrote last on {minute(datetime.fromtimestamp(last, UTC))}")
+            self._import_newest()
+        if timestamp := self._read_state().taken:
+            logger.info("the aggregator wrote last on %s", minute(datetime.fromtimestamp(timestamp, UTC)))
 
-    def _take_newest(self) -> None:
+    def _import_newest(self) -> None:
         stem = f"to-{self._hospital.name}"
-        contents = scan(self._letters)
+        contents = scan(self._medium)
         recipients = {digest_of(key.public_key()) for key in self._keys()}
-        letters = [
-            letter
-            for letter in contents.bundles
-            if letter.sealed_for in recipients or original_stem(letter.path) == stem
+        bundles = [
+            bundle
+            for bundle in contents.bundles
+            if bundle.sealed_for in recipients or original_stem(bundle.path) == stem
         ]
         unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path) == stem}
         for path, error in unreadable.items():
-            print_line(f"{path.name} is not taken: {error}")
-        taken = self._known().taken
-        if taken and not letters and not unreadable:
-            print_line(f"{self._letters / stem}.letter is not there: is this the right stick?")
-        for letter in letters:
-            if letter.number == taken:
+            logger.warning("%s is not taken: %s", path.name, error)
+        last_number = self._read_state().taken
+        if last_number and not bundles and not unreadable:
+            logger.warning("%s.letter is not there: is this the right medium?", self._medium / stem)
+        for bundle in bundles:
+            if bundle.number == last_number:
                 return
             try:
-                self._take(letter.path)
+                self._import_file(bundle.path)
                 return
-            except (DataVectorError, OSError) as error:  # another copy, or an earlier letter, may do
-                print_line(f"{letter.path.name} is not taken: {error}")
+            except (DataVectorError, OSError) as error:  # another copy, or an earlier bundle, may be usable
+                logger.warning("%s is not taken: %s", bundle.path.name, error)
 
-    def _take(self, path: Path) -> None:
-        arrived, coming, known = self._root / "arrived", self._root / "coming", self._known()
+    def _import_file(self, path: Path) -> None:
+        arrived = self._root / "arrived"
+        staging = self._root / "coming"
+        state = self._read_state()
         copy_from_medium(path, arrived)
-        letter = read_letter(arrived, self._files.ca)
-        if letter.bearer != Bearer(self._hospital.trust_domain, AGGREGATOR):
-            raise CertificateError(f"it is by {letter.bearer}", remedy="do not trust it: ask the aggregation site")
-        if letter.number < known.taken:
-            raise TryAgain("a newer one was here before", remedy="carry this hospital's letter to the site again")
-        opener = self._opener(letter)
-        shutil.rmtree(coming, ignore_errors=True)
-        coming.mkdir()
+        bundle = read_letter(arrived, self._files.ca)
+        if bundle.bearer != Bearer(self._hospital.trust_domain, AGGREGATOR):
+            raise CertificateError(f"it is by {bundle.bearer}", remedy="do not trust it: ask the aggregator's team")
+        if bundle.number < state.taken:
+            raise TryAgain("a newer one was here before", remedy="carry this hospital's bundle to the aggregator again")
+        key = self._decryption_key(bundle)
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir()
         for old in (self._root / "replies").glob("PreviewWithdrawal-*"):
             old.unlink()
-        for content in letter.parts(opener):
+        for content in bundle.parts(key):
             part = Part.FromString(content)
             if part.method != "Fetch":
-                self._hear(part)
+                self._process_reply(part)
             elif _SHA256.fullmatch(part.call):
-                with disk_full_at(coming), (coming / part.call).open("ab" if part.message else "wb") as half:
-                    half.write(part.message)  # a file begins with nothing
-        for file in coming.iterdir():
+                with disk_full_at(staging), (staging / part.call).open("ab" if part.message else "wb") as staged_file:
+                    staged_file.write(part.message)  # an empty part starts the file
+        for file in staging.iterdir():
             if sha256_file(file) == file.name:  # a file ends early if its version is revoked meanwhile
                 file.replace(self._root / "files" / file.name)
-        known.site, known.taken = pack_key(letter.reply_to), letter.number
-        known.written = max(known.written, letter.answers)  # a state folder may be lost, and the clock set back
-        self._note(known)
-        named = self._named()
+        state.site = pack_key(bundle.reply_to)
+        state.taken = bundle.number
+        state.written = max(state.written, bundle.answers)  # the state folder may have been lost, or the clock reset
+        self._write_state(state)
+        referenced = self._referenced_files()
         for file in (self._root / "files").iterdir():
-            if file.name not in named:
+            if file.name not in referenced:
                 file.unlink()
-        shutil.rmtree(coming)
+        shutil.rmtree(staging)
         arrived.unlink()
 
     def _keys(self) -> tuple[ec.EllipticCurvePrivateKey, ...]:
         return own_key(self._key), load_key(self._files.key)
 
-    def _opener(self, letter: Letter) -> ec.EllipticCurvePrivateKey:
-        """The key that opens a letter: this hospital's own, or for the first one that of its certificate."""
+    def _decryption_key(self, bundle: Letter) -> ec.EllipticCurvePrivateKey:
+        """Find the key that decrypts a bundle: the spool's, or for the first bundle the certificate's."""
         for key in self._keys():
-            if letter.opens_with(key):
+            if bundle.opens_with(key):
                 return key
         raise ArtifactError(
             "it is sealed for somebody else, or for a certificate that was renewed",
-            remedy="carry this hospital's letter to the site, which then writes anew",
+            remedy="carry this hospital's bundle to the aggregator, which then writes anew",
         )
 
-    def _hear(self, part: Part) -> None:
-        """Takes note of an answer."""
-        if not part.method:  # about the letter as a whole
-            print_line(str(read_refusal(part.refusal)))
+    def _process_reply(self, part: Part) -> None:
+        """Store one reply, update the ledger, and remove the answered call from the spool."""
+        if not part.method:  # an error about the bundle as a whole
+            logger.warning("%s", read_refusal(part.refusal))
             return
         refusal = read_refusal(part.refusal) if part.HasField("refusal") else None
-        may_pass = isinstance(refusal, PASSING)
-        if not _SHA256.fullmatch(part.call) or part.method not in (*QUESTIONS, *CALLS):
+        is_transient = isinstance(refusal, TRANSIENT_ERRORS)
+        if not _SHA256.fullmatch(part.call) or part.method not in (*QUERIES, *CALLS):
             return
-        if part.method not in ("BeginUpload", "PreviewWithdrawal", *QUESTIONS) or may_pass:
-            print_line(f"the aggregation site on {CALLS.get(part.method, 'a question')}: {refusal or _in_words(part)}")
-        if may_pass:
+        if part.method not in ("BeginUpload", "PreviewWithdrawal", *QUERIES) or is_transient:
+            level = logging.WARNING if refusal else logging.INFO
+            call_name = CALLS.get(part.method, "a question")
+            logger.log(level, "the aggregator's reply to %s: %s", call_name, refusal or _describe_reply(part))
+        if is_transient:
             return
-        if part.method in QUESTIONS:
+        if part.method in QUERIES:
             _write(self._root / "replies" / f"{part.method}-{part.call}", part)
             return
-        self._ledger.answered(part.call, taken=refusal is None)
+        self._ledger.record_reply(part.call, accepted=refusal is None)
         call = self._root / "calls" / f"{part.method}-{part.call}"
         if call.is_dir():
-            if kind := REQUESTS.get(part.method):
-                subject = subject_of(kind.FromString((call / f"{0:06}").read_bytes()))
+            if request_type := REQUESTS.get(part.method):
+                subject = subject_of(request_type.FromString((call / f"{0:06}").read_bytes()))
                 _write(self._root / "replies" / f"{part.method}-{subject}", part)
             shutil.rmtree(call)
 
-    # --- A letter goes
+    # --- Outgoing bundles
 
-    def write(self) -> None:
-        """Writes this hospital's letter, in place of an older one.
+    def export_bundle(self) -> None:
+        """Write the hospital's bundle to the medium, replacing the previous one.
 
         Raises:
-            DataVectorError: the medium is gone, full or write-protected. All calls stay for the next letter.
+            DataVectorError: the medium is gone, full or write-protected. All calls stay in the spool.
         """
-        if not self._letters.is_dir():
+        if not self._medium.is_dir():
             raise UsageError(
-                f"{self._letters} is gone, and no letter is written", remedy="plug the stick in, and run this again"
+                f"{self._medium} is gone, and no bundle is written", remedy="plug the medium in, and run this again"
             )
-        path, questions = self._letters / f"from-{self._hospital.name}.letter", self._questions()
-        leaving = self._root / "leaving"
+        path = self._medium / f"from-{self._hospital.name}.letter"
+        queries = self._query_parts()
+        outgoing = self._root / "leaving"
         with locked(self._root / "lock"):
-            known, calls = self._known(), [*self._calls()]
-            known.written = next_number(known.written)
-            self._note(known)
-            site = unpack_key(known.site) if known.site else None
+            state = self._read_state()
+            calls = [*self._pending_calls()]
+            state.written = next_number(state.written)
+            self._write_state(state)
+            aggregator_key = unpack_key(state.site) if state.site else None
             with (
-                atomic_write(leaving) as file,
+                atomic_write(outgoing) as file,
                 write_letter(
                     file,
                     self._files.certificate,
                     self._files.key,
-                    number=known.written,
-                    answers=known.taken,
-                    to=site,
+                    number=state.written,
+                    answers=state.taken,
+                    to=aggregator_key,
                     reply_to=own_key(self._key).public_key(),
                 ) as seal,
             ):
-                if site:
-                    seal(Part(held=self._needless()).SerializeToString())
+                if aggregator_key:
+                    seal(Part(held=self._unneeded_files()).SerializeToString())
                     for call in calls:
                         method, _, sha256 = call.name.partition("-")
                         for message in sorted(call.iterdir()):
                             seal(Part(method=method, call=sha256, message=message.read_bytes()).SerializeToString())
-                    for part in questions:
+                    for part in queries:
                         seal(part.SerializeToString())
             try:
-                copy_to_medium(leaving, path)
+                copy_to_medium(outgoing, path)
             finally:
-                leaving.unlink()
-        size, methods = f"{path.stat().st_size:,} bytes", {each.name.partition("-")[0] for each in calls}
-        if news := format_list([CALLS[method] for method in CALLS if method in methods - {"BeginUpload"}]):
-            print_line(f"carry {path} to the aggregation site: {size}, {news}")
+                outgoing.unlink()
+        size = f"{path.stat().st_size:,} bytes"
+        methods = {_method_of(call) for call in calls} - {"BeginUpload"}
+        if contents := format_list([CALLS[method] for method in CALLS if method in methods]):
+            print_line(f"carry {path} to the aggregator: {size}, {contents}")
         else:
-            print_line(f"{path} has nothing new: {size}; carry it to hear from the aggregation site")
+            print_line(f"{path} has nothing new: {size}; carry it to hear from the aggregator")
 
-    def _calls(self) -> Iterator[Path]:
-        """The calls without an answer, as far as this hospital still consents to them. Damaged ones are removed."""
+    def _pending_calls(self) -> Iterator[Path]:
+        """Yield the pending calls in processing order. Delete those that are damaged or no longer have consent."""
         order = [*CALLS]
-        for call in sorted((self._root / "calls").iterdir(), key=lambda each: order.index(each.name.partition("-")[0])):
+        for call in sorted((self._root / "calls").iterdir(), key=lambda folder: order.index(_method_of(folder))):
             method, _, sha256 = call.name.partition("-")
-            # Half a withdrawal would take back more than a whole one.
-            is_whole = method == "Upload" or sha256_file(call / f"{0:06}") == sha256
-            if is_whole and self._ledger.may_leave(sha256):
+            # A truncated withdrawal would withdraw more than the complete one.
+            is_intact = method == "Upload" or sha256_file(call / f"{0:06}") == sha256
+            if is_intact and self._ledger.may_send(sha256):
                 yield call
             else:
+                logger.debug("dropping the spooled call %s: %s", method, "withdrawn" if is_intact else "damaged")
                 shutil.rmtree(call)
 
-    def _questions(self) -> Iterator[Part]:
-        """The questions of this run, and of the last others."""
-        release = DescribeReleaseRequest(policy=self._question.policy)
-        standing = {"Describe": DescribeRequest(), "BeginVisit": self._question, "DescribeRelease": release}
-        for method, request in standing.items():
+    def _query_parts(self) -> Iterator[Part]:
+        """Yield the MAX_QUERIES most recent queries, after adding any missing standard one."""
+        release = DescribeReleaseRequest(policy=self._poll_request.policy)
+        standard = {"Describe": DescribeRequest(), "BeginVisit": self._poll_request, "DescribeRelease": release}
+        for method, request in standard.items():
             if not (self._root / "asked" / f"{method}-{self._subject(request)}").is_file():
-                self.ask(method, request)
-        asked = sorted((self._root / "asked").iterdir(), key=lambda path: path.stat().st_mtime)
-        for path in asked[:-MOST_ASKED]:
+                self.query(method, request)
+        oldest_first = sorted((self._root / "asked").iterdir(), key=lambda path: path.stat().st_mtime)
+        for path in oldest_first[:-MAX_QUERIES]:
             path.unlink()
-        for path in sorted(asked[-MOST_ASKED:], key=lambda path: path.name):
+        for path in sorted(oldest_first[-MAX_QUERIES:], key=lambda path: path.name):
             method, _, subject = path.name.partition("-")
             yield Part(method=method, call=subject, message=path.read_bytes())
 
-    def _needless(self) -> set[str]:
-        """The digests of files that need not come: they are here, or belong to the base models of other policies."""
-        own, others = set[str](), set[str]()
-        for policy in (policy for reply in self._replied("Describe") for policy in reply.policies):
-            is_own = self._question.policy in ("", policy.name)
-            (own if is_own else others).update(file.sha256 for file in policy.base_files)
-        return {file.name for file in (self._root / "files").iterdir()} | self._in_bases() | (others - own)
+    def _unneeded_files(self) -> set[str]:
+        """Digests of files that the aggregator need not send: local ones, and base models of other policies."""
+        wanted: set[str] = set()
+        unwanted: set[str] = set()
+        for reply in self._stored_replies("Describe"):
+            for policy in reply.policies:
+                digests = {file.sha256 for file in policy.base_files}
+                if self._poll_request.policy in ("", policy.name):
+                    wanted |= digests
+                else:
+                    unwanted |= digests
+        spooled = {file.name for file in (self._root / "files").iterdir()}
+        return spooled | self._base_model_files() | (unwanted - wanted)
 
-    def _named(self) -> set[str]:
-        """The digests of the files that the last answers name, and that are nowhere else here."""
-        replies = (reply for method in QUESTIONS for reply in self._replied(method))
-        return {file.sha256 for reply in replies for _, file in files_named(reply)} - self._in_bases()
+    def _referenced_files(self) -> set[str]:
+        """Digests of the files that stored replies refer to, except those of installed base models."""
+        replies = (reply for method in QUERIES for reply in self._stored_replies(method))
+        return {file.sha256 for reply in replies for _, file in files_named(reply)} - self._base_model_files()
 
-    def _replied(self, method: str) -> list[Any]:
-        """The last answers to the questions of a method, without refusals."""
+    def _stored_replies(self, method: str) -> list[Any]:
+        """Parse the stored replies to a read-only method. A refusal gives an empty reply."""
         parts = (Part.FromString(path.read_bytes()) for path in (self._root / "replies").glob(f"{method}-*"))
-        return [QUESTIONS[method].FromString(part.message) for part in parts]
+        return [QUERIES[method].FromString(part.message) for part in parts]
 
-    def _in_bases(self) -> set[str]:
+    def _base_model_files(self) -> set[str]:
         return {sha256_file(file) for file in self._bases.glob("*/*") if file.is_file()}
 
-    def _known(self) -> _Known:
+    def _read_state(self) -> _Known:
         path = self._root / "post.json"
         return _Known.model_validate_json(path.read_bytes()) if path.is_file() else _Known()
 
-    def _note(self, known: _Known) -> None:
-        write_json(self._root / "post.json", known.model_dump(), mode=0o600)
+    def _write_state(self, state: _Known) -> None:
+        write_json(self._root / "post.json", state.model_dump(), mode=0o600)
 
 
-def _in_words(part: Part) -> str:
+def _method_of(call: Path) -> str:
+    return call.name.partition("-")[0]
+
+
+def _describe_reply(part: Part) -> str:
     if part.method == "Upload":
         return f"it has {UploadReply.FromString(part.message).vector}"
     if part.method == "CompleteVisit":
-        return VisitReply.FromString(part.message).said
+        return VisitReply.FromString(part.message).said  # a released name
     reply = WithdrawReply.FromString(part.message)
-    return f"withdrawn: {format_list(reply.vectors) or 'nothing'}; revoked: {format_list(reply.revoked_versions) or 'nothing'}"
+    vectors = format_list(reply.vectors) or "nothing"
+    versions = format_list(reply.revoked_versions) or "nothing"
+    return f"withdrawn: {vectors}; revoked: {versions}"
 
 
 def _write(path: Path, message: Message) -> None:

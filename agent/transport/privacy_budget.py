@@ -1,6 +1,6 @@
-"""The budget of a guest: what it may still tell, so that its guarantee holds for all that it ever sent.
+"""A guest's privacy budget, accounted in Gaussian differential privacy (mu-GDP), where squared mu values add up.
 
-The ledger has both the guarantee, as a person's decision, and the noise in everything that left.
+The ledger holds both the budget, as a person's decision, and the noise scale of every DP query that was answered.
 """
 
 from __future__ import annotations
@@ -9,45 +9,51 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from agent.transport.disclosure_ledger import Entry, Ledger, What, noise_of
+from agent.transport.disclosure_ledger import Entry, EntryKind, Ledger, noise_scales
 from datavector.differential_privacy import STEPS, distance_of
+from datavector.utils.console import format_count
 
 
 @dataclass(frozen=True)
-class Budget:
-    """A guarantee, and the looks that it must suffice for.
+class PrivacyBudget:
+    """A bound on membership inference, split evenly over a number of DP queries.
 
     Attributes:
-        auroc: nobody shall be able to tell with more than that whether a patient was here.
+        auroc: the highest AUROC that any membership inference attack may reach, over all queries together.
+        max_queries: the number of queries that share the budget.
     """
 
     auroc: float
-    most_looks: int
+    max_queries: int
 
     @classmethod
-    def find(cls, entries: Sequence[Entry]) -> Budget | None:
-        """The budget that the ledger's lines have last; None if the hospital is no guest by them.
+    def from_ledger(cls, entries: Sequence[Entry]) -> PrivacyBudget | None:
+        """Return the budget in force, or None if the hospital is not a guest. A rejoin ends a budget."""
+        for entry in reversed(entries):
+            if entry.what in (EntryKind.GUARANTEE, EntryKind.REJOIN):
+                return cls(entry.payload["auroc"], entry.payload["looks"]) if entry.payload else None
+        return None
 
-        A person ends it with a rejoin.
-        """
-        said = next((entry.said for entry in reversed(entries) if entry.what in (What.GUARANTEE, What.REJOIN)), None)
-        return cls(said["auroc"], said["looks"]) if said else None
-
-    def note(self, ledger: Ledger) -> None:
-        """Writes the budget down, unless it stands there already."""
-        if Budget.find(ledger.entries()) != self:
-            ledger.decide(What.GUARANTEE, said={"auroc": self.auroc, "looks": self.most_looks})
+    def record(self, ledger: Ledger) -> None:
+        """Write the budget to the ledger, unless it is already in force."""
+        if PrivacyBudget.from_ledger(ledger.entries()) != self:
+            ledger.decide(EntryKind.GUARANTEE, payload={"auroc": self.auroc, "looks": self.max_queries})
 
     @property
-    def look(self) -> float:
-        """The distance that one look costs, as `datavector.differential_privacy` has it."""
-        return distance_of(self.auroc) / math.sqrt(self.most_looks)
+    def mu_per_query(self) -> float:
+        """The privacy cost of one query."""
+        return distance_of(self.auroc) / math.sqrt(self.max_queries)
 
-    def left(self, entries: Sequence[Entry]) -> int:
-        """The number of looks that are left after what the ledger's lines say."""
-        return max(math.floor((distance_of(self.auroc) ** 2 - spent(entries) ** 2) / self.look**2 + 1e-6), 0)
+    def remaining_queries(self, entries: Sequence[Entry]) -> int:
+        """Count the queries that the budget still allows after those in `entries`."""
+        remaining_mu_squared = distance_of(self.auroc) ** 2 - spent_mu(entries) ** 2
+        return max(math.floor(remaining_mu_squared / self.mu_per_query**2 + 1e-6), 0)
+
+    def format_remaining(self, entries: Sequence[Entry]) -> str:
+        """Format the remaining budget, such as "3 of 4 DP queries left"."""
+        return f"{self.remaining_queries(entries)} of {format_count(self.max_queries, 'DP query', 'DP queries')} left"
 
 
-def spent(entries: Sequence[Entry]) -> float:
-    """The distance of all that a guest has sent. What is sent again is the same, and costs nothing."""
-    return math.sqrt(sum((STEPS / noise) ** 2 for noise in noise_of(entries).values()))
+def spent_mu(entries: Sequence[Entry]) -> float:
+    """Return the composed mu of all DP queries in `entries`. Resending an identical report costs nothing."""
+    return math.sqrt(sum((STEPS / noise) ** 2 for noise in noise_scales(entries).values()))

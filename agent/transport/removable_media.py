@@ -24,7 +24,7 @@ _BUNDLE_NAME = re.compile(rf"(?<![a-z0-9])(?:from|to)-{HOSPITAL_NAME.pattern}(?=
 
 
 @dataclass
-class Contents:
+class MediumContents:
     """The files on a medium that concern the exchange. Nothing here is verified.
 
     Attributes:
@@ -38,9 +38,9 @@ class Contents:
     unreadable: dict[Path, DataVectorError] = field(default_factory=dict)
 
 
-def scan(medium: Path) -> Contents:
+def scan(medium: Path) -> MediumContents:
     """Identify the files in a folder. Hidden files and subfolders are skipped."""
-    contents = Contents()
+    contents = MediumContents()
     with _reading(medium):
         paths = sorted(path for path in medium.iterdir() if not path.name.startswith("."))
     for path in paths:
@@ -99,7 +99,7 @@ def _copy_atomically(source: Path, target: Path, size: int) -> None:
         shutil.copyfileobj(content, output)
 
 
-def _add_certificate(contents: Contents, chain: list[x509.Certificate]) -> None:
+def _add_certificate(contents: MediumContents, chain: list[x509.Certificate]) -> None:
     try:
         hospital = identity_of(chain[0]).hospital
     except CertificateError:  # such as the CA's

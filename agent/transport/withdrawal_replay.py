@@ -1,30 +1,36 @@
-"""Repeats earlier withdrawals: an aggregation site that was restored from a copy may not know them."""
+"""Replay of earlier withdrawals, which an aggregator loses if it is restored from an older backup."""
 
 from __future__ import annotations
 
+import logging
 import time
 
 from agent.transport.client import Client
 from datavector.errors import Refused
 
-MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
+logger = logging.getLogger(__name__)
+
+MINUTE = 60.0
+HOUR = 3600.0
+DAY = 86_400.0
 
 
 class Reminder:
-    """Repeats this hospital's withdrawals once a day, and a minute after a try that failed.
+    """Schedules the replay of withdrawals: daily, and a minute after a failed attempt.
 
-    If the site refuses them, as one does that is too old to be told again, the next try is an hour later.
+    If the aggregator refuses the replay, as an old version does, the next attempt is an hour later.
 
     Args:
-        due: time (`time.monotonic`) of the first repetition.
+        due: time (`time.monotonic`) of the first replay.
     """
 
     def __init__(self, due: float = 0) -> None:
         self._due = due
-        self._quiet_until, self._pause = 0.0, MINUTE
+        self._backoff_until = 0.0
+        self._backoff_seconds = MINUTE
 
     def remind(self, client: Client) -> bool:
-        """Repeats the withdrawals, if that is due. Returns True if the site has confirmed any."""
+        """Replay the withdrawals if that is due. Return whether the aggregator confirmed any."""
         if time.monotonic() < self._due:
             return False
         self._due = time.monotonic() + MINUTE
@@ -37,16 +43,16 @@ class Reminder:
         return confirmed
 
     def hurry(self) -> None:
-        """Makes the next `remind` repeat them."""
+        """Make the replay due now."""
         self._due = 0
 
-    def compare(self, *, lacking: bool) -> None:
-        """Takes note of whether the site lacks a withdrawal. Then the next `remind` repeats them.
-
-        A site that goes on lacking one hears them less and less often, down to once an hour.
-        """
-        if not lacking:
-            self._quiet_until, self._pause = 0.0, MINUTE
-        elif time.monotonic() >= self._quiet_until:
-            self._quiet_until, self._pause = time.monotonic() + self._pause, min(2 * self._pause, HOUR)
+    def update(self, *, is_missing: bool) -> None:
+        """Make the replay due if the aggregator is missing a withdrawal, with exponential backoff of up to an hour."""
+        if not is_missing:
+            self._backoff_until = 0.0
+            self._backoff_seconds = MINUTE
+        elif time.monotonic() >= self._backoff_until:
+            logger.debug("the aggregator lacks a withdrawal; scheduling a replay")
+            self._backoff_until = time.monotonic() + self._backoff_seconds
+            self._backoff_seconds = min(2 * self._backoff_seconds, HOUR)
             self.hurry()

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,11 +19,14 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.backbones.factory import build, export_tensors
 from datavector.data import Decoded, Record
 from datavector.training.inference import renew_statistics
+from datavector.utils.log import FORMATTER, PACKAGES
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
 from tests.serving import Serving, announce
 
-VERSION, BODY = "colours-1", "b" * 64
+VERSION = "colours-1"
+BODY = "b" * 64
+# Contents of a damaged JSON file in a state folder.
 DAMAGED = (
     b"",
     b'{"sha256": "ab',
@@ -30,14 +34,34 @@ DAMAGED = (
     b"[]",
     b'{"ofANewerVersion": 1}',
     b'{"sequence": "x"}',
-)  # messages in a state folder
+)
+
+
+class _PrintHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        print(FORMATTER.format(record), flush=True)
+
+
+@pytest.fixture(autouse=True)
+def _log_to_stdout() -> Iterator[None]:
+    """Send the agent's log to standard output, as the command does, and undo any `configure_logging` afterwards."""
+    levels = {package: logging.getLogger(package).level for package in PACKAGES}
+    handler = _PrintHandler()
+    logger = logging.getLogger("agent")
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    yield
+    logger.removeHandler(handler)
+    FORMATTER.log_format = "text"
+    for package, level in levels.items():
+        logging.getLogger(package).setLevel(level)
 
 
 @pytest.fixture(scope="session")
 def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
-    made = colour_base(tmp_path_factory.mktemp("base"))
-    (made.path / GRAPH).touch()  # no Job runs here
-    return made
+    model = colour_base(tmp_path_factory.mktemp("base"))
+    (model.path / GRAPH).touch()  # no Job runs here
+    return model
 
 
 @pytest.fixture(scope="session")
@@ -47,7 +71,7 @@ def train_set() -> Decoded:
 
 @pytest.fixture(scope="session")
 def vector(base: BaseModel, train_set: Decoded, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """As after a training: every weight has changed, and the BatchNorm statistics are those of the images."""
+    """A data vector as after training: every weight has changed, and the BatchNorm statistics are those of the images."""
     network = build(base)
     renew_statistics(network, base, train_set.images)
     tuned = {
@@ -60,8 +84,8 @@ def vector(base: BaseModel, train_set: Decoded, tmp_path_factory: pytest.TempPat
 
 
 @dataclass(frozen=True)
-class AggregationSite:
-    """An aggregation site that has north's vector."""
+class AggregatorWithVector:
+    """An aggregator that has north's vector."""
 
     receiver: Serving
     client: Client
@@ -69,8 +93,9 @@ class AggregationSite:
     vector: Path
 
     def release(self, *, weights: float = 1, statistics: float = 1, directions: int = 3) -> BeginVisitReply:
-        """Has a version to look at, and shows it: that many times as far from the base model as north's own."""
-        store, (stored,) = self.receiver.store, self.receiver.records.vectors()
+        """Publish a version with north's vector scaled by `weights` and BatchNorm `statistics`, and poll for it."""
+        store = self.receiver.store
+        (stored,) = self.receiver.records.vectors()
         entry = {"dataVector": stored.name, "hospital": "north", "digest": stored.spec.artifact.digest}
         spec = {
             "policyRef": self.base.name, "baseModelRef": self.base.digest, "method": {}, "body": BODY,
@@ -80,25 +105,24 @@ class AggregationSite:
         self.receiver.registry.add(ModelVersion.parse(version))
         self.receiver.publish()
         with self.base.open() as pretrained, open_vector(self.vector, self.base) as difference:
-            far = {True: np.float32(statistics), False: np.float32(weights)}
-            tensors = [
-                pretrained.read(spec.name) + far[is_statistic(spec.name)] * difference.read(spec.name)
-                for spec in self.base.layout.tensors
-            ]
+            tensors = []
+            for tensor in self.base.layout.tensors:
+                scale = np.float32(statistics if is_statistic(tensor.name) else weights)
+                tensors.append(pretrained.read(tensor.name) + scale * difference.read(tensor.name))
         write_tensors(store.weights(VERSION), self.base.layout, tensors)
-        chosen = np.linalg.qr(np.random.default_rng(0).normal(size=(self.base.features, max(directions, 1))))[0].T
-        store.save_directions(BODY, chosen[:directions].astype(FLOAT))
+        basis = np.linalg.qr(np.random.default_rng(0).normal(size=(self.base.features, max(directions, 1))))[0].T
+        store.save_directions(BODY, basis[:directions].astype(FLOAT))
         return self.client.begin_visit()
 
 
 @pytest.fixture
 def site(
     start_receiver: Callable[..., Serving], connect: Callable[..., Client], base: BaseModel, vector: Path
-) -> AggregationSite:
+) -> AggregatorWithVector:
     receiver = start_receiver(base)
     client = connect(receiver.address)
     upload(client, vector, announce(vector, base, class_counts=(9, 9, 8)))
-    return AggregationSite(receiver, client, base, vector)
+    return AggregatorWithVector(receiver, client, base, vector)
 
 
 @pytest.fixture
@@ -115,7 +139,7 @@ def records(tmp_path: Path) -> list[Record]:
 
 
 def settings_of(state: Path, data: Path | None = None, *, max_corrupt: float = 0.05) -> AgentSettings:
-    """Settings of an agent that dials nobody."""
+    """Build settings for an agent that never connects."""
     tls = Tls(certificate=Path("c"), key=Path("k"), ca=Path("a"))
-    chosen = Data(path=data, max_corrupt=max_corrupt) if data else None
-    return AgentSettings(hospital="north", aggregator="localhost:1", state=state, tls=tls, data=chosen)
+    data_settings = Data(path=data, max_corrupt=max_corrupt) if data else None
+    return AgentSettings(hospital="north", aggregator="localhost:1", state=state, tls=tls, data=data_settings)

@@ -8,7 +8,7 @@ from google.protobuf.json_format import MessageToDict
 
 from agent.ledger_report import print_entry, print_ledger
 from agent.state_folder import State
-from agent.transport.disclosure_ledger import What
+from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.upload import upload
 from datavector.errors import UsageError
 from datavector.evaluation.roc import BINS
@@ -33,7 +33,7 @@ def state(receiver, small_base, connect, tmp_path):
     sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
     report = VisitReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
     report.groups.add(trait="sex", value="female", scores=counts.scores)
-    with client.ledger.sending(What.VISIT, to="site", base=small_base.digest, said=MessageToDict(report)):
+    with client.ledger.sending(EntryKind.VISIT, to="site", base=small_base.digest, payload=MessageToDict(report)):
         pass
     client.withdraw(reason="a trial")
     return State(folder)
@@ -57,7 +57,7 @@ def test_each_line_has_a_number_that_shows_what_was_sent(state, small_base, caps
     assert "few  b" in visit
     assert visit.count("0       7  a, 0.966 to 0.973") == 2
     assert "Those of them whose sex is female, by their score for each class" in visit
-    assert "What people say of the images (labels): two readers" in visit
+    assert "Dataset description (labels): two readers" in visit
     assert "4.25" in visit
     assert '"reason": "a trial"' in show("sending withdrawal")
 
@@ -65,16 +65,20 @@ def test_each_line_has_a_number_that_shows_what_was_sent(state, small_base, caps
 @pytest.mark.parametrize(
     ("what", "said", "shown"),
     [
-        (What.ANNOUNCEMENT, {"sha256": "ab", "sampleCount": "9"}, "It announces vector ab, trained on 9 images:\n"),
-        (What.ANNOUNCEMENT, None, "did not keep what was said"),
-        (What.VISIT, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
-        (What.VISIT, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
-        (What.VISIT, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
+        (
+            EntryKind.ANNOUNCEMENT,
+            {"sha256": "ab", "sampleCount": "9"},
+            "It announces vector ab, trained on 9 images:\n",
+        ),
+        (EntryKind.ANNOUNCEMENT, None, "did not record the content"),
+        (EntryKind.VISIT, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
+        (EntryKind.VISIT, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
+        (EntryKind.VISIT, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
     ],
 )
 def test_lines_of_older_and_newer_versions_are_shown(state, small_base, capsys, what, said, shown):
     state.ledger.decide("rejoin")
-    with state.ledger.sending(what, to="site", base=small_base.digest, said=said):
+    with state.ledger.sending(what, to="site", base=small_base.digest, payload=said):
         pass
     print_entry(state, len(state.ledger.entries()) - 1)
     assert shown in capsys.readouterr().out

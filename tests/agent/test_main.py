@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
 from dataclasses import replace
@@ -10,11 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.main import await_certificate, come_by, newest_release, stand_by
+from agent.main import await_certificate, newest_release, poll_releases, stand_by
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.state_folder import State
-from agent.training.finetune import Ready
+from agent.training.finetune import TrainingInputs
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.withdrawal_replay import Reminder
@@ -23,6 +24,7 @@ from datavector.errors import AlreadyWithdrawn, CertificateError, DiskFull, Inte
 from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION
 from datavector.utils.fs import write_json
+from datavector.utils.log import configure_logging
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 from tests.agent.conftest import settings_of
 
@@ -33,7 +35,7 @@ def agent(site, records, tmp_path):
     settings = settings_of(tmp_path / "state", tmp_path / "data")
     settings.state.mkdir()
     State(settings.state).vector.symlink_to(site.vector)
-    ready = Ready(PolicyInfo(name=site.base.name), site.base, Images(records[1:], site.base.classes))
+    ready = TrainingInputs(PolicyInfo(name=site.base.name), site.base, Images(records[1:], site.base.classes))
     settings = settings.model_copy(update={"visits": settings.visits.model_copy(update={"smallest_class": 1})})
     return Agent(settings, site.client, Metrics()), ready, VectorInfo(sha256="0" * 64, class_counts=(9, 9, 8))
 
@@ -59,7 +61,7 @@ def test_an_agent_that_stays_looks_at_each_release_once_until_it_is_stopped(site
 
     monkeypatch.setattr(north.stop, "wait", wait)
     with pytest.raises(Interrupted, match="while waiting for a newer release"):
-        come_by(north, ready, sent, once=False)
+        poll_releases(north, ready, sent, once=False)
     assert looks(north) == {"none": 2, "done": 1}
     assert pauses == [15, 15, 15]  # as the aggregator said
     assert "looking at colours-1: its counts on 2 patients are in the evaluation" in capsys.readouterr().out
@@ -70,23 +72,23 @@ def test_releases_are_counted_on_the_images_for_testing_where_there_are_some(sit
     records = [replace(record, split="test") if record.split == "val" else record for record in ready.images]
     records.append(replace(records[0], split="val"))
     site.release()
-    come_by(north, Ready(ready.policy, ready.base, Images(records, ready.base.classes)), sent, once=True)
+    poll_releases(north, TrainingInputs(ready.policy, ready.base, Images(records, ready.base.classes)), sent, once=True)
     assert "its counts on 2 patients are in the evaluation" in capsys.readouterr().out
 
 
 def test_an_agent_that_comes_by_leaves_also_where_nobody_answers(agent, connect, capsys):
     north, ready, sent = agent
-    come_by(north, ready, sent, once=True)
-    come_by(Agent(north.settings, connect("localhost:1"), north.metrics), ready, sent, once=True)
+    poll_releases(north, ready, sent, once=True)
+    poll_releases(Agent(north.settings, connect("localhost:1"), north.metrics), ready, sent, once=True)
     assert looks(north) == {"none": 1, "failed": 1}
-    assert "the newest release could not be looked at: the aggregator at" in capsys.readouterr().out
+    assert "the newest release could not be evaluated: the aggregator at" in capsys.readouterr().out
 
 
 def test_after_a_withdrawal_nothing_is_told_of_a_release(site, agent):
     site.release()
     State(agent[0].settings.state).ledger.decide("withdrawal")
     with pytest.raises(AlreadyWithdrawn):
-        come_by(*agent, once=True)
+        poll_releases(*agent, once=True)
     assert site.receiver.store.trials("colours-1") == {}
 
 
@@ -96,9 +98,9 @@ def test_an_agent_that_stays_notices_another_base_model(site, agent, monkeypatch
     policy = PolicyInfo(name=site.base.name, base_digest=site.base.digest)
     monkeypatch.setattr(north.stop, "wait", lambda _: True)
     with pytest.raises(Interrupted):
-        come_by(north, replace(ready, policy=policy), sent, once=False)
+        poll_releases(north, replace(ready, policy=policy), sent, once=False)
     policy.base_digest = f"sha256:{'0' * 64}"
-    come_by(north, replace(ready, policy=policy), sent, once=False)
+    poll_releases(north, replace(ready, policy=policy), sent, once=False)
     assert "has another base model now" in capsys.readouterr().out
 
 
@@ -115,7 +117,7 @@ def test_a_hospital_that_withdrew_still_hears_what_is_revoked(site, agent, monke
         stand_by(north)
     told = [line for line in capsys.readouterr().out.splitlines() if "STOP USING" in line]
     assert len(told) == 1, "once, however often it asks"
-    assert f"{fetched}: colours-1 no longer counts" in told[0]
+    assert f"{fetched}: colours-1 is revoked" in told[0]
 
 
 def test_a_withdrawal_for_which_the_site_has_no_room_is_told_again_until_it_is_taken(site, agent, monkeypatch, capsys):
@@ -135,8 +137,8 @@ def test_a_withdrawal_for_which_the_site_has_no_room_is_told_again_until_it_is_t
     with pytest.raises(Interrupted):
         stand_by(north)
     told = capsys.readouterr().out
-    assert "did not take this hospital's withdrawal now, and is told again: " in told
-    assert "the aggregation site has confirmed this hospital's withdrawal" in told
+    assert "did not accept this hospital's withdrawal, which will be sent again: " in told
+    assert "the aggregator has confirmed this hospital's withdrawal" in told
     assert [each.granted for each in site.receiver.records.vectors()] == [False]
 
 
@@ -150,14 +152,14 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
     shutil.copytree(site.receiver.store.root, tmp_path / "backup")
     site.receiver.registry.withdraw(vector)  # as kubectl patch does
     site.receiver.reconcile()
-    with pytest.raises(AlreadyWithdrawn, match="the aggregation site took back this hospital's vector on"):
-        come_by(north, ready, sent, once=True)
-    assert f"the aggregation site has taken back vector {vector.file[1][:16]}" in capsys.readouterr().out
+    with pytest.raises(AlreadyWithdrawn, match="the aggregator withdrew this hospital's vector on"):
+        poll_releases(north, ready, sent, once=True)
+    assert f"the aggregator has withdrawn vector {vector.file[1][:16]}" in capsys.readouterr().out
 
     restored = start_receiver(store=tmp_path / "backup")
     assert [each.granted for each in restored.records.vectors()] == [True]
     with pytest.raises(AlreadyWithdrawn):
-        come_by(
+        poll_releases(
             Agent(north.settings, connect(restored.address), north.metrics, reminder=Reminder(due=inf)),
             ready,
             sent,
@@ -171,7 +173,7 @@ def test_each_restored_site_hears_of_a_withdrawal_at_once_and_a_forgetful_one_ev
     client = SimpleNamespace(withdraw_again=lambda: told.append("again") or True)
     reminder = Reminder()
     for lacks in (True, False, True, False, True, True, True):
-        reminder.compare(lacking=lacks)
+        reminder.update(is_missing=lacks)
         reminder.remind(client)
     assert len(told) == 3, "the last two came within the same minute"
 
@@ -203,7 +205,22 @@ def test_a_hospital_that_looks_at_nothing_says_so(site, agent, capsys):
     site.release()
     visits = north.settings.visits.model_copy(update={"enabled": False})
     settings = north.settings.model_copy(update={"visits": visits})
-    come_by(Agent(settings, site.client, north.metrics), ready, sent, once=True)
-    assert "releases are not looked at: visits.enabled is false" in capsys.readouterr().out
+    poll_releases(Agent(settings, site.client, north.metrics), ready, sent, once=True)
+    assert "releases are not evaluated: visits.enabled is false" in capsys.readouterr().out
     assert looks(north) == {"none": 1}, "it asks, to hear what is revoked"
     assert site.receiver.store.trials("colours-1") == {}
+
+
+def test_stop_using_is_critical_in_a_json_log_and_survives_the_highest_log_level(site, agent, capsys):
+    north, _, _ = agent
+    site.release()
+    fetched = north.settings.state / "model"
+    write_json(fetched / DESCRIPTION, {"version": "colours-1"})
+    write_json(north.state.releases, [str(fetched)])
+    site.client.withdraw()
+    configure_logging("json", "error")
+    capsys.readouterr()
+    newest_release(north, site.base.name)
+    (record,) = map(json.loads, capsys.readouterr().out.splitlines())
+    assert record["severity"] == "critical"
+    assert record["message"].startswith(f"STOP USING {fetched}: colours-1")

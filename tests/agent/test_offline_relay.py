@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from agent.downloads.releases import fetch_release
-from agent.offline_relay import carry_letters
+from agent.offline_relay import relay_bundles
 from agent.runtime import connect as connect_to
 from agent.settings import AgentSettings, Tls
 from agent.transport.client import Client
@@ -75,7 +75,7 @@ def offline(south: South) -> AgentSettings:
 def carry(south: South, receiver: Serving, tmp_path: Path) -> Callable[[], None]:
     """Runs `datavector carry` on the medium."""
     settings = settings_of("serving", south.certificates, aggregator=receiver.address, state=tmp_path / "carrier")
-    return lambda: carry_letters(settings, south.stick)
+    return lambda: relay_bundles(settings, south.stick)
 
 
 @pytest.fixture
@@ -215,13 +215,13 @@ def test_a_certificate_is_carried_whatever_its_name(south: South, carry, name: s
 def test_a_private_key_in_the_certificates_file_is_not_sent(south: South, carry, monkeypatch):
     pem = (south.certificates / "south.crt").read_bytes()
     (south.stick / "south.crt").write_bytes(pem + (south.certificates / "south.key").read_bytes())
-    sent, send = [], Client.carry
+    sent, send = [], Client.relay
 
     def record(client: Client, letter: Path, *arguments: object) -> None:
         sent.append(letter.read_bytes())
         send(client, letter, *arguments)
 
-    monkeypatch.setattr(Client, "carry", record)
+    monkeypatch.setattr(Client, "relay", record)
     carry()
     assert sent == [pem]
 
@@ -268,7 +268,7 @@ def test_a_withdrawal_is_recorded_though_its_bundle_cannot_be_written(south: Sou
     write_protect(medium)
     with pytest.raises(DataVectorError, match=r"from-south\.letter cannot be written.*has NOT been told"):
         withdraw(offline, base_digest="", reason="")
-    assert not south.ledger.standing()
+    assert not south.ledger.active_vectors()
 
 
 def test_a_release_is_fetched_from_a_write_protected_medium(

@@ -63,7 +63,7 @@ def test_a_withdrawal_names_the_base_that_it_is_about(receiver, settings_for, ca
 def test_a_withdrawal_is_asked_about_with_what_it_does_and_no_leaves_everything(receiver, settings_for, capsys):
     settings, asked = settings_for(receiver.address), []
     consent.withdraw(settings, base_digest="", reason="", confirm=lambda what: bool(asked.append(what)))
-    assert asked == ["this takes back for ever: nothing is there\nand revokes: no model"]
+    assert asked == ["this permanently withdraws: nothing is there\nand revokes: no model"]
     assert "nothing was withdrawn" in capsys.readouterr().out
     State(settings.state).ledger.require_consent(DIGEST)
 
@@ -79,7 +79,7 @@ def test_a_withdrawal_from_a_folder_with_other_files_is_refused(settings_for):
 def test_after_a_withdrawal_from_an_empty_folder_it_is_the_agents(receiver, settings_for):
     settings = settings_for(receiver.address)
     consent.withdraw(settings, base_digest="", reason="")
-    preflight.state(settings)
+    preflight.check_state(settings)
 
 
 def test_a_withdrawal_from_a_folder_that_is_not_there_is_refused_and_makes_none(receiver, settings_for, tmp_path):
@@ -90,7 +90,7 @@ def test_a_withdrawal_from_a_folder_that_is_not_there_is_refused_and_makes_none(
 
 
 def test_a_withdrawal_that_nobody_answers_gives_up_and_says_what_holds_and_what_does_not(settings_for, monkeypatch):
-    monkeypatch.setattr(consent, "WITHDRAW_SECONDS", 0)
+    monkeypatch.setattr(consent, "WITHDRAW_RETRY_SECONDS", 0)
     settings = settings_for("localhost:1")
     with pytest.raises(Unreachable, match=r"nothing leaves from here any more, but .* NOT been told") as caught:
         consent.withdraw(settings, base_digest="", reason="")
@@ -102,7 +102,7 @@ def test_a_withdrawal_that_nobody_answers_gives_up_and_says_what_holds_and_what_
 
 
 def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, cut_link, authority, monkeypatch):
-    monkeypatch.setattr(runtime, "print_line", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(runtime.logger, "warning", lambda *_: os.kill(os.getpid(), signal.SIGTERM))
     with pytest.raises(Interrupted, match=r"NOT been told yet.*; run `datavector withdraw` again"):
         consent.withdraw(settings_for("localhost:1"), base_digest="", reason="")
     link = cut_link("localhost:1")
@@ -112,14 +112,14 @@ def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, c
 
 
 def test_a_second_agent_on_a_state_folder_is_to_try_again_for_the_first_may_be_ending(tmp_path):
-    with runtime.only_agent(State(tmp_path)):
+    with runtime.lock_state_folder(State(tmp_path)):
         with (
             pytest.raises(TryAgain, match="another agent uses the state folder") as refusal,
-            runtime.only_agent(State(tmp_path)),
+            runtime.lock_state_folder(State(tmp_path)),
         ):
             pytest.fail("two agents work in one folder")
         assert refusal.value.exit_code == 1  # 2 would fail a Job for good
-    with runtime.only_agent(State(tmp_path)):
+    with runtime.lock_state_folder(State(tmp_path)):
         pass
 
 

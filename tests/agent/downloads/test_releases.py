@@ -228,7 +228,7 @@ def test_a_slow_download_is_not_cut_to_look_for_revocations(
 
 
 def test_a_fault_beside_a_download_ends_the_watch(aggregator, send, settings_for, tmp_path, monkeypatch):
-    end_revoked, looks = releases._end_revoked, list[Path]()
+    end_revoked, looks = releases._remove_revoked, list[Path]()
 
     def fail_second(site: Agent, client: Client, current: Path, *others: Any) -> None:
         looks.append(current)
@@ -237,7 +237,7 @@ def test_a_fault_beside_a_download_ends_the_watch(aggregator, send, settings_for
         end_revoked(site, client, current, *others)
 
     monkeypatch.setattr(releases, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(releases, "_end_revoked", fail_second)
+    monkeypatch.setattr(releases, "_remove_revoked", fail_second)
     send("north", "south")
     aggregator.release()
     with pytest.raises(PermissionError):
@@ -272,11 +272,11 @@ def test_a_reader_stays_with_its_policy_and_hears_that_its_release_is_revoked(
     aggregator.reconcile()
     with pytest.raises(NotReady, match="policy 'small' has no Ready version"):
         fetch(settings_for(aggregator.address), tmp_path / "model")
-    assert f"STOP USING {tmp_path / 'model'}: {version} no longer counts" in capsys.readouterr().out
+    assert f"STOP USING {tmp_path / 'model'}: {version} is revoked" in capsys.readouterr().out
 
 
 def test_a_site_that_fails_for_a_while_does_not_end_the_watch(aggregator, settings_for, tmp_path, monkeypatch, capfd):
-    looks, look = [], releases._look
+    looks, look = [], releases._poll
 
     def fail_first(site: Agent, output: Path, *others: object, newest: bool) -> bool:
         looks.append(output)
@@ -286,7 +286,7 @@ def test_a_site_that_fails_for_a_while_does_not_end_the_watch(aggregator, settin
         return look(site, output, *others, newest=newest)
 
     monkeypatch.setattr(releases, "POLL_SECONDS", 0.01)
-    monkeypatch.setattr(releases, "_look", fail_first)
+    monkeypatch.setattr(releases, "_poll", fail_first)
     releases.watch_releases(settings_for(aggregator.address), tmp_path / "serving", verify=lambda _: None)
     assert capfd.readouterr().out.count("the aggregator failed on this call") == 1
 
@@ -298,6 +298,6 @@ def test_a_folder_with_other_files_is_not_watched(settings_for, tmp_path):
 
 
 def test_fetching_a_release_that_nobody_gives_ends(settings_for, tmp_path, monkeypatch):
-    monkeypatch.setattr(releases, "FETCH_SECONDS", 0)
+    monkeypatch.setattr(releases, "FETCH_RETRY_SECONDS", 0)
     with pytest.raises(Unreachable, match="localhost:1 is not reachable"):
         releases.fetch_release(settings_for("localhost:1"), tmp_path / "release", verify=lambda _: None)

@@ -66,8 +66,14 @@ class Watch:
 
     def __init__(self, models: Path, port: int) -> None:
         metrics = Metrics()
-        self.said: list[str] = []
-        self.triton = Triton(f"localhost:{port}", "", models, self.said.append, metrics.revoked_answering)
+        self.messages: list[str] = []
+        self.triton = Triton(
+            f"localhost:{port}",
+            "",
+            models,
+            lambda message, _level: self.messages.append(message),
+            metrics.serving_revoked,
+        )
         self._metrics = metrics
 
     @property
@@ -78,10 +84,10 @@ class Watch:
         """Looks until there is nothing left to say, and the condition holds."""
 
         def look() -> bool:
-            self.triton.settle(release)
-            return not self.said[-1] and bool(condition())
+            self.triton.reconcile(release)
+            return not self.messages[-1] and bool(condition())
 
-        until(look, f"{release}, {self.said[-3:]}")
+        until(look, f"{release}, {self.messages[-3:]}")
 
 
 def files(folder: Path) -> list[str]:
@@ -105,13 +111,13 @@ def test_a_newer_release_takes_over_and_a_revoked_one_ends_while_others_models_s
 def test_the_older_release_goes_on_if_triton_refuses_the_newer_one_also_after_a_restart(server, models, release):
     watch, refused = Watch(models, server.port), release(SECOND, model=RUBBISH)
     watch.settle(release(FIRST))
-    until(lambda: watch.triton.settle(refused) or "Protobuf parsing failed" in watch.said[-1], "a refusal")
-    assert f"{SECOND} cannot be served" in watch.said[-1]
+    until(lambda: watch.triton.reconcile(refused) or "Protobuf parsing failed" in watch.messages[-1], "a refusal")
+    assert f"{SECOND} cannot be served" in watch.messages[-1]
     assert files(models) == ["lesions/1/model.onnx"]
     assert server.ready("lesions", 1)
     server.stop()
     server.start()
-    until(lambda: watch.triton.settle(refused) or server.ready("lesions", 1), "the older one")
+    until(lambda: watch.triton.reconcile(refused) or server.ready("lesions", 1), "the older one")
 
 
 def test_a_triton_that_was_away_gets_its_release_again_and_loses_one_that_was_revoked_meanwhile(
@@ -122,14 +128,14 @@ def test_a_triton_that_was_away_gets_its_release_again_and_loses_one_that_was_re
     server.stop()
     watch = Watch(models, server.port)  # as after a restart of the command
     for _ in range(3):
-        watch.triton.settle(served)
-    (sentence,) = set(watch.said)
+        watch.triton.reconcile(served)
+    (sentence,) = set(watch.messages)
     assert "has not answered since" in sentence
     assert watch.alarm == 0
     watch.triton.revoked = watch.triton.releases
-    watch.triton.settle(None)
+    watch.triton.reconcile(None)
     assert (watch.alarm, files(models)) == (1, ["lesions/1/model.onnx"])
-    assert f"MAY STILL ANSWER WITH IT: {FIRST}; " in watch.said[-1]
+    assert f"MAY STILL ANSWER WITH IT: {FIRST}; " in watch.messages[-1]
     server.start()
     watch.settle(None)
     assert (watch.alarm, files(models)) == (0, [])
@@ -141,7 +147,7 @@ def test_a_revoked_release_is_there_until_its_last_request_has_ended(stand_in, m
     watch = Watch(models, stand_in.port)
     watch.settle(release(FIRST))
     stand_in.busy.add("lesions")
-    watch.triton.settle(None)
+    watch.triton.reconcile(None)
     assert (watch.alarm, stand_in.ready("lesions", 1), len(files(models))) == (1, False, 1)
     stand_in.finish("lesions")
     watch.settle(None)
@@ -155,14 +161,14 @@ def test_a_slow_load_is_waited_for_and_its_failure_is_told(stand_in, models, rel
         slow = release(version, model=content)
         stand_in.may_load.clear()
         for _ in range(2):
-            watch.triton.settle(slow)
-            assert f"is loading {version}" in watch.said[-1]
+            watch.triton.reconcile(slow)
+            assert f"is loading {version}" in watch.messages[-1]
         stand_in.may_load.set()
         if content != RUBBISH:
             watch.settle(slow)
     until(lambda: stand_in.states["lesions", 2][0] == "UNAVAILABLE", "the failure")
-    watch.triton.settle(slow)
-    assert "Protobuf parsing failed" in watch.said[-1]
+    watch.triton.reconcile(slow)
+    assert "Protobuf parsing failed" in watch.messages[-1]
     assert stand_in.ready("lesions", 1)
 
 
@@ -170,9 +176,9 @@ def test_a_link_that_leads_nowhere_keeps_no_revoked_release_answering(stand_in, 
     watch = Watch(models, stand_in.port)
     watch.settle(release(FIRST))
     (models / "theirs").symlink_to("nowhere")
-    watch.triton.settle(None)
+    watch.triton.reconcile(None)
     assert not stand_in.ready("lesions", 1)
-    assert f"failed to stat file {models / 'theirs'}" in watch.said[-1]
+    assert f"failed to stat file {models / 'theirs'}" in watch.messages[-1]
 
 
 def test_a_model_of_somebody_else_is_not_replaced(stand_in, models, release):
@@ -181,8 +187,8 @@ def test_a_model_of_somebody_else_is_not_replaced(stand_in, models, release):
     (models / "lesions/notes").mkdir()
     (models / "lesions/notes/release.json").write_text('{"version": "mine"}')
     watch = Watch(models, stand_in.port)
-    watch.triton.settle(release(FIRST))
-    assert "is somebody else's model" in watch.said[-1]
+    watch.triton.reconcile(release(FIRST))
+    assert "is somebody else's model" in watch.messages[-1]
     assert files(models) == ["lesions/1/model.onnx"]
 
 
@@ -200,7 +206,7 @@ def test_a_copy_that_was_interrupted_is_finished_or_made_anew(stand_in, models, 
     )
     monkeypatch.setattr(driver.os, "link", lambda *files: link(*files) or stop())
     with pytest.raises(KeyboardInterrupt):
-        Watch(models, stand_in.port).triton.settle(first)
+        Watch(models, stand_in.port).triton.reconcile(first)
     monkeypatch.undo()
     assert not (models / "lesions/config.pbtxt").exists()
     Watch(models, stand_in.port).settle(first)
@@ -225,9 +231,9 @@ def test_another_tritons_word_does_not_count(stand_in, models, release, tmp_path
     (tmp_path / "elsewhere").mkdir()
     other = StandIn(tmp_path / "elsewhere")
     watch = Watch(models, other.port)
-    watch.triton.settle(None)
+    watch.triton.reconcile(None)
     other.stop()
-    assert f"does not see {models / 'lesions'}" in watch.said[-1]
+    assert f"does not see {models / 'lesions'}" in watch.messages[-1]
     assert (watch.alarm, files(models)) == (1, ["lesions/1/model.onnx"])
 
 
@@ -235,7 +241,7 @@ def test_a_revoked_release_does_not_answer_until_the_next_one_is_loaded(stand_in
     watch = Watch(models, stand_in.port)
     watch.settle(release(FIRST))
     watch.triton.revoked = [FIRST]
-    watch.triton.settle(release(SECOND, model=RUBBISH))
+    watch.triton.reconcile(release(SECOND, model=RUBBISH))
     assert not stand_in.ready("lesions", 1)
     assert files(models) == []
 
@@ -271,9 +277,9 @@ def test_whatever_answers_is_named_and_asked_again(models, release, answer: byte
 
         threading.Thread(target=serve, daemon=True).start()
         watch = Watch(models, listener.getsockname()[1])
-        watch.triton.settle(release(FIRST))
+        watch.triton.reconcile(release(FIRST))
         listener.shutdown(socket.SHUT_RDWR)
-    assert sentence in watch.said[-1]
+    assert sentence in watch.messages[-1]
 
 
 @pytest.mark.parametrize(
@@ -292,12 +298,12 @@ def test_whatever_answers_is_named_and_asked_again(models, release, answer: byte
 )
 def test_an_address_is_taken_as_people_type_it(models, address: str, url: str | None):
     if url:
-        assert Triton(address, "", models, print, Metrics().revoked_answering).url == url
+        assert Triton(address, "", models, print, Metrics().serving_revoked).url == url
     else:
         with pytest.raises(UsageError, match="is no address"):
-            Triton(address, "", models, print, Metrics().revoked_answering)
+            Triton(address, "", models, print, Metrics().serving_revoked)
 
 
 def test_a_header_must_be_one(models):
     with pytest.raises(UsageError, match="is not KEY=VALUE"):
-        Triton("localhost:1", "key: value", models, print, Metrics().revoked_answering)
+        Triton("localhost:1", "key: value", models, print, Metrics().serving_revoked)

@@ -219,10 +219,10 @@ def test_films_with_several_findings_are_counted_and_the_table_reads_back(tmp_pa
     path, listing, page = tmp_path / "train.csv", tmp_path / "images.csv", tmp_path / "check.html"
     path.write_text("\n".join(lines))
     training = TrainSettings(device="cpu", batch_size=4)
-    assert run_check(Data(path=path), training, several=True).verdict == "not fit"
+    assert run_check(Data(path=path), training, is_multilabel=True).verdict == "not fit"
     assert "20 images with uncertain findings (-1), and nobody has said" in capsys.readouterr().out
     data = Data(path=path, uncertain="unknown", only={"Frontal/Lateral": "Frontal"})
-    found = run_check(data, training, several=True, page=page, table=listing)
+    found = run_check(data, training, is_multilabel=True, page=page, table=listing)
     assert found.verdict == "fit with warnings"
     said = capsys.readouterr().out
     assert "50 images of 50 patients, 3 findings" in said

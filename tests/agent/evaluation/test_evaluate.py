@@ -12,7 +12,7 @@ import onnx
 import pytest
 from PIL import Image
 
-from agent.commands import NOBODY
+from agent.commands import PLACEHOLDER_CONNECTION
 from agent.evaluation.evaluate import evaluate
 from agent.settings import AgentSettings
 from datavector.config import load_settings
@@ -28,7 +28,7 @@ def release(tiny_release: Path) -> Path:
 
 
 def settings(folder: Path, images: Path) -> AgentSettings:
-    given = NOBODY | {"data.path": images, "state": folder / "state"}
+    given = PLACEHOLDER_CONNECTION | {"data.path": images, "state": folder / "state"}
     return load_settings(AgentSettings, None, given, prefix="", environment={})
 
 
@@ -46,10 +46,10 @@ def data(tmp_path: Path) -> AgentSettings:
 
 def test_it_gives_the_answers_that_clients_get_by_the_columns_that_are_asked_for(release, data, tmp_path, capsys):
     page = tmp_path / "page.html"
-    found = evaluate(release, data, by=["sex"], every=True, page=page, ca=None)
+    found = evaluate(release, data, by=["sex"], use_all=True, page=page, ca=None)
     expected = [each["label"] for each in predict(release, [record.path for record in found.images.records])]
     assert [CLASSES[answer] for answer in found.logits["the release"].argmax(axis=1)] == expected
-    assert [name for name, *_ in found.groups()] == ["sex: female", "sex: male"]
+    assert [name for name, *_ in found.subgroups()] == ["sex: female", "sex: male"]
     printed = capsys.readouterr().out
     assert "the release" in printed
     assert "too few patients" in printed, "twelve images in all"
@@ -78,22 +78,22 @@ def test_a_newer_release_is_tried_at_its_thresholds_and_tells_which_images_it_do
     model.graph.output.extend(bright.output)
     onnx.save(model, newer / MODEL)
 
-    found = evaluate(newer, data, by=[], every=True, page=tmp_path / "page.html", ca=None)
+    found = evaluate(newer, data, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
     pixels = [np.asarray(Image.open(record.path)) for record in found.images.records]
-    number = found.unfamiliar.sum()
+    number = found.is_ood.sum()
     assert 0 < number == sum(each.mean() >= 128 for each in pixels) < 12
     printed = " ".join(capsys.readouterr().out.split())
-    assert f"The release takes {number} of 12 images to be unlike all that it knows." in printed
-    alarms = rf"{CLASSES[0]}, sensitivity95: 100 % \(\d+ to 100\) false alarms instead of 50 % \(40 to 60\)\."
+    assert f"The release flags {number} of 12 images as out of distribution." in printed
+    alarms = rf"{CLASSES[0]}, sensitivity95: 100 % \(\d+ to 100\) false positives instead of 50 % \(40 to 60\)\."
     assert re.search(alarms, printed)
-    assert evaluate(release, data, by=[], every=True, page=tmp_path / "page.html", ca=None).unfamiliar is None
+    assert evaluate(release, data, by=[], use_all=True, page=tmp_path / "page.html", ca=None).is_ood is None
 
 
 def test_a_release_with_several_labels_is_asked_about_each_finding(data, tmp_path):
     films = release_films(tmp_path, {})
     lines = [f"{number}.png,{number % 2},{number % 3 % 2}" for number in range(12)]
     (tmp_path / "manifest.csv").write_text("\n".join(["file,effusion,nodule", *lines]), encoding="utf-8")
-    found = evaluate(films, data, by=[], every=True, page=tmp_path / "page.html", ca=None)
+    found = evaluate(films, data, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
     assert [(each.label, each.patients) for each in found.by_class()] == [("effusion", 6), ("nodule", 4)]
     answers = list(predict(films, [record.path for record in found.images.records]))
     logits = found.logits["the release"]
@@ -102,9 +102,9 @@ def test_a_release_with_several_labels_is_asked_about_each_finding(data, tmp_pat
 
 
 def test_without_a_state_folder_the_release_is_alone_and_a_missing_column_is_named(release, data, tmp_path, capsys):
-    options = {"every": False, "page": tmp_path / "page.html", "ca": None}
+    options = {"use_all": False, "page": tmp_path / "page.html", "ca": None}
     assert list(evaluate(release, data, by=[], **options).logits) == ["the release"]
-    assert "There is no test part" in capsys.readouterr().out
+    assert "There is no test split" in capsys.readouterr().out
     with pytest.raises(UsageError, match="has no column 'ward'"):
         evaluate(release, data, by=["ward"], **options)
 
@@ -114,6 +114,6 @@ def test_images_of_other_classes_are_one_sentence(release, tmp_path):
         (tmp_path / label).mkdir()
         Image.new("RGB", (8, 8)).save(tmp_path / label / "1.png")
     with pytest.raises(DataError, match="the model has no class 'cat', 'dog'"):
-        evaluate(release, settings(tmp_path, tmp_path), by=[], every=True, page=tmp_path / "p", ca=None)
-    with pytest.raises(UsageError, match="has no columns to give figures by; give a table, or leave out --by"):
-        evaluate(release, settings(tmp_path, tmp_path), by=["ward"], every=True, page=tmp_path / "p", ca=None)
+        evaluate(release, settings(tmp_path, tmp_path), by=[], use_all=True, page=tmp_path / "p", ca=None)
+    with pytest.raises(UsageError, match="has no columns for subgroups; give a manifest, or leave out --by"):
+        evaluate(release, settings(tmp_path, tmp_path), by=["ward"], use_all=True, page=tmp_path / "p", ca=None)

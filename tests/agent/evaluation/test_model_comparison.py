@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.model_comparison import Comparison, ask_others
-from agent.evaluation.prevalence_adjusted import BASE, OWN, RELEASE
+from agent.evaluation.model_comparison import Comparison, run_baselines
+from agent.evaluation.prevalence_adjusted import BASE, LOCAL, RELEASE
 from datavector.backbones.factory import build, load_file
 from datavector.labels import multilabel_classes
 from datavector.merge.apply_vector import write_tuned
@@ -33,7 +33,7 @@ def answers(right: int) -> np.ndarray:
 
 
 def compared(**logits: np.ndarray) -> Comparison:
-    names = {"release": RELEASE, "own": OWN, "base": BASE}
+    names = {"release": RELEASE, "own": LOCAL, "base": BASE}
     models = {names[name]: each for name, each in logits.items()}
     return Comparison("colours-1", CLASSES, IMAGES, models, HERE)
 
@@ -41,10 +41,10 @@ def compared(**logits: np.ndarray) -> Comparison:
 def test_the_difference_is_said_with_what_it_may_be_by_chance():
     better = compared(release=answers(90), own=answers(60))
     assert better.gain() == (pytest.approx(1 / 3, abs=0.01), pytest.approx(0.1, abs=0.03))
-    assert "The release is better than your own model (+33.3 points" in better.sentence()
-    assert "is WORSE than your own model" in compared(release=answers(60), own=answers(90)).sentence()
-    assert "is as good as your own model (+1.1 points" in compared(release=answers(90), own=answers(89)).sentence()
-    assert compared(release=answers(90)).sentence() == ""
+    assert "The release is better than your own model (+33.3 points" in better.describe_gain()
+    assert "is WORSE than your own model" in compared(release=answers(60), own=answers(90)).describe_gain()
+    assert "is as good as your own model (+1.1 points" in compared(release=answers(90), own=answers(89)).describe_gain()
+    assert compared(release=answers(90)).describe_gain() == ""
 
 
 def test_the_worst_class_comes_first_and_what_the_simplest_model_reaches_is_said():
@@ -54,17 +54,17 @@ def test_the_worst_class_comes_first_and_what_the_simplest_model_reaches_is_said
     given[wrong] = (given[wrong] + 1) % 3
     logits = {RELEASE: np.asarray(8 * np.eye(3)[given], dtype=np.float32)}
     images, unfamiliar = replace(IMAGES, labels=labels), np.isin(range(90), [0, 5])
-    found = Comparison("colours-1", CLASSES, images, logits, HERE, unfamiliar=unfamiliar)
-    assert found.recognised() == [
+    found = Comparison("colours-1", CLASSES, images, logits, HERE, is_ood=unfamiliar)
+    assert found.class_sentences() == [
         "Of 20 patients with bright 10 were recognised.",
-        "Of 10 patients with dark 6 were recognised, and 2 got no answer.",
+        "Of 10 patients with dark 6 were recognised, and 2 got no prediction.",
         "Of 60 patients with red 54 were recognised.",
     ]
-    assert found.remarks() == [
+    assert found.overall_sentences() == [
         "Of all 90 patients 70 were recognised.",
         "Always naming red would be right for 60.",
-        "The release takes 2 of 90 images to be unlike all that it knows.",
-        "Nothing tells patients apart, so each image counts as one.",
+        "The release flags 2 of 90 images as out of distribution.",
+        "There are no patient IDs, so each image counts as one patient.",
     ]
 
 
@@ -81,11 +81,11 @@ def test_figures_at_thresholds_and_expected_patients_are_those_of_each_patient_b
         name: [row for row, each in zip(shares, records, strict=True) if each.group == name] for name in found.patients
     }
     patients = [(int(name[-1]), np.mean(rows, axis=0)) for name, rows in scores.items()]
-    for each, place, threshold in zip(found.at_thresholds(), (0, 1), (0.3, 0.5), strict=True):
+    for each, place, threshold in zip(found.threshold_results(), (0, 1), (0.3, 0.5), strict=True):
         above = [label == place for label, given in patients if given[place] >= threshold]
         assert (each.label, each.threshold) == (CLASSES[place], threshold)
-        assert (each.found.number, each.alarms.number) == (sum(above), len(above) - sum(above))
-        assert (each.found.patients, each.alarms.patients) == (15, 30)
+        assert (each.true_positives.flagged, each.false_positives.flagged) == (sum(above), len(above) - sum(above))
+        assert (each.true_positives.patients, each.false_positives.patients) == (15, 30)
     expected = [sum(given[place] for _, given in patients) for place in range(3)]
     assert [each.expected for each in found.by_class()] == pytest.approx(expected)
 
@@ -94,19 +94,21 @@ def test_an_own_model_is_not_blamed_for_a_class_that_it_was_never_taught():
     """It is right about the others, but what nobody taught it gets the highest logit of all."""
     own = answers(90)
     own[:, 2] = 20
-    found = replace(compared(release=answers(90), own=own), taught=(30, 30, 0))
+    found = replace(compared(release=answers(90), own=own), training_counts=(30, 30, 0))
     assert found.gain() == (0, pytest.approx(0.045, abs=0.01))
     assert (
-        "never taught bright, or by too few patients, and so both are compared on the other 2 classes"
-        in found.sentence()
+        "not trained on bright, or on too few patients, and so both are compared on the other 2 classes"
+        in found.describe_gain()
     )
     assert [(name, score["balancedAccuracy"], score["classes"]) for name, score in found.scores()] == [
         (RELEASE, 1, 3),
         (f"{RELEASE}, on what your own model knows", 1, 2),
-        (OWN, 1, 2),
+        (LOCAL, 1, 2),
     ]
-    assert [each.areas[1] is None for each in found.by_class()] == [False, False, True]
-    assert "is better than your own model (+66.7" in replace(found, taught=()).sentence(), "nothing is known of it"
+    assert [each.aurocs[1] is None for each in found.by_class()] == [False, False, True]
+    assert "is better than your own model (+66.7" in replace(found, training_counts=()).describe_gain(), (
+        "nothing is known of it"
+    )
 
 
 def test_a_hospital_hears_who_is_right_more_often_once_both_models_know_its_patients():
@@ -118,25 +120,31 @@ def test_a_hospital_hears_who_is_right_more_often_once_both_models_know_its_pati
     own[:45, 0] = 9  # and the hospital's own is sure of it for half of the red ones
     images = replace(IMAGES, labels=torch.from_numpy(labels))
     here = Frequencies("here", dict(zip(CLASSES, (9, 81, 0), strict=True)))
-    found = Comparison("colours-1", CLASSES, images, {RELEASE: logits, OWN: own}, here)
-    assert found.probable.rows() == [
+    found = Comparison("colours-1", CLASSES, images, {RELEASE: logits, LOCAL: own}, here)
+    assert found.adjusted.rows() == [
         (RELEASE, 9, 81),
-        (OWN, 9, 36),
+        (LOCAL, 9, 36),
     ]
-    assert found.probable.gain() == (pytest.approx(0.5), pytest.approx(0.104, abs=0.002))
-    (probable, overlooked) = found.answers()
+    assert found.adjusted.gain() == (pytest.approx(0.5), pytest.approx(0.104, abs=0.002))
+    (probable, overlooked) = found.verdicts()
     assert (probable[1], overlooked[1]) == ("good", "plain")
     assert probable[2].startswith("The release is better than your own model (+50.0 points of accuracy, from +39.5 to")
-    assert "right about 81 of 90 patients, and your own model about 36." in probable[2]
+    assert "correct for 81 of 90 patients, and your own model for 36." in probable[2]
     assert "Of 81 patients with red none was recognised." in overlooked[2], "the worst class stands there, too"
     assert "as good as your own model (+0.0" in overlooked[2], "without the frequencies both call everybody dark"
-    assert [(each.recognised, each.here) for each in found.by_class()] == [(9, 0), (0, 81), (0, 0)]
-    strange = replace(found, unfamiliar=np.arange(90) < 10)
-    assert strange.probable.rows() == [(RELEASE, 9, 71), (OWN, 9, 36)], "who gets no answer is in no comparison"
-    assert all("The release gives no answer about 10 other patients." in text for _, _, text in strange.answers()[:1])
+    assert [(each.true_positives, each.adjusted_true_positives) for each in found.by_class()] == [
+        (9, 0),
+        (0, 81),
+        (0, 0),
+    ]
+    strange = replace(found, is_ood=np.arange(90) < 10)
+    assert strange.adjusted.rows() == [(RELEASE, 9, 71), (LOCAL, 9, 36)], "who gets no answer is in no comparison"
+    assert all(
+        "The release makes no prediction for 10 other patients." in text for _, _, text in strange.verdicts()[:1]
+    )
     alone = replace(found, logits={RELEASE: logits})
-    assert alone.answers()[0][1:] == (
-        "plain", "Told how common each class is here, the release is right about 81 of 90 patients."
+    assert alone.verdicts()[0][1:] == (
+        "plain", "Adjusted to the prevalence here, the release is correct for 81 of 90 patients."
     )  # fmt: skip
 
 
@@ -144,7 +152,7 @@ def test_the_page_shows_every_model_each_group_and_what_was_missed(tmp_path: Pat
     compared(release=answers(87), own=answers(60), base=answers(30)).write(tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text(encoding="utf-8")
     assert stat.S_IMODE((tmp_path / "page.html").stat().st_mode) == 0o600
-    for text in (RELEASE, OWN, BASE, "sex: female", "3 images of 90 were taken for another class"):
+    for text in (RELEASE, LOCAL, BASE, "sex: female", "3 images of 90 were taken for another class"):
         assert text in page
     assert page.count("data:image/png;base64,") == 3
 
@@ -160,42 +168,42 @@ def test_with_several_labels_each_finding_counts_by_itself(tmp_path: Path):
         return np.stack([-8 * having, 8 * having - 8], axis=2).reshape(90, 4)
 
     images = replace(IMAGES, labels=torch.from_numpy(labels))
-    given = {RELEASE: logits(4), OWN: logits(40)}
+    given = {RELEASE: logits(4), LOCAL: logits(40)}
     findings = multilabel_classes(("effusion", "nodule"))
     found = Comparison("films-1", findings, images, given, Frequencies("here", dict.fromkeys(findings, 45)))
-    assert [(each.label, each.patients, each.others) for each in found.by_class()] == [
+    assert [(each.label, each.patients, each.negatives) for each in found.by_class()] == [
         ("effusion", 45, 45),
         ("nodule", 10, 20),
     ]
     assert (
-        found.recognised()[0]
+        found.class_sentences()[0]
         == "Of 45 patients with effusion 43 were recognised, and of 45 without it 2 were taken to have it."
     )
     assert found.scores()[0][1]["balancedAccuracy"] == pytest.approx((1 - 4 / 90 + 1) / 2, abs=1e-3)
     assert found.gain() == (pytest.approx(0.2, abs=1e-3), pytest.approx(0.1, abs=0.06))
-    ((name, patients, _, able),) = found.groups()
+    ((name, patients, _, able),) = found.subgroups()
     assert (name, patients, able) == ("sex: female", 90, 2)
     found.write(tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text(encoding="utf-8")
-    assert "4 answers about findings of 90 images were wrong." in page
+    assert "4 predictions about findings of 90 images were wrong." in page
     assert "effusion, taken for no effusion (100.0 %)" in page
-    assert found.probable.rows()[0] == (RELEASE, 90 - 4 + 30, 90 - 4 + 30)
-    untaught = replace(found, taught=(45, 45, 0, 0))
-    assert untaught.probable.rows()[0] == (RELEASE, 86, 86), "the own model knows nothing of nodules"
-    assert untaught.by_class()[1].here == 10
+    assert found.adjusted.rows()[0] == (RELEASE, 90 - 4 + 30, 90 - 4 + 30)
+    untaught = replace(found, training_counts=(45, 45, 0, 0))
+    assert untaught.adjusted.rows()[0] == (RELEASE, 86, 86), "the own model knows nothing of nodules"
+    assert untaught.by_class()[1].adjusted_true_positives == 10
     alike = replace(found, images=replace(images, labels=torch.ones_like(images.labels)))
-    assert "Too few patients to tell" in alike.sentence(), "nobody is without a finding"
-    assert alike.recognised()[0].startswith("Of 90 patients with effusion 45 were recognised")
+    assert "Too few patients to tell" in alike.describe_gain(), "nobody is without a finding"
+    assert alike.class_sentences()[0].startswith("Of 90 patients with effusion 45 were recognised")
     alike.write(tmp_path / "page.html")
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
 
 
 def test_own_and_base_model_are_asked_and_leave_no_file(base, vector, tmp_path):
-    found = ask_others(base, vector, IMAGES.images, (), tmp_path, "cpu")
-    assert list(found) == [OWN, BASE]
+    found = run_baselines(base, vector, IMAGES.images, (), tmp_path, "cpu")
+    assert list(found) == [LOCAL, BASE]
     network = build(base)
     write_tuned(tmp_path / "own", base, vector)
     load_file(network, base, tmp_path / "own")
-    np.testing.assert_allclose(found[OWN], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
+    np.testing.assert_allclose(found[LOCAL], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
-    assert list(ask_others(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]
+    assert list(run_baselines(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from agent.evaluation.threshold_check import AtThreshold, at_thresholds
+from agent.evaluation.threshold_check import ThresholdResult, evaluate_thresholds
 
 ILL = np.arange(200) < 50
 NEWER = {
@@ -14,31 +14,40 @@ NEWER = {
 BOTH = {"screening": NEWER["sensitivity95"], "confirming": NEWER["specificity90"], **NEWER}
 
 
-def reach(found: int, alarms: int, threshold: float = 0.2, **points: object) -> AtThreshold:
+def reach(found: int, alarms: int, threshold: float = 0.2, **points: object) -> ThresholdResult:
     """The first threshold, which so many of the 50 ill and of the 150 others reach."""
     scores = np.where(ILL, np.arange(200) < found, np.arange(200) < 50 + alarms) * 0.3
-    return next(at_thresholds("melanoma", ILL, scores, points or NEWER))
+    return next(evaluate_thresholds("melanoma", ILL, scores, points or NEWER))
 
 
 def test_what_is_worse_than_promised_and_no_chance_is_said_in_words():
-    assert list(reach(47, 75).broken()) == []
-    assert list(reach(40, 75).broken()) == ["melanoma, sensitivity95: finds 80 % (67 to 89) instead of 95 %."]
-    said = "melanoma, sensitivity95: 80 % (73 to 86) false alarms instead of 50 % (40 to 60)."
-    assert list(reach(50, 120).broken()) == [said], "to find all is no breach"
+    assert list(reach(47, 75).shortfalls()) == []
+    assert list(reach(40, 75).shortfalls()) == ["melanoma, sensitivity95: finds 80 % (67 to 89) instead of 95 %."]
+    said = "melanoma, sensitivity95: 80 % (73 to 86) false positives instead of 50 % (40 to 60)."
+    assert list(reach(50, 120).shortfalls()) == [said], "to find all is no breach"
     alone = reach(50, 30, confirming={"threshold": 0.2})
-    assert list(alone.broken()) == ["melanoma, confirming: 20 % (14 to 27) false alarms instead of 10 %."]
-    assert (alone.target(), alone.right()) == ("10 % false alarms", "50 of 80")
+    assert list(alone.shortfalls()) == ["melanoma, confirming: 20 % (14 to 27) false positives instead of 10 %."]
+    assert (alone.format_target(), alone.format_ppv()) == ("10 % false positives", "50 of 80")
 
 
 def test_a_threshold_with_two_names_is_shown_once():
     scores = np.zeros(200)
-    assert [each.name for each in at_thresholds("melanoma", ILL, scores, BOTH)] == ["sensitivity95", "specificity90"]
+    assert [each.name for each in evaluate_thresholds("melanoma", ILL, scores, BOTH)] == [
+        "sensitivity95",
+        "specificity90",
+    ]
     same = {**NEWER, "specificity90": NEWER["sensitivity95"]}
-    (both,) = at_thresholds("melanoma", ILL, scores, same)
-    assert (both.name, both.target()) == ("sensitivity95, specificity90", "95 % found, 10 % false alarms")
+    (both,) = evaluate_thresholds("melanoma", ILL, scores, same)
+    assert (both.name, both.format_target()) == (
+        "sensitivity95, specificity90",
+        "95 % sensitivity, 10 % false positives",
+    )
 
 
 def test_a_class_that_nobody_has_still_gives_false_alarms():
-    reached = next(at_thresholds("melanoma", np.zeros(20, dtype=bool), np.full(20, 0.3), NEWER))
-    assert (reached.found.text(), reached.alarms.text()) == ("nobody here", "20 of 20: 100 % (84 to 100)")
-    assert len(list(reached.broken())) == 1
+    reached = next(evaluate_thresholds("melanoma", np.zeros(20, dtype=bool), np.full(20, 0.3), NEWER))
+    assert (reached.true_positives.format(), reached.false_positives.format()) == (
+        "nobody here",
+        "20 of 20: 100 % (84 to 100)",
+    )
+    assert len(list(reached.shortfalls())) == 1

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.evaluation.splits import split
+from agent.evaluation.splits import assign_splits
 from agent.evaluation.training_history import Taught
 from agent.settings import AgentSettings
 from agent.state_folder import State
@@ -31,14 +31,16 @@ def images(root: Path, patients: int) -> list[Record]:
 
 
 def divide(records: list[Record], settings: AgentSettings) -> dict[str, list[Record]]:
-    images = split(Images(records, CLASSES), settings)
+    images = assign_splits(Images(records, CLASSES), settings)
     return {name: [*images.part(name).records] for name in ("train", "val", "test")}
 
 
 def train(settings: AgentSettings, records: list[Record]) -> dict[str, list[Record]]:
     """The parts of a training that the state folder then remembers."""
     parts, state = divide(records, settings), State(settings.state)
-    Taught.read(state).learned(parts["train"] + parts["val"], settings.require_data().folder, "0" * 64).write(state)
+    Taught.read(state).after_training(parts["train"] + parts["val"], settings.require_data().folder, "0" * 64).write(
+        state
+    )
     return parts
 
 
@@ -77,35 +79,37 @@ def paint(folder: Path, names: Sequence[str]) -> list[Record]:
 
 
 def test_who_has_taught_is_known_by_the_picture_under_any_name(tmp_path: Path) -> None:
-    taught = Taught.read(State(tmp_path)).learned(paint(tmp_path / "old", ["P1", "P2"]), tmp_path / "old", "0" * 64)
+    taught = Taught.read(State(tmp_path)).after_training(
+        paint(tmp_path / "old", ["P1", "P2"]), tmp_path / "old", "0" * 64
+    )
     again = paint(tmp_path / "new", ["X7", "X8", "X9"])
-    assert [taught.has(record, tmp_path / "new") for record in again] == [True, True, False]
-    assert not taught.lacks(again, tmp_path / "new")
-    assert taught.lacks(again[1:], tmp_path / "new")
+    assert [taught.contains(record, tmp_path / "new") for record in again] == [True, True, False]
+    assert not taught.has_removed_images(again, tmp_path / "new")
+    assert taught.has_removed_images(again[1:], tmp_path / "new")
 
 
 def test_a_picture_that_ends_in_a_margin_is_missed_by_its_name(tmp_path: Path) -> None:
     records = paint(tmp_path / "data", ["P1", "P2"])
     with records[0].path.open("ab") as file:
         file.write(bytes(1 << 15))
-    taught = Taught.read(State(tmp_path)).learned(records, tmp_path / "data", "0" * 64)
-    assert taught.lacks(records[1:], tmp_path / "data")
-    assert not taught.lacks(records, tmp_path / "data")
+    taught = Taught.read(State(tmp_path)).after_training(records, tmp_path / "data", "0" * 64)
+    assert taught.has_removed_images(records[1:], tmp_path / "data")
+    assert not taught.has_removed_images(records, tmp_path / "data")
 
 
 def test_images_that_are_gone_are_missed_until_all_is_withdrawn(tmp_path: Path) -> None:
     records, state = paint(tmp_path / "data", ["P1", "P2", "P3"]), State(tmp_path)
-    Taught.read(state).learned(records, tmp_path / "data", "0" * 64).write(state)
-    assert Taught.read(state).lacks(records[1:], tmp_path / "data")
-    assert not Taught.read(state).lacks(records, tmp_path / "data")
-    after = Taught.read(state).withdrawn().learned(records[1:], tmp_path / "data", "1" * 64)
-    assert not after.lacks(records[1:], tmp_path / "data")
-    assert after.has(records[0], tmp_path / "data"), "others' models may have learnt from it"
+    Taught.read(state).after_training(records, tmp_path / "data", "0" * 64).write(state)
+    assert Taught.read(state).has_removed_images(records[1:], tmp_path / "data")
+    assert not Taught.read(state).has_removed_images(records, tmp_path / "data")
+    after = Taught.read(state).after_withdrawal().after_training(records[1:], tmp_path / "data", "1" * 64)
+    assert not after.has_removed_images(records[1:], tmp_path / "data")
+    assert after.contains(records[0], tmp_path / "data"), "others' models may have learnt from it"
 
 
 @pytest.mark.parametrize("content", DAMAGED)
 def test_a_damaged_memory_claims_nothing(tmp_path: Path, content: bytes) -> None:
-    State(tmp_path).taught.write_bytes(content)
+    State(tmp_path).training_history.write_bytes(content)
     found = Taught.read(State(tmp_path))
     assert not found.images
     assert not found.whole

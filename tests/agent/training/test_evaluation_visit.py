@@ -23,15 +23,15 @@ from datavector.head.ridge import sum_features
 from datavector.release.ood import Familiar
 from datavector.training.inference import Answers, run_inference
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
-from tests.agent.conftest import BODY, VERSION, AggregationSite
+from tests.agent.conftest import BODY, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
 VALIDATION = noisy_colours(9, 2)
 
 
 @pytest.fixture
-def look(site: AggregationSite, train_set: Decoded, tmp_path: Path) -> Callable[..., str]:
-    """North looks at what it is shown: `look(shown, a_day=1)`; the answer is what the site said."""
+def look(site: AggregatorWithVector, train_set: Decoded, tmp_path: Path) -> Callable[..., str]:
+    """North looks at what it is shown: `look(shown, a_day=1)`; the answer is what the aggregator said."""
 
     def visit(
         shown: BeginVisitReply,
@@ -55,16 +55,16 @@ def look(site: AggregationSite, train_set: Decoded, tmp_path: Path) -> Callable[
             device=torch.device("cpu"),
             records=records,
         )
-        if visitor.waits(shown):
+        if visitor.skip_reason(shown):
             return "enough"
-        said = visitor.look(shown, tmp_path / "visit")
+        said = visitor.visit(shown, tmp_path / "visit")
         assert list((tmp_path / "visit").glob("*")) == [], "the weights are removed"
         return said
 
     return visit
 
 
-def visits(site: AggregationSite) -> list[Entry]:
+def visits(site: AggregatorWithVector) -> list[Entry]:
     return [entry for entry in read_ledger(site.client.ledger.path) if entry.what == "visit"]
 
 
@@ -88,11 +88,11 @@ def test_the_ledger_has_every_number_that_leaves(site, look):
     look(site.release())
     sending, sent = visits(site)
     assert (sending.state, sending.version, sending.base) == ("sending", VERSION, site.base.digest)
-    assert (sent.state, sent.sha256, sent.said) == ("sent", sending.sha256, None)
-    assert set(sending.said) == {"version", "validation", "sums", "touched", "patients"}
-    assert sum(map(int, sending.said["validation"]["images"])) == len(VALIDATION)
-    assert [int(count) for count in sending.said["sums"]["counts"]] == [9, 9, 8]
-    assert sending.said["sums"]["second"] == site.receiver.store.sums(BODY, "north").second.ravel().tolist()
+    assert (sent.state, sent.sha256, sent.payload) == ("sent", sending.sha256, None)
+    assert set(sending.payload) == {"version", "validation", "sums", "touched", "patients"}
+    assert sum(map(int, sending.payload["validation"]["images"])) == len(VALIDATION)
+    assert [int(count) for count in sending.payload["sums"]["counts"]] == [9, 9, 8]
+    assert sending.payload["sums"]["second"] == site.receiver.store.sums(BODY, "north").second.ravel().tolist()
 
 
 def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, look):
@@ -126,8 +126,8 @@ def test_a_class_with_few_images_is_in_no_sum(site, look):
 
 def test_nothing_is_told_of_classes_with_few_patients_held_out(site, look):
     said = look(site.release(directions=0), smallest_class=4)
-    assert said == "nothing new; no figures are told, as no class has 4 patients held out"
-    assert set(visits(site)[0].said) == {"version"}
+    assert said == "nothing new; no evaluation results are sent, as no class has 4 held-out patients"
+    assert set(visits(site)[0].payload) == {"version"}
 
 
 @pytest.mark.parametrize(("kept", "counted"), [([0, 3, 6, 9, 1, 4, 7, 2, 5], 9), ([0, 3, 6, 9, 1, 4], 4)])
@@ -148,14 +148,16 @@ def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
 
 def test_in_more_directions_than_an_eighth_of_its_images_a_hospital_sums_nothing(site, look):
     assert look(site.release(directions=4)) == "its counts on 9 patients are in the evaluation"
-    assert set(visits(site)[0].said) == {"version", "validation", "touched", "patients"}
+    assert set(visits(site)[0].payload) == {"version", "validation", "touched", "patients"}
 
 
 def test_without_held_out_images_there_are_sums_alone(site, look, train_set):
     none = Decoded(train_set.images[:0], train_set.labels[:0], (), ())
     said = look(site.release(), validation=none)
-    assert said.startswith("its sums make the next version's last layer, with another hospital's; no figures are told")
-    assert set(visits(site)[0].said) == {"version", "sums"}
+    assert said.startswith(
+        "its sums make the next version's last layer, with another hospital's; no evaluation results are sent"
+    )
+    assert set(visits(site)[0].payload) == {"version", "sums"}
 
 
 def test_what_was_fetched_of_an_earlier_release_is_removed_and_of_this_one_used(site, look, tmp_path):
@@ -168,14 +170,14 @@ def test_what_was_fetched_of_an_earlier_release_is_removed_and_of_this_one_used(
     assert site.receiver.metric("fetched_bytes_total") == 1000
 
 
-# --- What is not looked at ------------------------------------------------------------------------------------
+# --- What is not evaluated ------------------------------------------------------------------------------------
 
 
-def refused(site: AggregationSite, said: str) -> str:
+def refused(site: AggregatorWithVector, said: str) -> str:
     """The reason, which is all that left."""
-    told = visits(site)[-2].said
+    told = visits(site)[-2].payload
     assert set(told) == {"version", "refusal"}
-    assert said == f"not looked at: {told['refusal']}; told the site so (noted)"
+    assert said == f"not evaluated: {told['refusal']}; told the aggregator so (noted)"
     return told["refusal"]
 
 
@@ -205,12 +207,12 @@ def test_directions_that_are_not_orthonormal_are_refused(site, look):
     shown = site.release()
     directions = site.receiver.store.directions(BODY)
     for wrong in (1.01 * directions, directions[[0, 0]], np.nan * directions):
-        assert refused(site, look(with_directions(shown, wrong))).startswith("its directions are not orthonormal")
+        assert refused(site, look(with_directions(shown, wrong))).startswith("its projection is not orthonormal")
 
 
 def test_directions_of_another_network_are_refused(site, look):
     reason = refused(site, look(with_directions(site.release(), np.eye(3, 7))))
-    assert reason.startswith("its directions are not of this base model's features")
+    assert reason.startswith("its projection does not match this base model's features")
 
 
 def test_a_release_of_another_base_model_is_refused(site, look):

@@ -7,8 +7,9 @@ from google.protobuf.json_format import MessageToJson
 
 from agent.metrics import Metrics
 from agent.runtime import Agent
+from agent.settings import Training
 from agent.state_folder import State
-from agent.training.finetune import Ready, load_images, train_vector
+from agent.training.finetune import TrainingInputs, load_images, train_vector
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import Images, Record
 from datavector.errors import DataError, Interrupted
@@ -17,8 +18,8 @@ from tests.agent.conftest import DAMAGED, settings_of
 from tests.damage import damages
 
 
-def ready_with(base: BaseModel, records: list[Record]) -> Ready:
-    return Ready(PolicyInfo(), base, Images(records, base.classes))
+def ready_with(base: BaseModel, records: list[Record]) -> TrainingInputs:
+    return TrainingInputs(PolicyInfo(), base, Images(records, base.classes))
 
 
 def test_images_of_one_split_are_decoded_alone(base, records, tmp_path):
@@ -58,7 +59,7 @@ def test_corrupt_images_are_judged_over_all_splits_together(base, records, tmp_p
 def test_a_stop_ends_the_decoding(base, records, tmp_path):
     site = Agent(settings_of(tmp_path / "state", tmp_path / "data", max_corrupt=0.5), None, Metrics())
     site.stop.set()
-    with pytest.raises(Interrupted, match="while looking at images"):
+    with pytest.raises(Interrupted, match="while processing images"):
         load_images(site, ready_with(base, records), ("train",))
     assert list(State(site.settings.state).images.glob("*.pixels")) == []
 
@@ -76,13 +77,13 @@ def test_a_damaged_announcement_of_the_vector_is_made_anew(base, records, tmp_pa
     settings = settings_of(tmp_path / "state", tmp_path / "data")
     training = settings.training.model_copy(update={"epochs": 1, "device": "cpu"})
     site = Agent(settings.model_copy(update={"training": training}), None, Metrics())
-    ready = Ready(PolicyInfo(last_sequence=4), base, Images(records[1:], base.classes))
+    ready = TrainingInputs(PolicyInfo(last_sequence=4), base, Images(records[1:], base.classes))
     first = train_vector(site, ready)
     for content in DAMAGED:
         State(settings.state).announcement.write_bytes(content)
         assert train_vector(site, ready) == first
     assert first.size == State(settings.state).vector.stat().st_size
-    assert f"{State(settings.state).announcement} cannot be read and is made anew" in capsys.readouterr().out
+    assert f"{State(settings.state).announcement} cannot be read and is recreated" in capsys.readouterr().out
 
 
 def test_whatever_file_a_power_cut_damages_the_next_start_gives_the_same_vector(base, records, tmp_path):
@@ -114,8 +115,19 @@ def test_an_announcement_tells_of_no_class_with_few_images(base, records, tmp_pa
     few["visits"] = settings.visits.model_copy(update={"smallest_class": 1})
     site = Agent(settings.model_copy(update=few), None, Metrics())
     later = train_vector(site, ready_with(base, records[1:]))
-    assert list(later.class_counts) == [0, 0, 0], "the site keeps what was announced first"
+    assert list(later.class_counts) == [0, 0, 0], "the aggregator keeps what was announced first"
     later.ClearField("class_counts")  # as old agents wrote it
     State(settings.state).announcement.write_text(MessageToJson(later))
     later = train_vector(site, ready_with(base, records[1:]))
     assert list(later.class_counts) == [0, 0, 0]
+
+
+def test_a_restart_that_reuses_the_training_does_not_claim_to_have_trained(base, records, tmp_path, capsys):
+    settings = settings_of(tmp_path / "state", tmp_path / "data")
+    ready = ready_with(base, records[1:])
+    vectors = []
+    for limits, has_trained in (({}, True), ({"most_again": 1}, False), ({"max_generation": 7}, False)):
+        training = Training(epochs=1, device="cpu", **limits)
+        vectors.append(train_vector(Agent(settings.model_copy(update={"training": training}), None, Metrics()), ready))
+        assert ("trained on " in capsys.readouterr().out) == has_trained
+    assert vectors == 3 * vectors[:1]

@@ -29,10 +29,10 @@ def mode(path: Path) -> int:
 
 def test_the_state_folder_is_its_owners_alone(tmp_path):
     settings = settings_of(tmp_path / "deep" / "state")
-    preflight.state(settings)
+    preflight.check_state(settings)
     assert mode(settings.state) == 0o700
     settings.state.chmod(0o755)
-    preflight.state(settings)
+    preflight.check_state(settings)
     assert mode(settings.state) == 0o700
 
 
@@ -42,7 +42,7 @@ def test_a_state_folder_of_somebody_else_stays_as_it_is(tmp_path):
     settings.state.mkdir()
     settings.state.chmod(0o2775)
     os.chown(settings.state, 12345, 12345)
-    preflight.state(settings)
+    preflight.check_state(settings)
     assert mode(settings.state) == 0o2775
 
 
@@ -51,21 +51,21 @@ def test_a_folder_with_other_files_is_no_state_folder_and_stays_as_it_is(tmp_pat
     settings.state.mkdir(mode=0o755)
     (settings.state / "notes.txt").touch()
     with pytest.raises(UsageError, match=r"holds other files \(notes.txt\)"):
-        preflight.state(settings)
+        preflight.check_state(settings)
     assert mode(settings.state) == 0o755
     assert [path.name for path in settings.state.iterdir()] == ["notes.txt"]
 
 
 def test_who_takes_part_in_a_policy_stays_there_and_others_are_asked_which(receiver, connect, tmp_path):
     settings, client, said = settings_of(tmp_path), connect(receiver.address), []
-    checks = preflight.Preflight(said.append)
-    assert checks.find("aggregator", lambda: preflight.aggregator(settings, client)) is None
+    checks = preflight.Preflight(lambda line, _passed: said.append(line))
+    assert checks.check_and_get("aggregator", lambda: preflight.check_aggregator(settings, client)) is None
     assert said == [
-        "FAIL  aggregator   the aggregator has these policies: small, large; ask the aggregation site in which one to "
+        "FAIL  aggregator   the aggregator has these policies: small, large; ask the aggregator's team in which one to "
         "take part, and set policy to its name"
     ]
     State(tmp_path).policy.write_text('{"name": "small"}')
-    assert preflight.aggregator(settings, client)[0].name == "small"
+    assert preflight.check_aggregator(settings, client)[0].name == "small"
 
 
 @pytest.fixture
@@ -81,20 +81,20 @@ def images(tmp_path):
 def test_a_base_model_that_a_power_cut_damages_is_fetched_again(receiver, connect, small_base, tmp_path, capsys):
     settings, client = settings_of(tmp_path), connect(receiver.address)
     policy = next(each for each in client.describe().policies if each.name == "small")
-    base, said = preflight.base_model(settings, client, policy)
+    base, said = preflight.check_base_model(settings, client, policy)
     assert said.endswith("fetched")
     for file in sorted(base.path.iterdir()):
         for damage in damages(file):
-            assert "fetched again, as " in preflight.base_model(settings, client, policy)[1], damage
-    assert preflight.base_model(settings, client, policy)[1].endswith("cached")
+            assert "fetched again, as " in preflight.check_base_model(settings, client, policy)[1], damage
+    assert preflight.check_base_model(settings, client, policy)[1].endswith("cached")
 
     shutil.rmtree(base.path)  # the power is cut in the middle of a download
     for info in policy.base_files:
         half = base.path.with_suffix(".partial") / f".{info.name}.{info.sha256[:16]}.part"
         half.parent.mkdir(exist_ok=True)
         half.write_bytes(bytes(99))
-    assert preflight.base_model(settings, client, policy)[0].digest == small_base.digest
-    assert "had fetched of base.json is damaged" in capsys.readouterr().out
+    assert preflight.check_base_model(settings, client, policy)[0].digest == small_base.digest
+    assert "partial download of base.json is damaged" in capsys.readouterr().out
 
 
 def test_a_state_folder_without_room_for_a_file_is_a_full_disk_and_no_wrong_setting(tmp_path, monkeypatch):
@@ -103,63 +103,63 @@ def test_a_state_folder_without_room_for_a_file_is_a_full_disk_and_no_wrong_sett
 
     monkeypatch.setattr(preflight, "claim_folder", full)
     with pytest.raises(DiskFull) as refusal:
-        preflight.state(settings_of(tmp_path))
+        preflight.check_state(settings_of(tmp_path))
     assert refusal.value.exit_code == 1  # with 2 a Job would not try again
 
 
 def test_images_that_do_not_fit_once_they_are_decoded_are_noticed_before_they_are(base, images, tmp_path, small_disk):
     settings = settings_of(tmp_path / "disk" / "state", images)
     small_disk(tmp_path / "disk", 1)
-    preflight.state(settings)
-    records, _ = preflight.data(settings, base)
+    preflight.check_state(settings)
+    records, _ = preflight.check_data(settings, base)
     assert sorted(record.path for record in records) == sorted(images.rglob("*.png"))
     decoded = 40 * 3 * base.input.size**2
     (tmp_path / "disk" / "other").write_bytes(bytes((1 << 20) - decoded // 2))
     with pytest.raises(DiskFull, match=f"on the disk of {settings.state}"):
-        preflight.data(settings, base)
+        preflight.check_data(settings, base)
 
 
 def test_decoded_images_that_are_no_longer_needed_count_as_room(base, images, tmp_path, small_disk):
     settings = settings_of(tmp_path / "disk" / "state", images)
     small_disk(tmp_path / "disk", 1)
-    preflight.state(settings)
+    preflight.check_state(settings)
     State(settings.state).images.mkdir()
     (State(settings.state).images / f"{0:064}.pixels").write_bytes(bytes((1 << 20) - 8192))
-    preflight.data(settings, base)
+    preflight.check_data(settings, base)
 
 
 def test_without_a_name_the_hospital_is_the_certificates(authority, receiver, connect, tmp_path):
     tls = Tls(certificate=authority / "south.crt", key=authority / "south.key", ca=authority / "ca.crt")
     settings = AgentSettings(aggregator=receiver.address, tls=tls, policy="small", state=tmp_path)
-    assert preflight.certificate(settings).startswith("speaks for south, valid for")
-    policy, _ = preflight.aggregator(settings, connect(receiver.address, "south"))
+    assert preflight.check_certificate(settings).startswith("issued to south, valid for")
+    policy, _ = preflight.check_aggregator(settings, connect(receiver.address, "south"))
     assert policy.name == "small"
 
 
 def test_the_aggregators_certificate_is_no_hospitals(authority, tmp_path):
     tls = Tls(certificate=authority / "aggregator.crt", key=authority / "aggregator.key", ca=authority / "ca.crt")
     with pytest.raises(CertificateError, match=r"is for spiffe://datavector\.local/aggregator"):
-        preflight.certificate(AgentSettings(aggregator="localhost:1", tls=tls, state=tmp_path))
+        preflight.check_certificate(AgentSettings(aggregator="localhost:1", tls=tls, state=tmp_path))
 
 
 def test_a_check_that_fails_names_the_settings_it_is_about(tmp_path):
     lines: list[str] = []
-    checks = preflight.Preflight(lines.append)
-    checks.check("certificate", lambda: preflight.certificate(settings_of(tmp_path)))
+    checks = preflight.Preflight(lambda line, _passed: lines.append(line))
+    checks.check("certificate", lambda: preflight.check_certificate(settings_of(tmp_path)))
     assert lines[0].startswith("FAIL  certificate  ")
     with pytest.raises(CertificateError, match=r"tls\.certificate, tls\.key, tls\.ca"):
-        checks.demand()
+        checks.raise_first_error()
 
 
 def test_a_hospital_that_only_tries_releases_tries_them_on_all_images(base, images, tmp_path):
     settings = settings_of(tmp_path / "state", images)
     settings.state.mkdir()
     trying = settings.model_copy(update={"training": settings.training.model_copy(update={"enabled": False})})
-    records, said = preflight.data(trying, base)
+    records, said = preflight.check_data(trying, base)
     assert {record.split for record in records} == {"test"}
-    assert said == f"{len(records)} images to try releases on"
+    assert said == f"{len(records)} images to evaluate releases on"
     State(settings.state).vector.touch()  # it has trained before, and those images have taught a model
-    assert {record.split for record in preflight.data(trying, base)[0]} > {"train"}
+    assert {record.split for record in preflight.check_data(trying, base)[0]} > {"train"}
 
 
 def test_a_hospital_that_trained_before_there_was_a_test_part_goes_on_without(base, tmp_path):
@@ -173,15 +173,15 @@ def test_a_hospital_that_trained_before_there_was_a_test_part_goes_on_without(ba
     State(older.state).training.mkdir(parents=True)
     newer.state.mkdir()
     for _ in range(2):
-        assert {record.split for record in preflight.data(older, base)[0]} == {"train", "val"}
-        assert {record.split for record in preflight.data(newer, base)[0]} == {"train", "val", "test"}
+        assert {record.split for record in preflight.check_data(older, base)[0]} == {"train", "val"}
+        assert {record.split for record in preflight.check_data(newer, base)[0]} == {"train", "val", "test"}
         State(newer.state).training.mkdir(exist_ok=True)
 
 
 @pytest.mark.parametrize(
     ("away", "said"),
     [
-        ("dark/1*.png", "taught this hospital's last vector, and now there are 29"),
+        ("dark/1*.png", "went into this hospital's last vector, and now there are 29"),
         ("red/*", ", none of red"),
         ("dark/1.png", ""),
     ],
@@ -192,21 +192,21 @@ def test_a_drive_that_is_away_replaces_no_vector(base, images, tmp_path, away, s
     (images / "bright").mkdir()
     for number in range(5):  # a third class, so that two are left
         (images / "bright" / f"{number}.png").touch()
-    taught = [record for record in preflight.data(settings, base)[0] if record.split == "train"]
+    taught = [record for record in preflight.check_data(settings, base)[0] if record.split == "train"]
     counts = [sum(record.label == label for record in taught) for label in base.classes]
     last = VectorInfo(base_digest=base.digest, sha256="a" * 64, sample_count=len(taught), class_counts=counts)
     write_json(State(settings.state).announcement, MessageToDict(last))
     for path in images.glob(away):
         path.unlink()
     if not said:
-        preflight.data(settings, base)
+        preflight.check_data(settings, base)
         return
     with pytest.raises(DataError, match=said) as refused:
-        preflight.data(settings, base)
-    assert "set data.fewer = true" in refused.value.remedy
+        preflight.check_data(settings, base)
+    assert "set data.allow_fewer_images = true" in refused.value.remedy
     assert settings.data
-    meant = settings.model_copy(update={"data": settings.data.model_copy(update={"fewer": True})})
-    preflight.data(meant, base)
+    meant = settings.model_copy(update={"data": settings.data.model_copy(update={"allow_fewer_images": True})})
+    preflight.check_data(meant, base)
     State(settings.state).ledger.append(Entry("", "sending", "vector", 1, "a" * 64, "", base.digest))
     State(settings.state).ledger.decide("withdrawal")
-    preflight.data(settings, base)
+    preflight.check_data(settings, base)

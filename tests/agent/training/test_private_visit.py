@@ -13,13 +13,13 @@ import pytest
 import torch
 from google.protobuf.json_format import ParseDict
 
-from agent.ledger_report import promise
+from agent.ledger_report import describe_guarantee
 from agent.settings import VisitSettings
 from agent.training import preflight
-from agent.training.private_visit import Guest
+from agent.training.private_visit import GuestVisitor
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import Ledger, What
-from agent.transport.privacy_budget import Budget, spent
+from agent.transport.disclosure_ledger import EntryKind, Ledger
+from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.private_visits import SETTLED, GuestVisits
 from aggregator.resources.common import utc_now
@@ -30,13 +30,13 @@ from datavector.differential_privacy import auroc_at
 from datavector.errors import AlreadyWithdrawn, DataError, Unreachable, UsageError
 from datavector.head.private_statistics import Frame
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
-from tests.agent.conftest import BODY, VERSION, AggregationSite, settings_of
+from tests.agent.conftest import BODY, VERSION, AggregatorWithVector, settings_of
 
-BUDGET = Budget(0.7, 4)
+BUDGET = PrivacyBudget(0.7, 4)
 
 
 @pytest.fixture
-def client(site: AggregationSite, connect: Callable[..., Client]) -> Client:
+def client(site: AggregatorWithVector, connect: Callable[..., Client]) -> Client:
     """South, which is a guest; north's vector makes the release."""
     site.release()
     GuestBook(site.receiver.store.root).save_frame(BODY, Frame(np.zeros(3), 5.0))
@@ -44,26 +44,26 @@ def client(site: AggregationSite, connect: Callable[..., Client]) -> Client:
 
 
 @pytest.fixture
-def guest(client: Client, site: AggregationSite, train_set: Decoded) -> Guest:
+def guest(client: Client, site: AggregatorWithVector, train_set: Decoded) -> GuestVisitor:
     patients = tuple(replace(each, group=f"patient {place}") for place, each in enumerate(train_set.records))
-    return Guest(
+    return GuestVisitor(
         budget=BUDGET,
         client=client,
         ledger=client.ledger,
         base=site.base,
         load_images=lambda: replace(train_set, records=patients),
-        advance=lambda show, done, total: show(done, total),
+        report_progress=lambda show, done, total: show(done, total),
         device=torch.device("cpu"),
     )
 
 
-def come_by(guest: Guest, folder: Path) -> str:
-    """What the agent would say; "nothing new" if the site asks for nothing."""
+def poll_releases(guest: GuestVisitor, folder: Path) -> str:
+    """What the agent would say; "nothing new" if the aggregator asks for nothing."""
     begun = guest.client.begin_visit(as_guest=True)
-    return (guest.waits(begun) or guest.look(begun, folder)) if begun.version else "nothing new"
+    return (guest.skip_reason(begun) or guest.visit(begun, folder)) if begun.version else "nothing new"
 
 
-def another_network(site: AggregationSite, number: int) -> None:
+def another_network(site: AggregatorWithVector, number: int) -> None:
     """Has a newer release, of another network."""
     store, (first, *_) = site.receiver.store, site.receiver.records.versions()
     body = f"{number}" * 64
@@ -85,15 +85,15 @@ def every_day(monkeypatch):
 
 
 def test_nothing_leaves_but_noisy_sums(guest, site, tmp_path):
-    assert "the guarantee suffices for 3 of 4 looks more" in come_by(guest, tmp_path)
+    assert "privacy budget: 3 of 4 DP queries left" in poll_releases(guest, tmp_path)
     sending, sent = guest.ledger.entries()
-    assert (sending.state, sending.said.keys(), sending.bytes < 200) == ("sending", {"version", "guest"}, True)
+    assert (sending.state, sending.payload.keys(), sending.bytes < 200) == ("sending", {"version", "guest"}, True)
     assert (sent.state, sent.sha256) == ("sent", sending.sha256)
-    book, report = GuestBook(site.receiver.store.root), ParseDict(sending.said, VisitReport())
+    book, report = GuestBook(site.receiver.store.root), ParseDict(sending.payload, VisitReport())
     (stored,) = book.read(BODY, {"south": f"sha256:{sending.sha256}"}).sums.values()
     assert stored.counts.tolist() == list(report.guest.counts)
     assert stored.sums.ravel().tolist() == list(report.guest.sums)
-    assert come_by(guest, tmp_path) == "nothing new"
+    assert poll_releases(guest, tmp_path) == "nothing new"
     assert not list(tmp_path.glob("weights*"))
 
 
@@ -111,44 +111,49 @@ def test_a_network_sees_each_patient_as_if_there_were_no_other(guest, tmp_path, 
 
 def test_all_looks_together_tell_no_more_than_was_promised(guest, site, tmp_path, every_day):
     for number in range(1, 6):
-        said = come_by(guest, tmp_path)
-        assert ("the guarantee suffices" if number < 5 else "too little is left of the guarantee") in said
+        said = poll_releases(guest, tmp_path)
+        assert ("privacy budget:" if number < 5 else "the privacy budget is spent") in said
         another_network(site, number)
-    assert auroc_at(spent(guest.ledger.entries())) == pytest.approx(0.7, abs=1e-4)
-    assert "with an AUROC above 0.70, whatever else he knows (epsilon 3.11," in promise(guest.ledger.entries())
-    assert Budget(0.6, 4).left(guest.ledger.entries()) == 0
+    assert auroc_at(spent_mu(guest.ledger.entries())) == pytest.approx(0.7, abs=1e-4)
+    assert "with an AUROC above 0.70, whatever else they know (epsilon 3.11," in describe_guarantee(
+        guest.ledger.entries()
+    )
+    assert PrivacyBudget(0.6, 4).remaining_queries(guest.ledger.entries()) == 0
 
 
 def test_a_guest_looks_once_a_day(guest, site, tmp_path):
-    come_by(guest, tmp_path)
+    poll_releases(guest, tmp_path)
     another_network(site, 1)
-    assert come_by(guest, tmp_path) == "newer-1 is looked at later: a guest looks once a day"
+    assert poll_releases(guest, tmp_path) == "newer-1 is evaluated later: a guest answers one DP query a day"
 
 
 def test_a_report_whose_answer_got_lost_is_sent_again_as_it_was(guest, site, tmp_path, monkeypatch):
     with monkeypatch.context() as cut:
         cut.setattr(guest.client, "complete_visit", lost := _losing(guest.client))
         with pytest.raises(Unreachable):
-            come_by(guest, tmp_path)
+            poll_releases(guest, tmp_path)
     assert lost.reached
     GuestBook(site.receiver.store.root).erase("south", _All())  # as if it had not arrived
-    assert "3 of 4 looks" in come_by(guest, tmp_path)
+    assert "3 of 4 looks" in poll_releases(guest, tmp_path)
     assert len({entry.sha256 for entry in guest.ledger.entries()}) == 1
 
 
 def test_what_was_spent_survives_a_lost_state_folder(guest, site, tmp_path, every_day):
-    come_by(guest, tmp_path)
+    poll_releases(guest, tmp_path)
     another_network(site, 1)
     anew = replace(guest, ledger=Ledger(tmp_path / "new" / "ledger.jsonl"))
     anew.client.ledger = anew.ledger
     (policy,) = anew.client.describe().policies
-    assert preflight.guarantee(VisitSettings(guarantee=0.7), anew.ledger, policy) == "AUROC 0.7, 3 of 4 looks left"
-    assert "the guarantee suffices for 2 of 4 looks more" in come_by(anew, tmp_path)
+    assert (
+        preflight.check_guarantee(VisitSettings(guarantee=0.7), anew.ledger, policy)
+        == "AUROC 0.7, 3 of 4 DP queries left"
+    )
+    assert "privacy budget: 2 of 4 DP queries left" in poll_releases(anew, tmp_path)
 
 
 def test_sums_that_were_taken_back_are_gone_and_never_taken_again(guest, site, tmp_path):
-    come_by(guest, tmp_path)
-    report = ParseDict(guest.ledger.entries()[0].said, VisitReport())
+    poll_releases(guest, tmp_path)
+    report = ParseDict(guest.ledger.entries()[0].payload, VisitReport())
     assert len(guest.client.withdraw().vectors) == 1
     assert not list(site.receiver.store.root.glob("visits/*/guests/*"))
     with pytest.raises(AlreadyWithdrawn):
@@ -158,36 +163,38 @@ def test_sums_that_were_taken_back_are_gone_and_never_taken_again(guest, site, t
 def test_a_guest_becomes_a_hospital_like_others_only_if_a_person_says_so(guest, site, tmp_path):
     policy = PolicyInfo(base_digest=site.base.digest)
     assert not preflight.was_guest(guest.ledger, policy)
-    BUDGET.note(guest.ledger)
-    come_by(guest, tmp_path)
+    BUDGET.record(guest.ledger)
+    poll_releases(guest, tmp_path)
     assert preflight.was_guest(guest.ledger, policy)
     (asked,) = guest.client.describe().policies
-    assert preflight.was_guest(Ledger(tmp_path / "new" / "ledger.jsonl"), asked), "the site knows"
-    with pytest.raises(UsageError, match=r"without visits\.guarantee all that it has learnt would leave"):
-        preflight.guarantee(VisitSettings(), guest.ledger, policy)
-    guest.ledger.decide(What.REJOIN)
+    assert preflight.was_guest(Ledger(tmp_path / "new" / "ledger.jsonl"), asked), "the aggregator knows"
+    with pytest.raises(UsageError, match=r"visits\.guarantee is now unset"):
+        preflight.check_guarantee(VisitSettings(), guest.ledger, policy)
+    guest.ledger.decide(EntryKind.REJOIN)
     assert not preflight.was_guest(guest.ledger, asked)
     with guest.ledger.sending("vector", to="site"):
         pass
-    assert promise(guest.ledger.entries()).startswith("Apart from what lines 5 tell of, without a guarantee: from what")
+    assert describe_guarantee(guest.ledger.entries()).startswith(
+        "Apart from lines 5, which have no guarantee: from what"
+    )
 
 
 def test_what_an_older_agent_sent_is_not_promised(guest, tmp_path):
     ledger = guest.ledger
-    with ledger.sending(What.VISIT, to="site"):  # it did not keep what was said
+    with ledger.sending(EntryKind.VISIT, to="site"):  # it did not keep what was said
         pass
-    with ledger.sending(What.VISIT, to="site", said={"version": "a", "refusal": "no images"}):
+    with ledger.sending(EntryKind.VISIT, to="site", payload={"version": "a", "refusal": "no images"}):
         pass
-    with ledger.sending(What.PREVIEW, to="site"):
+    with ledger.sending(EntryKind.WITHDRAWAL_PREVIEW, to="site"):
         pass
-    come_by(guest, tmp_path)
-    assert promise(ledger.entries()).startswith("Apart from what lines 1 tell of, without a guarantee: from what")
+    poll_releases(guest, tmp_path)
+    assert describe_guarantee(ledger.entries()).startswith("Apart from lines 1, which have no guarantee: from what")
 
 
 def test_what_was_told_already_cannot_be_promised_away(guest, site, tmp_path):
-    come_by(guest, tmp_path)
-    with pytest.raises(UsageError, match=r"already tells with an AUROC of 0\.603"):
-        preflight.guarantee(VisitSettings(guarantee=0.6), guest.ledger, PolicyInfo(base_digest=site.base.digest))
+    poll_releases(guest, tmp_path)
+    with pytest.raises(UsageError, match=r"already allow an AUROC of 0\.603"):
+        preflight.check_guarantee(VisitSettings(guarantee=0.6), guest.ledger, PolicyInfo(base_digest=site.base.digest))
 
 
 def test_guests_are_asked_once_hospitals_have_trained_on_or_after_a_day(client, site):
@@ -213,21 +220,21 @@ def test_guests_are_not_asked_for_a_policy_that_is_gone(client, site):
 def test_an_older_site_gets_nothing(guest, site):
     begun = guest.client.begin_visit()  # it does not know guests, and shows what hospitals look at
     assert begun.version
-    assert "nothing leaves" in guest.waits(begun)
+    assert "nothing leaves" in guest.skip_reason(begun)
 
 
 def test_a_guarantee_that_could_not_hold_is_refused_before_anything_leaves(site, records, tmp_path):
     settings: Any = VisitSettings(guarantee=0.7)
     policy = PolicyInfo(base_digest=site.base.digest)
-    with pytest.raises(UsageError, match="would not cover it; take it back first"):
-        preflight.guarantee(settings, site.client.ledger, policy)
+    with pytest.raises(UsageError, match="would not cover it; withdraw it first"):
+        preflight.check_guarantee(settings, site.client.ledger, policy)
     ledger = Ledger(tmp_path / "ledger.jsonl")
-    assert preflight.guarantee(settings, ledger, policy) == "AUROC 0.7, 4 of 4 looks left"
-    assert "it does not cover vectors" in preflight.guarantee(settings, ledger, PolicyInfo(last_sequence=1))
+    assert preflight.check_guarantee(settings, ledger, policy) == "AUROC 0.7, 4 of 4 DP queries left"
+    assert "it does not cover vectors" in preflight.check_guarantee(settings, ledger, PolicyInfo(last_sequence=1))
     own = settings_of(tmp_path / "state", tmp_path / "data").model_copy(update={"visits": settings})
-    preflight.state(own)
+    preflight.check_state(own)
     with pytest.raises(DataError, match=r"visits\.guarantee needs a table as CSV, and .*data is none"):
-        preflight.data(own, site.base)
+        preflight.check_data(own, site.base)
 
 
 class _All:

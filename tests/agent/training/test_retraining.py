@@ -1,4 +1,4 @@
-"""Training on from merged networks: a real transformer, a real aggregation site, and images on disk."""
+"""Training on from merged networks: a real transformer, a real aggregator, and images on disk."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import pytest
 from PIL import Image
 
 from agent.evaluation.training_history import Taught
-from agent.main import come_by
+from agent.main import poll_releases
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.state_folder import State
-from agent.training.finetune import Ready, deliver, train_vector
+from agent.training.finetune import TrainingInputs, deliver, train_vector
 from agent.training.finetune import contribute as contribute_as_usual
-from agent.training.preflight import consent
-from agent.training.retraining import train_on
+from agent.training.preflight import check_consent
+from agent.training.retraining import retrain
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build
 from datavector.data import Images, Record
@@ -53,7 +53,7 @@ def receiver(start_receiver, base):
 def hospital(receiver, connect, base, tmp_path):
     """Makes a hospital's agent with images of its own: `hospital("north", again=False)`."""
 
-    def make(name: str, **training: object) -> tuple[Agent, Ready]:
+    def make(name: str, **training: object) -> tuple[Agent, TrainingInputs]:
         records = []
         for number in range(18):
             path = tmp_path / name / f"{number}.png"
@@ -65,7 +65,7 @@ def hospital(receiver, connect, base, tmp_path):
         settings = settings.model_copy(update={"training": chosen})
         settings.state.mkdir(exist_ok=True)
         client = connect(receiver.address, name, ledger=State(settings.state).ledger)
-        return Agent(settings, client, Metrics()), Ready(
+        return Agent(settings, client, Metrics()), TrainingInputs(
             PolicyInfo(name=base.name), base, Images(records, base.classes)
         )
 
@@ -74,7 +74,7 @@ def hospital(receiver, connect, base, tmp_path):
 
 @pytest.fixture
 def contribute(hospital):
-    """Has a hospital train from the base model and send its vector: its agent, as `come_by` takes it."""
+    """Has a hospital train from the base model and send its vector: its agent, as `poll_releases` takes it."""
 
     def send(name: str, **training: object):
         site, ready = hospital(name, **training)
@@ -86,7 +86,7 @@ def contribute(hospital):
 
 
 def generations(receiver) -> dict[str, list[int]]:
-    """Of each hospital's vectors at the site."""
+    """Of each hospital's vectors at the aggregator."""
     found: dict[str, list[int]] = {}
     for vector in receiver.records.vectors():
         found.setdefault(vector.spec.hospital, []).append(vector.spec.generation)
@@ -101,7 +101,7 @@ def test_hospitals_that_come_by_train_on_and_the_next_release_is_made_of_that(re
     agents = [contribute(name) for name in ("north", "south")]
     first = receiver.release()
     for agent in agents:
-        come_by(*agent, once=True)
+        poll_releases(*agent, once=True)
     assert generations(receiver) == {"north": [0, 1], "south": [0, 1]}
     second = receiver.release()
     assert (second.spec.generation, second.spec.start) == (1, first.name)
@@ -109,9 +109,9 @@ def test_hospitals_that_come_by_train_on_and_the_next_release_is_made_of_that(re
     said = capsys.readouterr().out
     assert f"training on from {first.name}, for generation 1" in said
     north, ready, _ = agents[0]
-    assert list(State(north.settings.state).further.iterdir()) == []
+    assert list(State(north.settings.state).retrainings.iterdir()) == []
     ledger = State(north.settings.state).ledger
-    assert consent(ledger, ready.base.digest) == "stands; vectors were sent of generation 0, 1"
+    assert check_consent(ledger, ready.base.digest) == "granted; vectors were sent of generation 0, 1"
 
 
 def test_where_no_model_is_left_to_train_on_from_hospitals_train_anew_with_another_seed(receiver, contribute, capsys):
@@ -120,13 +120,13 @@ def test_where_no_model_is_left_to_train_on_from_hospitals_train_anew_with_anoth
     agents["west"][0].client.withdraw()
     receiver.reconcile()
     for name in ("north", "south"):
-        come_by(*agents[name], once=True)
+        poll_releases(*agents[name], once=True)
         receiver.reconcile()
     assert generations(receiver) == {"north": [0, 0], "south": [0, 0], "west": [0]}
     assert receiver.release().hospitals == ("north", "south")
-    assert "training anew from the base model, as the site asks, for generation 0" in capsys.readouterr().out
+    assert "retraining from the base model, as the aggregator asks, for generation 0" in capsys.readouterr().out
     north, ready, _ = agents["north"]
-    come_by(*agents["north"], once=True)
+    poll_releases(*agents["north"], once=True)
     assert generations(receiver)["north"] == [0, 0, 1], "then it trains on as usual"
     deliver(north, train_vector(north, ready), State(north.settings.state).vector)
     assert "not sent: " in capsys.readouterr().out, "a later start does not bring the first vector back"
@@ -136,16 +136,17 @@ def test_where_no_model_is_left_to_train_on_from_hospitals_train_anew_with_anoth
     ("settings", "said"),
     [
         ({"again": False}, ""),
-        ({"most_again": 0}, ""),
+        ({"max_generation": 0}, ""),
+        ({"max_retrains_per_day": 0}, ""),
         ({"hours": "00:00-00:01"}, "waits for its hours, 00:00-00:01 (training.hours); it is "),
     ],
 )
 def test_a_hospital_decides_whether_and_when_it_trains_on(receiver, contribute, capsys, monkeypatch, settings, said):
-    monkeypatch.setattr("agent.training.time_window.are_now", lambda _: True)
+    monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda _: True)
     north, _ = contribute("north", **settings), contribute("south")
     receiver.release()
-    monkeypatch.setattr("agent.training.time_window.are_now", lambda hours: not hours)
-    come_by(*north, once=True)
+    monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda hours: not hours)
+    poll_releases(*north, once=True)
     assert generations(receiver)["north"] == [0]
     assert said in capsys.readouterr().out
 
@@ -157,7 +158,7 @@ def test_a_withdrawal_ends_a_training_and_nothing_of_it_leaves(receiver, contrib
     epochs = north.metrics.epoch
     monkeypatch.setattr(epochs, "set", lambda _: State(north.settings.state).ledger.decide("withdrawal"))
     with pytest.raises(AlreadyWithdrawn):
-        come_by(north, ready, sent, once=True)
+        poll_releases(north, ready, sent, once=True)
     assert generations(receiver)["north"] == [0]
 
 
@@ -167,12 +168,12 @@ def test_a_training_that_was_stopped_goes_on_from_the_same_network(receiver, con
     receiver.release()
     monkeypatch.setattr(north.metrics.epoch, "set", lambda _: north.stop.set())
     with pytest.raises(Interrupted):
-        come_by(north, ready, sent, once=True)
-    assert list(State(north.settings.state).further.rglob("checkpoint.pt"))
+        poll_releases(north, ready, sent, once=True)
+    assert list(State(north.settings.state).retrainings.rglob("checkpoint.pt"))
     monkeypatch.undo()
     small_dinov2(monkeypatch)
     north.stop.clear()
-    come_by(north, ready, sent, once=True)
+    poll_releases(north, ready, sent, once=True)
     assert generations(receiver)["north"] == [0, 1]
 
 
@@ -185,7 +186,7 @@ def test_where_a_poorer_vector_has_replaced_the_same_images_teach_another_one(re
     assert len({first.sha256, poorer.sha256, again.sha256}) == 3
     assert (first.sample_count, poorer.sample_count, again.sample_count) == (15, 10, 15)
     said = capsys.readouterr().out
-    assert "so this hospital trains again, with the next seed" in said
+    assert "training again with the next seed" in said
     assert said.count("delivered: ") == 3
     assert contribute_as_usual(north, ready) == again
     assert "there already: " in capsys.readouterr().out, "and the next start goes on with it"
@@ -195,9 +196,9 @@ def test_a_hospital_that_was_trained_by_another_version_claims_nothing_of_its_te
     north, ready = hospital("north")
     first = contribute_as_usual(north, ready)
     assert Taught.read(north.state).whole
-    kept = north.state.taught.read_bytes()
+    kept = north.state.training_history.read_bytes()
     contribute_as_usual(north, with_images(ready, ready.images.records[3:]))
-    north.state.taught.write_bytes(kept)  # as an older agent leaves it
+    north.state.training_history.write_bytes(kept)  # as an older agent leaves it
     assert contribute_as_usual(north, ready).sha256 != first.sha256
     assert not Taught.read(north.state).whole
 
@@ -215,5 +216,5 @@ def test_the_repeat_of_a_lost_training_is_outside_the_daily_budget(tmp_path, mon
 
     monkeypatch.setattr("agent.training.retraining._train", train)
     for start in ("small-1", "small-4", ""):
-        train_on(agent, None, Network(version=start, generation=1), VectorInfo())
+        retrain(agent, None, Network(version=start, generation=1), VectorInfo())
     assert trained == ["small-1"]

@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from agent.training.time_window import Until, are_now, unknown_zone
+from agent.training.time_window import StopOrWindowEnd, is_within_hours, unknown_zone
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from agent.training.time_window import Until, are_now, unknown_zone
     ],
 )
 def test_hours_may_go_over_midnight(hours, at, within):
-    assert are_now(hours, time.fromisoformat(at)) is within
+    assert is_within_hours(hours, time.fromisoformat(at)) is within
 
 
 @pytest.mark.parametrize(
@@ -47,9 +47,9 @@ def test_a_time_zone_that_nobody_knows_is_found(monkeypatch, tmp_path, zone, unk
 
 
 def test_a_training_pauses_when_its_hours_are_over(monkeypatch):
-    stop = Until(Event(), "20:00-06:00")
-    monkeypatch.setattr("agent.training.time_window.are_now", lambda _: True)
+    stop = StopOrWindowEnd(Event(), "20:00-06:00")
+    monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda _: True)
     assert not stop.is_set()
-    monkeypatch.setattr("agent.training.time_window.are_now", lambda _: False)
+    monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda _: False)
     assert stop.is_set()
     assert stop.wait(0)

@@ -40,7 +40,7 @@ def test_a_patient_agent_waits_for_an_aggregator_that_stops_while_it_is_asked(re
         waited.append(sentence)
         link.set("open")
 
-    client = connect(link.address, patience_seconds=None, on_waiting=back_again, on_return=returned.append)
+    client = connect(link.address, patience_seconds=None, on_retry=back_again, on_reconnect=returned.append)
     assert client.describe().hospital == "north"
     assert returned == [f"{link.address}: reachable again"]
     assert re.match(rf"{link.address}: not reachable since \d\d:\d\d:\d\dZ \(.+\); next try in ", waited[0])
@@ -49,7 +49,7 @@ def test_a_patient_agent_waits_for_an_aggregator_that_stops_while_it_is_asked(re
 def test_a_patient_agent_that_asks_who_the_server_is_waits_for_it_too(receiver, connect, cut_link, authority):
     link = cut_link(receiver.address)
     link.hang_up(1, authority, then="refuse")
-    client = connect(link.address, patience_seconds=None, on_waiting=lambda _: link.set("open"))
+    client = connect(link.address, patience_seconds=None, on_retry=lambda _: link.set("open"))
     assert client.server_identity() == IDENTITY
 
 
@@ -131,13 +131,13 @@ def test_patience_ends_that_long_after_the_last_sign_of_life(connect, monkeypatc
     monkeypatch.setattr("agent.transport.connection.time.monotonic", lambda: clock[0])
 
     def attempt():
-        client._answered = len(calls) == 1  # in the second call something arrives before the link is cut
+        client._has_responded = len(calls) == 1  # in the second call something arrives before the link is cut
         clock[0] += 50
         calls.append(clock[0])
-        raise client._unreachable("Connection refused")
+        raise client._unreachable_error("Connection refused")
 
     with pytest.raises(Unreachable):
-        client.patiently(attempt)
+        client.with_retries(attempt)
     assert calls == [50, 100, 150, 200]
 
 
@@ -148,7 +148,7 @@ def test_a_visit_that_waits_for_the_link_does_not_leave_after_a_withdrawal(recei
         client.ledger.decide("withdrawal")
         link.set("open")
 
-    client = connect(link.address, patience_seconds=None, on_waiting=withdraw_and_back_again)
+    client = connect(link.address, patience_seconds=None, on_retry=withdraw_and_back_again)
     client.server_identity()
     link.set("refuse")
     with pytest.raises(AlreadyWithdrawn):

@@ -35,7 +35,7 @@ def test_a_failure_leaves_an_unconfirmed_line(tmp_path):
 def test_size_and_digest_that_only_the_end_shows_are_in_the_last_line(tmp_path):
     ledger = Ledger(tmp_path / "ledger.jsonl")
     with ledger.sending("vector", to="here") as sending:
-        sending.measured(bytes=7, sha256="ef")
+        sending.update(bytes=7, sha256="ef")
     assert [(entry.bytes, entry.sha256) for entry in read_ledger(ledger.path)] == [(0, ""), (7, "ef")]
 
 
@@ -47,7 +47,7 @@ def test_what_a_clock_that_was_ahead_has_written_does_not_count_as_of_late(tmp_p
             pass
     with ledger.sending("visit", to="today"), ledger.sending("vector", to="today"):
         pass
-    assert [entry.to for entry in ledger.of_late("visit")] == ["today", "today"]
+    assert [entry.to for entry in ledger.recent("visit")] == ["today", "today"]
 
 
 def test_a_kill_while_sending_hides_nothing(tmp_path):
@@ -110,7 +110,7 @@ def test_it_knows_which_vectors_were_taken_back(tmp_path):
         ("withdrawal", "a", ""),
         ("announcement", "a", "3"),
     ):
-        with ledger.sending(what, to="here", base=base, said={"sha256": sha256}):
+        with ledger.sending(what, to="here", base=base, payload={"sha256": sha256}):
             pass
         if what == "withdrawal":
             ledger.decide("rejoin")
@@ -172,11 +172,11 @@ def test_a_ledger_without_a_line_lets_nothing_leave_until_a_person_decides_anew(
 def test_what_is_on_its_way_sees_a_withdrawal_that_another_process_records(tmp_path):
     ledger, other = Ledger(tmp_path / "ledger.jsonl"), Ledger(tmp_path / "ledger.jsonl")
     with ledger.sending("vector", to="here", base="sha256:a") as sending:
-        assert sending.consented
+        assert sending.has_consent
         other.decide("withdrawal", "sha256:b")
-        assert sending.consented
+        assert sending.has_consent
         other.decide("withdrawal", "sha256:a")
-        assert not sending.consented
+        assert not sending.has_consent
         with pytest.raises(AlreadyWithdrawn):
             sending.require_consent()
         other.decide("rejoin")
@@ -189,5 +189,13 @@ def test_asking_for_consent_again_reads_the_ledger_only_when_it_has_changed(tmp_
         "agent.transport.disclosure_ledger.read_ledger", lambda path: reads.append(path) or read_ledger(path)
     )
     with ledger.sending("vector", to="here") as sending:
-        assert all(sending.consented for _ in range(9))
+        assert all(sending.has_consent for _ in range(9))
         assert len(reads) == 2  # before its line and after it
+
+
+def test_the_stored_keys_are_those_of_released_versions(tmp_path):
+    ledger = Ledger(tmp_path / "ledger.jsonl")
+    ledger.decide("guarantee", payload={"auroc": 0.7})
+    stored = json.loads(ledger.path.read_bytes())
+    assert list(stored) == ["time", "state", "what", "bytes", "sha256", "to", "base", "version", "said"]
+    assert stored["said"] == read_ledger(ledger.path)[0].payload == {"auroc": 0.7}

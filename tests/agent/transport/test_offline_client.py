@@ -15,7 +15,7 @@ import pytest
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
-from agent.transport.offline_client import Post
+from agent.transport.offline_client import OfflineClient
 from agent.transport.offline_spool import CALLS
 from agent.transport.upload import upload
 from aggregator.control.publishing import seal
@@ -52,11 +52,11 @@ class South:
         self.ledger = Ledger(self.state / "ledger.jsonl")
 
     @contextmanager
-    def at_work(self, **question: object) -> Iterator[Post]:
+    def at_work(self, **question: object) -> Iterator[OfflineClient]:
         """A run of a command."""
         files = (self.certificates / name for name in ("south.crt", "south.key", "ca.crt"))
         asked = BeginVisitRequest(policy="small", **question)  # type: ignore[arg-type]
-        with Post(self.stick, self.state, asked, CertificateFiles(*files), ledger=self.ledger) as post:
+        with OfflineClient(self.stick, self.state, asked, CertificateFiles(*files), ledger=self.ledger) as post:
             yield post
 
     def work(self) -> None:
@@ -64,7 +64,7 @@ class South:
             pass
 
     def carry(self, letter: Path | None = None) -> None:
-        self.carrier.carry(letter or self.letter, self.answer, lambda *_: None)
+        self.carrier.relay(letter or self.letter, self.answer, lambda *_: None)
 
     def journey(self) -> None:
         self.carry()
@@ -103,7 +103,7 @@ def test_a_certificate_is_enough_for_the_first_letter(south: South, receiver: Se
 def test_without_an_answer_the_letter_is_to_be_carried(south: South, capsys):
     with (
         south.at_work() as post,
-        pytest.raises(NotReady, match="the aggregation site has not answered that yet; carry this"),
+        pytest.raises(NotReady, match="the aggregator has not answered that yet; carry this"),
     ):
         post.describe()
     assert f"{south.letter} has nothing new: " in capsys.readouterr().out
@@ -155,7 +155,7 @@ def test_a_call_of_a_newer_version_is_refused_alone(south: South, receiver: Serv
     south.journey()
     south.send(tau, small_base)
     with south.at_work() as post:
-        post._box.keep("Greet", hashlib.sha256(b"hello").hexdigest(), [b"hello"])
+        post._spool.enqueue("Greet", hashlib.sha256(b"hello").hexdigest(), [b"hello"])
     south.carry()
     assert len(receiver.records.vectors()) == 1
 
@@ -251,7 +251,7 @@ def test_a_withdrawal_counts_once_the_site_has_it(south, receiver, small_base, t
     south.send(tau, small_base)
     south.journey()
     south.ledger.decide("withdrawal")
-    with south.at_work() as post, pytest.raises(NotReady, match="the aggregation site has not answered that yet"):
+    with south.at_work() as post, pytest.raises(NotReady, match="the aggregator has not answered that yet"):
         post.withdraw()
     assert receiver.records.vectors()[0].granted
     south.carry()
@@ -275,7 +275,7 @@ def granted(receiver: Serving) -> list[bool]:
 
 @pytest.fixture
 def again(south: South, receiver: Serving, small_base: BaseModel, tau: Path) -> Callable[[], None]:
-    """A hospital whose vector is at the site; withdraws it, takes part again, and writes another one."""
+    """A hospital whose vector is at the aggregator; withdraws it, takes part again, and writes another one."""
     south.work()
     south.journey()
     south.send(tau, small_base)
@@ -380,7 +380,7 @@ def test_releases_in_all_folders_are_asked_about_and_each_command_hears_of_its_o
             post.begin_visit("small", held)
     south.journey()
     with south.at_work() as post:
-        assert post.begin_visit("small", ["small-2"]).revoked == ["small-2"], "which the site has no record of"
+        assert post.begin_visit("small", ["small-2"]).revoked == ["small-2"], "which the aggregator has no record of"
 
 
 def test_a_busy_site_leaves_the_last_answers_as_they_are(south: South, receiver: Serving, capsys):
@@ -391,7 +391,7 @@ def test_a_busy_site_leaves_the_last_answers_as_they_are(south: South, receiver:
     south.carry()
     with south.at_work() as post:
         assert post.describe().hospital == "south"
-    assert "the aggregation site on a question: the aggregator is busy" in capsys.readouterr().out
+    assert "the aggregator on a question: the aggregator is busy" in capsys.readouterr().out
 
 
 def test_a_site_whose_clock_was_ahead_is_heard_after_a_restore(south: South, receiver: Serving, monkeypatch, capsys):
@@ -512,16 +512,18 @@ def test_after_its_state_is_lost_a_hospital_goes_on_though_its_clock_was_set_bac
 
 def test_a_reader_writes_no_letters(south: South):
     files = (south.certificates / name for name in ("serving.crt", "serving.key", "ca.crt"))
-    with pytest.raises(UsageError, match="only hospitals write letters"):
-        Post(south.stick, south.state, BeginVisitRequest(), CertificateFiles(*files), ledger=south.ledger, reading=True)
+    with pytest.raises(UsageError, match="only hospitals write offline bundles"):
+        OfflineClient(
+            south.stick, south.state, BeginVisitRequest(), CertificateFiles(*files), ledger=south.ledger, reading=True
+        )
 
 
 def test_a_stick_that_is_gone_is_missed_before_and_after_the_work(south: South):
     south.stick.rmdir()
-    with pytest.raises(UsageError, match="is no folder; plug in the stick"):
+    with pytest.raises(UsageError, match="is no folder; plug in the removable medium"):
         south.work()
     south.stick.mkdir()
-    with pytest.raises(UsageError, match="is gone, and no letter is written; plug the stick in"), south.at_work():
+    with pytest.raises(UsageError, match="is gone, and no bundle is written; plug the medium in"), south.at_work():
         south.stick.rmdir()
     assert not south.stick.exists()
 
@@ -543,7 +545,7 @@ def test_a_site_that_is_older_than_letters_says_so(south: South, authority: Path
     south.work()
     old = OldSite(authority, reads_fields=True)
     south.carrier = connect(old.address, "serving", reading=True)
-    with pytest.raises(OtherVersion, match="older than letters are; ask it to upgrade"):
+    with pytest.raises(OtherVersion, match="too old for offline bundles; ask it to upgrade"):
         south.carry()
     old.server.stop(None)
 
@@ -581,6 +583,6 @@ def test_only_a_letter_written_after_a_restore_confirms_consent(south: South, re
     south.work()
     (receiver.store.root / "post" / "key.pem").unlink()
     south.journey()
-    assert marker.exists(), "the site could not read that letter"
+    assert marker.exists(), "the aggregator could not read that letter"
     south.carry()
     assert not marker.exists()

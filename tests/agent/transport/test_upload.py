@@ -63,7 +63,7 @@ def test_an_upload_cut_in_the_middle_goes_on_from_the_durable_offset(receiver, c
         waited.append(sentence)
         link.set("open")
 
-    client = connect(link.address, patience_seconds=None, on_waiting=back_again)
+    client = connect(link.address, patience_seconds=None, on_retry=back_again)
     upload(client, path, info)
     assert receiver.store.blob("north", info.sha256).read_bytes() == path.read_bytes()
     assert waited
@@ -90,7 +90,7 @@ def test_a_slow_link_is_not_taken_for_a_silent_one(receiver, connect, cut_link, 
     """The network's buffers hold seconds of such a link's data, and every ping waits behind them."""
     path, info = vector
     link, waited = cut_link(receiver.address, speed=4e6), []
-    client = connect(link.address, patience_seconds=None, keepalive_seconds=1, on_waiting=waited.append)
+    client = connect(link.address, patience_seconds=None, keepalive_seconds=1, on_retry=waited.append)
     (policy,) = (each for each in client.describe().policies if each.base_digest == large_base.digest)
     for file in policy.base_files:
         client.fetch(file, tmp_path / "base" / file.name, base_digest=large_base.digest)
@@ -123,7 +123,7 @@ def test_a_killed_receiver_goes_on_where_it_was_killed(authority, connect, cut_l
             restarted.append(start_process(store.root, authority, f"listen=127.0.0.1:{address.rpartition(':')[2]}"))
             link.set("open")
 
-    client = connect(link.address, patience_seconds=None, on_waiting=restart)
+    client = connect(link.address, patience_seconds=None, on_retry=restart)
     try:
         upload(client, path, info)
     finally:
@@ -236,11 +236,11 @@ def test_a_withdrawal_while_an_upload_waits_for_the_link_ends_it(receiver, conne
     link = cut_link(receiver.address)
 
     def withdraw_and_back_again(_sentence):
-        if not ledger.withdrawal(info.base_digest):
+        if not ledger.active_withdrawal(info.base_digest):
             ledger.decide("withdrawal", info.base_digest)
         link.set("open")
 
-    client = connect(link.address, patience_seconds=None, on_waiting=withdraw_and_back_again)
+    client = connect(link.address, patience_seconds=None, on_retry=withdraw_and_back_again)
     ledger = client.ledger
     client.server_identity()
     if cut_at:

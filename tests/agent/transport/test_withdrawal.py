@@ -66,7 +66,7 @@ def start_old(authority: Path) -> Iterator[Callable[..., OldSite]]:
 
 def withdrawn_before(client: Client) -> Client:
     """A client whose hospital has withdrawn a vector, and takes part again."""
-    with client.ledger.sending("announcement", to="a site", base="sha256:a", said={"sha256": "1"}):
+    with client.ledger.sending("announcement", to="a site", base="sha256:a", payload={"sha256": "1"}):
         pass
     client.ledger.decide("withdrawal")
     client.ledger.decide("rejoin")
@@ -76,9 +76,9 @@ def withdrawn_before(client: Client) -> Client:
 def test_a_site_that_would_withdraw_everything_is_only_told_of_real_withdrawals(start_old, connect):
     site = start_old(reads_fields=False)
     client = withdrawn_before(connect(site.address))
-    with pytest.raises(OtherVersion, match="older version of DataVector, which can neither tell beforehand"):
+    with pytest.raises(OtherVersion, match="older version of DataVector, which can neither preview"):
         client.withdraw(preview=True)
-    with pytest.raises(OtherVersion, match="nor be told again"):
+    with pytest.raises(OtherVersion, match="nor replay"):
         client.withdraw_again()
     assert site.withdrawals == []
     assert client.withdraw().vectors == ["north-1"]

@@ -1,0 +1,70 @@
+"""Renamed settings and commands work under both names, in every source."""
+
+from __future__ import annotations
+
+import pytest
+from typer.main import get_command
+
+from agent.commands import PLACEHOLDER_CONNECTION
+from agent.settings import PREFIX, AgentSettings
+from datavector.commands.main import command_line
+from datavector.config import load_settings
+from datavector.errors import ConfigError
+from tests.charts.rendering import AGENT, HelmFailed, find, render
+
+ALIASES = [
+    ("data.fewer", "data.allow_fewer_images", "true", "false"),
+    ("training.most_again", "training.max_generation", "5", "3"),
+    ("training.most_again", "training.max_retrains_per_day", "5", "3"),
+    ("post", "offline_dir", "/media/a", "/media/b"),
+]
+
+
+def load(file=None, flags=None, environment=None) -> AgentSettings:
+    flags = PLACEHOLDER_CONNECTION | {"data.path": "."} | (flags or {})
+    return load_settings(AgentSettings, file, flags, prefix=PREFIX, environment=environment or {})
+
+
+@pytest.mark.parametrize(("old", "new", "value", "other"), ALIASES)
+def test_both_names_work_in_every_source_and_must_agree(tmp_path, old, new, value, other):
+    file = tmp_path / "agent.toml"
+    for name in (old, new):
+        file.write_text(f'{name} = "{value}"')
+        variable = PREFIX + name.upper().replace(".", "__")
+        for settings in (load(file), load(flags={name: value}), load(environment={variable: value})):
+            for attribute in new.split("."):
+                settings = getattr(settings, attribute)
+            assert str(settings).lower() == value
+    load(file, {old: value})
+    with pytest.raises(ConfigError, match=f"{new} .* {old} "):
+        load(file, {old: other})
+
+
+def test_carry_is_a_hidden_name_of_relay():
+    commands = get_command(command_line()).commands
+    assert commands["carry"].callback.__wrapped__ is commands["relay"].callback.__wrapped__
+    assert (commands["carry"].hidden, commands["relay"].hidden) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, {}),
+        ({"training": {"mostAgain": 0}}, {"TRAINING__MOST_AGAIN": "0"}),
+        ({"training": {"maxGeneration": 5, "maxRetrainsPerDay": 5}}, {"TRAINING__MOST_AGAIN": "5"}),
+        ({"training": {"maxGeneration": 5}}, {"TRAINING__MAX_GENERATION": "5", "TRAINING__MAX_RETRAINS_PER_DAY": "3"}),
+        ({"data": AGENT["data"] | {"fewer": True}}, {"DATA__FEWER": "true"}),
+        ({"data": AGENT["data"] | {"allowFewerImages": True}}, {"DATA__FEWER": "true"}),
+        ({"logLevel": "debug", "logFormat": "json"}, {"LOG_LEVEL": "debug", "LOG_FORMAT": "json"}),
+    ],
+)
+def test_the_chart_uses_new_names_only_if_the_old_ones_cannot_express_the_values(helm, values, expected):
+    (container,) = find(render(helm, "agent", AGENT | values), "Deployment")["spec"]["template"]["spec"]["containers"]
+    environment = {variable["name"].removeprefix(PREFIX): variable["value"] for variable in container["env"]}
+    markers = ("FEWER", "MOST_AGAIN", "TRAINING__MAX_", "LOG_")
+    assert {name: value for name, value in environment.items() if any(mark in name for mark in markers)} == expected
+
+
+def test_the_chart_refuses_names_that_disagree(helm):
+    with pytest.raises(HelmFailed, match=r"training\.maxGeneration is 5, but its older name training\.mostAgain is 2"):
+        render(helm, "agent", AGENT | {"training": {"maxGeneration": 5, "mostAgain": 2}})
