@@ -1,6 +1,6 @@
 apiVersion: v2
 name: datavector-agent
-description: A hospital's agent. It fine-tunes a shared classifier on images that stay here, and sends only what training changed.
+description: A hospital's agent. It fine-tunes a shared classifier on local images, and uploads the weight delta and evaluation statistics.
 type: application
 version: 0.14.0
 appVersion: 0.14.0

@@ -1,7 +1,7 @@
 # Two values are enough: aggregator, and data.hostPath (or data.nfs, or data.existingClaim).
 
-# deployment trains, sends its vector, stays, and looks at each new release. job trains, sends its vector, looks at the
-# newest release, and ends. cronjob does the same by a schedule.
+# deployment trains, uploads its vector, and keeps running to evaluate each new release. job trains, uploads its vector,
+# evaluates the newest release, and exits. cronjob runs that job on a schedule.
 mode: deployment
 
 # The aggregator's host:port, such as merge.example.org:8443. Required.
@@ -10,16 +10,22 @@ aggregator: ""
 # This hospital's name; by default the certificate's. Required with tls.certManager, which puts it into the certificate.
 hospital: ""
 
-# TOML file inside the volume with the images, such as about.toml, in which people say whose images these are, and who
-# labelled them. Each report of a release prints it.
+# TOML file inside the image volume, such as about.toml, that describes the dataset: where the images come from and who
+# labelled them. It is included in the report of each release.
 about: ""
+
+# Log format: text, or json (one object per line) for log collectors.
+logFormat: text
+
+# Lowest level that is logged: debug, info, warning or error. Any but info needs an agent image of 0.14.0 or newer.
+logLevel: info
 
 # The images: exactly one of hostPath, nfs and existingClaim. They are mounted read-only.
 data:
-  # Folder on the node, such as /srv/images. Makes a PersistentVolume, which needs rights on the cluster. With several
-  # nodes set nodeSelector too.
+  # Folder on the node, such as /srv/images. Creates a PersistentVolume, which needs cluster-wide rights. With several
+  # nodes, set nodeSelector too.
   hostPath: ""
-  # An NFS export. Makes a PersistentVolume, as hostPath does.
+  # An NFS export. Creates a PersistentVolume, as hostPath does.
   nfs:
     # The NFS server's name or address.
     server: ""
@@ -27,48 +33,49 @@ data:
     path: ""
   # Name of a PersistentVolumeClaim with the images, in the release's namespace.
   existingClaim: ""
-  # Folder or table inside the volume, such as brain-mri or manifest.csv; by default the whole volume.
+  # Folder or manifest inside the volume, such as brain-mri or manifest.csv; by default the whole volume.
   path: ""
-  # Folder inside the volume where the paths of a table begin; by default the table's own. The volume itself is a dot.
+  # Folder inside the volume that the manifest's paths are relative to; by default the manifest's folder. Use a dot for
+  # the volume's root.
   root: ""
-  # Your names for a table's columns, such as {label: Diagnose, patient: Fallnummer}. The columns are file, label,
+  # Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The columns are file, label,
   # split, patient, study, frame and reader.
   columns: {}
-  # The class that a label or a class folder means, such as {MEL: melanoma}. An empty class leaves the images out; *
-  # stands for all labels that are no class. With several labels an image: the finding that a column or label means,
-  # where an empty one is ignored.
+  # Maps labels or class folders to classes, such as {MEL: melanoma}. An empty class excludes the images; * matches all
+  # labels that are not a class. For multi-label data, maps columns or labels to findings, and an empty finding is
+  # ignored.
   labels: {}
-  # Values that a table's columns must have, such as {Frontal/Lateral: Frontal}. Other lines are left out. Where labels
-  # are of cases, SeriesDescription names the series to take.
+  # Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With study-level labels,
+  # SeriesDescription selects the series.
   only: {}
-  # What -1 in the column of a finding means: unknown, yes or no. Needed where a table has it.
+  # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""
-  # What an empty cell means where images have several labels: unknown or no. Needed where a table has it.
+  # Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.
   blank: ""
-  # Findings that were looked for on every image, such as [effusion, nodule], where a table lists only those that are
-  # there. By default all that it lists for any image.
+  # Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists only positive
+  # findings. By default all findings that it lists for any image.
   known: []
-  # Share of the training images held out to choose the epoch to keep, where no split says which.
+  # Fraction of the training images held out to select the epoch, unless the data define splits.
   validation: 0.15
-  # Share of the patients who never teach a model, and on whom releases are tried, if no split says who. A class that
-  # would have fewer than 5 keeps all for training.
+  # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. A class
+  # that would have fewer than 5 test patients keeps all for training.
   test: 0.2
-  # Share of unreadable images above which the agent stops.
+  # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05
-  # Train although a class, or a fifth of the images, is gone since the last vector. Without it the agent stops, as a
-  # drive may be away.
-  fewer: false
+  # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent stops,
+  # because a drive may be unmounted. Older name: fewer.
+  allowFewerImages: false
 
 # The hospital's certificate: at most one of secret and certManager.issuerRef.name.
 tls:
   # Name of a Secret with tls.crt, tls.key and ca.crt, as `datavector certs secret` prints it. By default <hospital>-tls,
   # or <release>-tls where hospital is not set.
   secret: ""
-  # First part of every identity, as the aggregation site says. Only certManager uses it.
+  # SPIFFE trust domain of the collaboration, from the aggregator's team. Only certManager uses it.
   trustDomain: datavector.local
   # Lets cert-manager issue the certificate, for spiffe://<trustDomain>/hospital/<hospital>.
   certManager:
-    # The issuer. The aggregator must trust its authority.
+    # The issuer. The aggregator must trust its CA.
     issuerRef:
       # The issuer's name.
       name: ""
@@ -78,7 +85,7 @@ tls:
       group: cert-manager.io
     # How long a certificate is valid.
     duration: 2160h
-    # How long before its end a certificate is renewed.
+    # How long before its expiry a certificate is renewed.
     renewBefore: 720h
 
 # Policy to take part in, where the aggregator has several.
@@ -107,51 +114,54 @@ training:
   device: "auto"
   # Training processes; 0 is one, or one GPU for each 16 images of a step.
   processes: 0
-  # Train, and send vectors. false: only try releases, and on all images if no vector was ever sent.
+  # Train and upload vectors. false: only evaluate releases, on all images if it has never trained.
   enabled: true
-  # Train on from merged networks when this hospital comes by, and send further vectors, also so that another hospital's
-  # need not enter a model alone; not if visits.enabled is false.
+  # Retrain and upload further vectors when the aggregator asks: from a merged model, or to complete a cohort for
+  # another hospital's vector. Needs visits.enabled.
   again: true
-  # The last generation for which to train on, and the most further trainings within 24 hours.
-  mostAgain: 3
-  # Hours in which to train, such as 20:00-06:00; outside of them a training waits. They are in the time zone of the
+  # Highest generation (asynchronous round) for which to retrain; 0 never retrains.
+  maxGeneration: 3
+  # Maximum number of retrainings within 24 hours. The older setting most_again (with Helm mostAgain) sets both this
+  # limit and the highest generation.
+  maxRetrainsPerDay: 3
+  # Hours in which to train, such as 20:00-06:00; outside them, training pauses. They are in the time zone of the
   # agent's process (TZ), which in containers is UTC. By default always.
   hours: ""
 
-# Whether and how releases are looked at with this hospital's images. Some kilobytes of counts and sums leave;
-# docs/privacy.md says what they reveal.
+# Evaluation of releases on this hospital's images. A few kilobytes of evaluation results and feature statistics are
+# uploaded; docs/privacy.md describes what they reveal.
 visits:
-  # Look at releases with this hospital's images. Its vector is merged either way.
+  # Evaluate releases on this hospital's images. Its vector is merged either way.
   enabled: true
-  # How far a release may be from the base model, as a multiple of this hospital's distance. Honest ones of base models
-  # with --blocks 2 reach 3.
+  # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
+  # releases of base models with --blocks 2 reach 3.
   largestDistance: 10
-  # Training images for each direction in which their features are summed.
+  # Training images required per projection dimension before feature statistics are sent.
   imagesPerDirection: 8
-  # Fewest patients of a class that the site hears of: in announcements, counts, groups and sums.
+  # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics.
   smallestClass: 5
-  # Most looks within 24 hours.
+  # Maximum number of evaluation visits within 24 hours.
   aDay: 24
-  # Take part as a guest: train nothing, and send nothing but sums with noise, from which nobody can tell whether a
-  # patient was here with an AUROC above this, such as 0.7. 1 guarantees nothing.
+  # Take part as a guest: do not train, and send only differentially private feature statistics. The value bounds the
+  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.
   guarantee: 1
-  # Looks of a guest, at most one a day, for which the guarantee is made to suffice.
+  # Number of DP queries, at most one per day, that share a guest's privacy budget.
   mostLooks: 4
 
-# GPUs of the Pod. The agent uses all of them.
+# GPUs of the Pod. training.processes and training.batchSize determine how many of them train.
 gpu:
   # Number of GPUs.
   count: 0
-  # Resource that is a GPU in this cluster.
+  # Name of the GPU resource in this cluster.
   resource: nvidia.com/gpu
   # RuntimeClass of Pods with a GPU, such as nvidia, where the cluster needs one.
   runtimeClassName: ""
 
-# The HTTP proxy, where it is the only way out. At most one of https and existingSecret.
+# HTTP proxy for the connection to the aggregator. At most one of https and existingSecret.
 proxy:
   # http://host:port. The proxy must allow CONNECT to the aggregator's port.
   https: ""
-  # Names, domains, addresses and networks that are dialled directly, separated by commas.
+  # Names, domains, addresses and networks that bypass the proxy, separated by commas.
   noProxy: ""
   # Name of a Secret whose key https_proxy is the proxy's URL, for a URL with a password. Add the proxy's port to
   # networkPolicy.extraPorts.
@@ -184,7 +194,7 @@ cronjob:
   suspend: false
   # Seconds after which a run is stopped at a safe point, to free the GPU by day. The next run continues. 0 is no limit.
   deadlineSeconds: 0
-  # Ended runs that are kept with their logs.
+  # Number of finished Jobs that are kept with their logs.
   historyLimit: 3
 
 # The agent's image.
@@ -193,12 +203,12 @@ image:
   repository: datavector-agent
   # Tag of the image; by default the chart's appVersion.
   tag: ""
-  # Digest of the image, such as sha256:0123..., which counts in place of a tag.
+  # Digest of the image, such as sha256:0123..., which takes precedence over the tag.
   digest: ""
   # Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 
-# For both charts, so that one file of values serves them, and a chart above them too.
+# Values shared with the aggregator chart, and with a parent chart.
 global:
   # Registry that is put before the image's name, such as registry.example.org/mirror.
   imageRegistry: ""
@@ -206,8 +216,8 @@ global:
   imagePullSecrets: []
 
 # Security context of all Pods. Where the cluster assigns user and groups itself, as OpenShift does, set runAsUser,
-# runAsGroup and fsGroup to null. supplementalGroups are the numbers of groups that may read the images, where not
-# everybody may.
+# runAsGroup and fsGroup to null. supplementalGroups are the IDs of groups that may read the images, if these are
+# not world-readable.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -252,18 +262,18 @@ terminationGracePeriodSeconds: 60
 
 # The Pod of `helm test`.
 test:
-  # CPU and memory, which a quota may demand. It asks for no GPU.
+  # CPU and memory, if a ResourceQuota requires them. The Pod requests no GPU.
   resources: {}
 
-# Who may reach the Pod, and whom the Pod may reach: DNS, the aggregator's port and the proxy's port.
+# Limits ingress to metrics, and egress to DNS, the aggregator's port and the proxy's port.
 networkPolicy:
-  # Make a NetworkPolicy.
+  # Create a NetworkPolicy.
   enabled: true
   # Names of the namespaces that may read the metrics.
   metricsNamespaces: [monitoring]
-  # The only destinations that the agent may dial, as a list of NetworkPolicyPeers such as
+  # Allowed egress destinations, as a list of NetworkPolicyPeers such as
   # ipBlock: {cidr: 203.0.113.7/32}; by default all.
   to: []
-  # More ports that the agent may dial. Add the proxy's port with proxy.existingSecret, and 8443 where the aggregator is
+  # Additional egress ports. Add the proxy's port with proxy.existingSecret, and 8443 where the aggregator is
   # in this cluster behind a Service with another port.
   extraPorts: []

@@ -55,6 +55,41 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end -}}
 
+{{/* A value that also has an older name, as text. Takes (dict "group" ... "values" ... "new" ... "old" ... "default" ...).
+     Helm cannot tell a default from the same value set explicitly, so the older name overrides the default. */}}
+{{- define "agent.aliasedValue" -}}
+{{- $new := include "agent.setting" (get .values .new) -}}
+{{- if and (hasKey .values .old) (not (kindIs "invalid" (index .values .old))) -}}
+{{- $old := include "agent.setting" (get .values .old) -}}
+{{- if and (ne $new .default) (ne $new $old) -}}
+{{- fail (printf "%s.%s is %s, but its older name %s.%s is %s: remove %s.%s" .group .new $new .group .old $old .group .old) -}}
+{{- end -}}
+{{- $old -}}
+{{- else -}}
+{{- $new -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Renamed settings go by their older names wherever those can express them, so that older images keep working. */}}
+{{- define "agent.renamedSettings" -}}
+{{- $allowFewer := include "agent.aliasedValue" (dict "group" "data" "values" .Values.data "new" "allowFewerImages" "old" "fewer" "default" "false") -}}
+{{- $generation := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxGeneration" "old" "mostAgain" "default" "3") -}}
+{{- $perDay := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxRetrainsPerDay" "old" "mostAgain" "default" "3") -}}
+{{- if ne $allowFewer "false" }}
+- name: DATAVECTOR_AGENT_DATA__FEWER
+  value: {{ $allowFewer | quote }}
+{{- end }}
+{{- if ne $generation $perDay }}
+- name: DATAVECTOR_AGENT_TRAINING__MAX_GENERATION
+  value: {{ $generation | quote }}
+- name: DATAVECTOR_AGENT_TRAINING__MAX_RETRAINS_PER_DAY
+  value: {{ $perDay | quote }}
+{{- else if ne $generation "3" }}
+- name: DATAVECTOR_AGENT_TRAINING__MOST_AGAIN
+  value: {{ $generation | quote }}
+{{- end }}
+{{- end -}}
+
 {{/* The environment: the settings of docs/agent.md. A new setting in data, training or visits needs no line here. */}}
 {{- define "agent.env" -}}
 {{- $root := .root -}}
@@ -94,14 +129,24 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
 {{- range $group := list "data" "training" "visits" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
   value: {{ include "agent.setting" $value | quote }}
 {{- end }}
 {{- end }}
+{{- include "agent.renamedSettings" $root }}
+{{- /* Defaults are left out, because an older image refuses settings that it does not know. */}}
+{{- if ne .logFormat "text" }}
+- name: DATAVECTOR_AGENT_LOG_FORMAT
+  value: {{ .logFormat | quote }}
+{{- end }}
+{{- if ne .logLevel "info" }}
+- name: DATAVECTOR_AGENT_LOG_LEVEL
+  value: {{ .logLevel | quote }}
+{{- end }}
 {{- if has false (pick (.tasks | default dict) "recalibrate" "evaluate" | values) }}
-- name: DATAVECTOR_AGENT_TASKS__EVALUATE  # refused in values of an older chart; the agent then refuses visits
+- name: DATAVECTOR_AGENT_TASKS__EVALUATE  # disabled in the values of an older chart; this disables visits
   value: "false"
 {{- end }}
 {{- include "agent.proxySettings" $root }}
@@ -120,7 +165,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- toYaml $resources -}}
 {{- end -}}
 
-{{/* A container, of (dict "root" $ "name" ... "args" (list ...)); "device" replaces training.device. */}}
+{{/* A container. Takes (dict "root" $ "name" ... "args" (list ...)); "device" replaces training.device. */}}
 {{- define "agent.container" -}}
 {{- $root := .root -}}
 - name: {{ .name }}
@@ -169,7 +214,7 @@ annotations:
 {{- end -}}
 
 {{/* A Pod's spec without its containers, for restricted Pod Security. The Pod has no API token. The values
-     imagePullSecrets and supplementalGroups are of older charts. */}}
+     imagePullSecrets and supplementalGroups come from older charts. */}}
 {{- define "agent.pod" -}}
 {{- $groups := concat (.Values.podSecurityContext.supplementalGroups | default list) (.Values.supplementalGroups | default list) | uniq -}}
 automountServiceAccountToken: false
@@ -195,7 +240,7 @@ tolerations:
 volumes:
   - name: state
     persistentVolumeClaim: {claimName: {{ include "agent.stateClaim" . }}}
-  - name: data  # read-only here too, else the kubelet gives the hospital's files to the Pod's group
+  - name: data  # read-only here too, or the kubelet would change the group of the hospital's files
     persistentVolumeClaim: {claimName: {{ include "agent.dataClaim" . }}, readOnly: true}
   - name: tls
     secret: {secretName: {{ include "agent.tlsSecret" . }}, defaultMode: 0440}

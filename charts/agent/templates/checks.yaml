@@ -1,6 +1,6 @@
 {{- /* Checks that values.schema.json cannot make, or only with messages that are hard to read. Makes no object. */ -}}
 {{- with .Values -}}
-{{- if not .aggregator }}{{ fail "aggregator is not set: give the aggregation site's host:port, such as --set aggregator=merge.example.org:8443" }}{{ end -}}
+{{- if not .aggregator }}{{ fail "aggregator is not set: give the aggregator's host:port, such as --set aggregator=merge.example.org:8443" }}{{ end -}}
 {{- if not (regexMatch "^([A-Za-z0-9_-]{1,63}(\\.[A-Za-z0-9_-]{1,63})*\\.?|\\[[0-9a-fA-F:.]+\\]):[1-9][0-9]{0,4}$" .aggregator) }}{{ fail (printf "aggregator is %q, but must be host:port, such as --set aggregator=merge.example.org:8443" .aggregator) }}{{ end -}}
 {{- if and .hospital (not (regexMatch "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$" .hospital)) }}{{ fail (printf "hospital is %q, but must be the name in the certificate: up to 63 lower-case letters, digits and inner hyphens, such as --set hospital=north" .hospital) }}{{ end -}}
 {{- if and .base (not (regexMatch "^sha256:[0-9a-f]{64}$" .base)) }}{{ fail (printf "base is %q, but must be a digest: sha256: and 64 hexadecimal digits" .base) }}{{ end -}}

@@ -14,7 +14,7 @@ metadata:
   labels:
     {{- include "agent.labels" . | nindent 4 }}
 spec:
-  podSelector:  # the test's Pod too: it dials as the agent does
+  podSelector:  # the test's Pod too: it connects like the agent
     matchLabels:
       {{- include "agent.selector" . | nindent 6 }}
   policyTypes: [Ingress, Egress]

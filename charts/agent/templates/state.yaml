@@ -7,7 +7,7 @@ metadata:
   labels:
     {{- include "agent.labels" . | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep  # the ledger says what left this building
+    helm.sh/resource-policy: keep  # it holds the disclosure ledger
 spec:
   accessModes: {{ toJson .Values.state.accessModes }}
   {{- with .Values.state.storageClassName }}
