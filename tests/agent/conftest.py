@@ -93,7 +93,7 @@ class AggregatorWithVector:
     vector: Path
 
     def release(self, *, weights: float = 1, statistics: float = 1, directions: int = 3) -> BeginVisitReply:
-        """Publish a version with north's vector scaled by `weights` and BatchNorm `statistics`, and poll for it."""
+        """Publish north's vector, scaled by `weights` and BatchNorm `statistics`, as a version, and poll."""
         store = self.receiver.store
         (stored,) = self.receiver.records.vectors()
         entry = {"dataVector": stored.name, "hospital": "north", "digest": stored.spec.artifact.digest}
