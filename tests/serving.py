@@ -1,7 +1,7 @@
 """A real receiver for tests: in a thread of this process, or in a process of its own that can be killed.
 
-`python -m tests.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed; the first line that it
-prints is its address.
+`python -m tests.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed. Its first line of output
+is its address.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 ROOT = Path(__file__).parent.parent
 
 
-# Mean colours, BatchNorm, some mixed features and a linear head; the weights are those of the base model's file.
-NETWORK = """<ir_version: 10, opset_import: ["": 20]>
+# A tiny ONNX graph: mean colour, BatchNorm, one hidden layer and a linear head. It uses the base model's weights.
+GRAPH_TEXT = """<ir_version: 10, opset_import: ["": 20]>
 handmade (uint8[batch,height,width,3] images) => (float[batch,2] logits, float[batch,2] probabilities)
 <float all = {255}, int64[1] side = {2}>
 {
@@ -51,7 +51,7 @@ handmade (uint8[batch,height,width,3] images) => (float[batch,2] logits, float[b
     logits = Gemm <transB = 1> (features, "network.head.weight", "network.head.bias")
     probabilities = Softmax <axis = 1> (logits)
 }"""
-FEATURES = 8
+NUM_FEATURES = 8
 
 
 def make_base(
@@ -62,44 +62,46 @@ def make_base(
     reference: Reference | None = None,
     trained: tuple[str, ...] = (),
 ) -> BaseModel:
-    """A hand-made base model that can be released, with `elements` further values that change no answer.
+    """Create a tiny base model that can be released.
 
     Args:
-        reference: labelled images that are said to have taught it.
-        trained: the parts of which its vectors are; none for all.
+        elements: The number of additional, unused parameters, which set the size of its vectors.
+        reference: Its reference set, on which it claims to have been trained.
+        trained: The prefixes of the trainable tensors, which its vectors contain. Empty means all.
     """
-    random = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     tensors = {
         "bn0.weight": np.ones(3),
         "bn0.bias": np.zeros(3),
         "bn0.running_mean": np.full(3, 0.5),
         "bn0.running_var": np.full(3, 0.1),
-        "mix.weight": random.normal(size=(3, FEATURES)),
-        "mix.bias": random.normal(size=FEATURES),
-        "head.weight": random.normal(size=(2, FEATURES)),
+        "mix.weight": rng.normal(size=(3, NUM_FEATURES)),
+        "mix.bias": rng.normal(size=NUM_FEATURES),
+        "head.weight": rng.normal(size=(2, NUM_FEATURES)),
         "head.bias": np.zeros(2),
-        "rest.values": random.standard_normal(elements, dtype=np.float32),
+        "rest.values": rng.standard_normal(elements, dtype=np.float32),
     }
-    taught = {"images": {}, "held_out": {}} if reference else None
+    training_summary = {"images": {}, "held_out": {}} if reference else None
     base = save_base(
         folder, name=name, architecture="handmade", classes=("a", "b"), input=Input(8, (0.5,) * 3, (0.5,) * 3),
-        head_seed=0, pretrained="", tensors={key: value.astype(FLOAT) for key, value in tensors.items()}, taught=taught,
-        trained=trained, recipe=Recipe(method="mean") if trained else Recipe(),
+        head_seed=0, pretrained="", tensors={key: value.astype(FLOAT) for key, value in tensors.items()},
+        taught=training_summary, trained=trained, recipe=Recipe(method="mean") if trained else Recipe(),
     )  # fmt: skip
-    write_network(base)
+    write_graph(base)
     if reference:
         save_reference(folder, reference)
     return base
 
 
-def write_network(base: BaseModel) -> None:
-    """Writes the graph that `datavector base create` makes of a torch network."""
-    import onnx  # slow to import, and the process that only serves does without it
+def write_graph(base: BaseModel) -> None:
+    """Write the ONNX graph, in the form that `datavector base create` exports from a torch model."""
+    import onnx  # slow to import, and not needed by the process that only serves
 
-    model = onnx.parser.parse_model(NETWORK)
-    used = {name for node in model.graph.node for name in node.input}
+    model = onnx.parser.parse_model(GRAPH_TEXT)
+    graph_inputs = {name for node in model.graph.node for name in node.input}
     for spec in base.layout.tensors:
-        if (name := f"network.{spec.name}") in used:
+        name = f"network.{spec.name}"
+        if name in graph_inputs:
             model.graph.initializer.add(
                 name=name, data_type=onnx.TensorProto.FLOAT, dims=spec.shape, data_location=onnx.TensorProto.EXTERNAL
             )
@@ -108,20 +110,20 @@ def write_network(base: BaseModel) -> None:
 
 
 def write_tau(path: Path, base: BaseModel, *, seed: int = 1) -> Path:
-    """A vector file of `base` with small random values."""
-    random = np.random.default_rng(seed)
+    """Write a vector file for `base`, with small random values."""
+    rng = np.random.default_rng(seed)
     with path.open("wb") as file:
         file.write(base.vector_layout.header)
-        left = base.vector_layout.elements
-        while left:
-            count = min(left, 1 << 22)
-            file.write((np.float32(0.01) * random.standard_normal(count, dtype=FLOAT)).data)
-            left -= count
+        remaining = base.vector_layout.elements
+        while remaining:
+            count = min(remaining, 1 << 22)
+            file.write((np.float32(0.01) * rng.standard_normal(count, dtype=FLOAT)).data)
+            remaining -= count
     return path
 
 
 def announce(path: Path, base: BaseModel, *, sequence: int = 1, class_counts: Sequence[int] = (6, 4)) -> VectorInfo:
-    """What an agent says of a vector file."""
+    """Build the announcement with which an agent begins to upload a vector file."""
     return VectorInfo(
         base_digest=base.digest,
         sha256=sha256_file(path),
@@ -133,7 +135,7 @@ def announce(path: Path, base: BaseModel, *, sequence: int = 1, class_counts: Se
 
 
 def make_store(root: Path, *bases: BaseModel) -> Store:
-    """A store with these base models and one policy for each, of its name."""
+    """Create a store with these base models, and for each a policy of the same name."""
     store = Store(root)
     for base in bases:
         store.import_base(base.path)
@@ -145,13 +147,13 @@ def make_store(root: Path, *bases: BaseModel) -> Store:
 
 
 def policy_of(base: BaseModel, **spec: Any) -> MergePolicy:
-    """A policy of the base model's name, which waits for two hospitals and no quiet."""
+    """Build a policy named after the base model, which merges from two hospitals on, without a quiet period."""
     spec = {"baseModelRef": base.digest, "trigger": {"quietPeriodSeconds": 0}, **spec}
     return MergePolicy.parse({"metadata": {"name": base.name}, "spec": spec})
 
 
 def make_settings(certificates: Path, *, listen: str = "127.0.0.1:0", **changes: Any) -> ReceiverSettings:
-    """Settings of a receiver; other `changes` are those of its TLS and its limits, by their own names."""
+    """Build a receiver's settings. `changes` are fields of `Tls` or `Limits`, without a prefix."""
     tls = {
         "certificate": certificates / "aggregator.crt",
         "key": certificates / "aggregator.key",
@@ -166,7 +168,9 @@ class Serving:
     """A receiver that runs in a thread.
 
     Attributes:
-        woken: how often it called `wake`.
+        woken: How often the receiver has called `wake`.
+        records: The receiver's `ResourceView`.
+        address: The host and port to connect to.
     """
 
     def __init__(self, store: Store, settings: ReceiverSettings) -> None:
@@ -177,8 +181,9 @@ class Serving:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self.receiver = Receiver(store, settings, self._wake)
-        self.records = self.receiver.records
-        self.address = f"localhost:{self._run(self.receiver.start()).rpartition(':')[2]}"
+        self.records = self.receiver.resources
+        self._run(self.receiver.start())
+        self.address = f"localhost:{self.receiver.port}"
 
     def stop(self) -> None:
         self._run(self.receiver.stop(0.2))
@@ -188,9 +193,9 @@ class Serving:
         self.registry.close()
 
     def release(self, policy: str = "small") -> ModelVersion:
-        """The newest Ready version, once everything is made that is due; the Jobs run in this thread."""
+        """Reconcile, running due Jobs in this thread, and return the policy's newest Ready version."""
         self.reconcile()
-        ready = newest_ready(each for each in self.registry.versions() if each.spec.policy_ref == policy)
+        ready = newest_ready(version for version in self.registry.versions() if version.spec.policy_ref == policy)
         assert ready, "nothing was due"
         return ready
 
@@ -198,7 +203,7 @@ class Serving:
         self._reconciler().reconcile()
 
     def publish(self) -> None:
-        """Shows the receiver what a test has changed in the registry."""
+        """Write `view.json`, so that the receiver sees a test's changes to the registry."""
         self._reconciler().publish()
 
     def _reconciler(self) -> Reconciler:
@@ -210,12 +215,12 @@ class Serving:
     def _wake(self) -> None:
         self.woken += 1
 
-    def _run(self, work: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def _run(self, coroutine: Any) -> Any:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
 class JobsHere(ChildJobs):
-    """Makes versions at once, in this process."""
+    """Builds versions synchronously, in this process."""
 
     def start(self, version: ModelVersion) -> None:
         from aggregator.job import make  # it imports onnx
@@ -233,7 +238,7 @@ def serve(store: Store, settings: ReceiverSettings) -> Iterator[Serving]:
 
 
 def start_process(store: Path, certificates: Path, *settings: str) -> tuple[subprocess.Popen[str], str]:
-    """Serves a store in another process; returns it with its address."""
+    """Serve a store in another process. Return the process and its address."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.serving", str(store), str(certificates), *settings],
         cwd=ROOT, stdout=subprocess.PIPE, text=True,
@@ -246,8 +251,8 @@ async def _main(root: str, certificates: str, *changes: str) -> None:
     settings: dict[str, Any] = dict(change.split("=", 1) for change in changes)
     store = Store(Path(root))
     receiver = Receiver(store, make_settings(Path(certificates), **settings), lambda: None)
-    address = await receiver.start()
-    print(f"localhost:{address.rpartition(':')[2]}", flush=True)
+    await receiver.start()
+    print(f"localhost:{receiver.port}", flush=True)
     await asyncio.Event().wait()
 
 

@@ -1,4 +1,4 @@
-"""Jobs without a cluster: each in a child process of the aggregator."""
+"""The embedded aggregator's Job runner, which builds each version in a child process."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from datavector.utils.child_python import python_module
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-AT_ONCE = 2  # each takes the cores for some seconds
+MAX_CONCURRENT_JOBS = 2  # a Job uses all cores for a few seconds
 
 
 class ChildJobs:
-    """Makes versions in child processes, two at once.
+    """Builds versions in child processes. Implements the protocol of aggregator.control.job_runner.
 
     Attributes:
-        wake: called when a job has ended. Set it to be told.
+        wake: Called whenever a Job ends. Set it to the reconciler's `wake`.
     """
 
     def __init__(self, store: Path) -> None:
@@ -29,7 +29,7 @@ class ChildJobs:
         self._store = store
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failures: dict[str, Failure] = {}
-        self._free_to_run = asyncio.Semaphore(AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_JOBS)
 
     def running(self) -> frozenset[str]:
         return frozenset(self._tasks)
@@ -49,14 +49,14 @@ class ChildJobs:
     def start(self, version: ModelVersion) -> None:
         name = version.name
         self._failures.pop(name, None)
-        self._tasks[name] = asyncio.create_task(self._run(name), name=f"make {name}")
-        self._tasks[name].add_done_callback(lambda _: self._ended(name))
+        self._tasks[name] = asyncio.create_task(self._run(name), name=f"build {name}")
+        self._tasks[name].add_done_callback(lambda _: self._on_job_done(name))
 
     def stop(self, version: str) -> None:
         self._tasks[version].cancel()
 
     async def close(self) -> None:
-        """Ends running jobs."""
+        """Kill the running Jobs, and wait for them to exit."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
@@ -64,43 +64,45 @@ class ChildJobs:
 
     async def _run(self, name: str) -> None:
         try:
-            async with self._free_to_run:
+            async with self._slots:
                 failure = await run_job(self._store, name)
         except OSError as error:
-            log.error("%s: its Job could not be run: %s", name, error)
+            logger.error("%s: its Job could not be run: %s", name, error)
             failure = Failure(f"the process could not be started ({error})", passing=True, at=utc_now())
         if failure:
             self._failures[name] = failure
 
-    def _ended(self, name: str) -> None:
+    def _on_job_done(self, name: str) -> None:
         del self._tasks[name]
         self.wake()
 
 
 async def run_job(store: Path, version: str) -> Failure | None:
-    """Makes a version in a child process that never outlives this one.
+    """Build a version in a child process that never outlives this one.
 
     Returns:
-        None if the version is made.
+        The failure, or None on success.
     """
     process = await asyncio.create_subprocess_exec(
         *python_module("aggregator.job"), "--end-with-parent", str(store), version,
         stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
+    logger.debug("started the Job of %s as process %d", version, process.pid)
     try:
         assert process.stderr  # noqa: S101  it is a pipe
         # communicate() would close stdin, which tells the child that its parent is gone.
-        errors = await process.stderr.read()
-        code = await process.wait()
+        stderr = await process.stderr.read()
+        exit_code = await process.wait()
     except asyncio.CancelledError:
         process.kill()
         await process.wait()
         raise
-    if code == 0:
+    if exit_code == 0:
         return None
-    if code < 0:
-        return Failure(f"the process was killed by signal {-code}", passing=True, at=utc_now())
-    output = errors.decode(errors="replace").strip()
-    log.debug("the Job of %s wrote:\n%s", version, output)
-    message = output.rpartition("\n")[2] or f"the process ended with {code}"
-    return Failure(message, passing=code == EXIT_PASSING, at=utc_now())
+    if exit_code < 0:
+        return Failure(f"the process was killed by signal {-exit_code}", passing=True, at=utc_now())
+    output = stderr.decode(errors="replace").strip()
+    logger.debug("the Job of %s wrote:\n%s", version, output)
+    last_line = output.rpartition("\n")[2]
+    message = last_line or f"the process exited with status {exit_code}"
+    return Failure(message, passing=exit_code == EXIT_PASSING, at=utc_now())

@@ -1,4 +1,4 @@
-"""The receiver: the server that hospitals call over the internet, and the checks of who may do what there.
+"""The receiver: the gRPC server that hospitals call over the internet, with its authentication and limits.
 
-The receiver reads and writes only the store. It knows neither SQLite nor Kubernetes.
+The receiver reads and writes only the store. It depends on neither SQLite nor Kubernetes.
 """

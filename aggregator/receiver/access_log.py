@@ -1,11 +1,12 @@
-"""The log of calls, and the times at which hospitals last called.
+"""The access log, and the time of each hospital's last call.
 
-The log has a line for each upload, visit, model fetched, withdrawal and refusal:
+The log has one line per upload, visit, model download, withdrawal and rejected call:
 
     hospital=north method=Upload vector=north-512964ed39 base=sha256:... bytes=21004288 outcome=done seconds=3.2
 
-No hospital can fill the log. In each minute, a certificate gets at most LINES_PER_MINUTE lines for calls that failed,
-and as many for the others. The last line says that more are left out.
+The field names are a released interface. The log is rate-limited, so that no caller can flood it: per minute, a
+certificate gets at most MAX_LINES_PER_MINUTE lines for failed calls, and as many for other calls. The last of these
+lines has the field `more`.
 """
 
 from __future__ import annotations
@@ -22,101 +23,116 @@ from pathlib import Path
 from datavector.errors import DataVectorError, DiskFull, NotReady
 from datavector.utils.log import LogFields, printable
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-LINES_PER_MINUTE = 60  # of one certificate
-LONGEST = 500  # characters of a fact
-RESOLUTION_SECONDS = 60.0  # between two notes that a hospital was seen
+MAX_LINES_PER_MINUTE = 60
+MAX_FIELD_CHARS = 500
+LAST_SEEN_RESOLUTION_SECONDS = 60.0
 
 
 @dataclass(eq=False)
-class Contact:
-    """A call, as the log shows it.
+class AccessLogEntry:
+    """What the access log records of one call.
 
     Attributes:
-        caller: role and name, such as {"hospital": "north"} or {"reader": NAME}. The name is empty for a caller from
-            outside this collaboration.
-        facts: the subject of the call. A call that ends well without facts, such as a look for news, has no line.
-        bytes: bytes that the caller sent or took.
+        certificate: The caller's certificate, as PEM.
+        caller: Role and name, such as {"hospital": "north"} or {"reader": "serving"}. The name is empty for a caller
+            from another trust domain.
+        fields: Details that the handler adds. A successful call without any, such as a poll, is not logged.
+        transferred_bytes: Total size of the messages in both directions.
+        started_at: Monotonic time, in seconds.
     """
 
     method: str
     certificate: bytes
     caller: dict[str, str] = field(default_factory=lambda: {"hospital": ""})
-    facts: dict[str, object] = field(default_factory=dict)
-    bytes: int = 0
-    began: float = field(default_factory=time.monotonic)
+    fields: dict[str, object] = field(default_factory=dict)
+    transferred_bytes: int = 0
+    started_at: float = field(default_factory=time.monotonic)
 
 
-class ContactLog:
-    """Writes a line for each call, within the limit of its certificate."""
+class AccessLog:
+    """Writes one line per call, within the rate limit of the caller's certificate."""
 
     def __init__(self) -> None:
-        self._lines: Counter[tuple[bytes, bool]] = Counter()  # in this minute; refusals crowd out nothing else
+        # Lines in this minute, by certificate and whether the call failed: failures cannot crowd out other lines.
+        self._line_counts: Counter[tuple[bytes, bool]] = Counter()
 
-    def begin_minute(self) -> None:
-        self._lines.clear()
+    def reset_rate_limit(self) -> None:
+        """Start a new minute."""
+        self._line_counts.clear()
 
-    def ended(self, contact: Contact, outcome: str = "done") -> None:
-        """Logs a call that ended without an error, if it has facts."""
-        if contact.facts:
-            self._write(contact, outcome)
+    def log_end(self, entry: AccessLogEntry, outcome: str = "done") -> None:
+        """Log a call that ended without an error, if its handler added fields."""
+        if entry.fields:
+            self._write(entry, outcome)
 
-    def refused(self, contact: Contact, error: Exception) -> None:
-        """Logs a call that ended with an error. Any error but a DataVectorError comes with its traceback.
+    def log_error(self, entry: AccessLogEntry, error: Exception) -> None:
+        """Log a failed call, with a traceback unless the error is a DataVectorError.
 
-        A look for a release that is not there yet has no line: who waits for one looks every few seconds.
+        A request for a release that does not exist yet is not logged, because waiting clients poll every few seconds.
         """
-        if contact.method == "DescribeRelease" and isinstance(error, NotReady):
+        if entry.method == "DescribeRelease" and isinstance(error, NotReady):
             return
-        self._write(contact, type(error).__name__, error)
+        self._write(entry, type(error).__name__, error)
 
-    def _write(self, contact: Contact, outcome: str, error: Exception | None = None) -> None:
-        key = contact.certificate, error is not None
-        self._lines[key] += 1
-        if self._lines[key] > LINES_PER_MINUTE:
+    def _write(self, entry: AccessLogEntry, outcome: str, error: Exception | None = None) -> None:
+        key = (entry.certificate, error is not None)
+        self._line_counts[key] += 1
+        if self._line_counts[key] > MAX_LINES_PER_MINUTE:
             return
-        facts = {**contact.caller, "method": contact.method, **contact.facts, "bytes": contact.bytes}
-        facts |= {"outcome": outcome, "seconds": round(time.monotonic() - contact.began, 3)}
+        fields = {
+            **entry.caller,
+            "method": entry.method,
+            **entry.fields,
+            "bytes": entry.transferred_bytes,
+            "outcome": outcome,
+            "seconds": round(time.monotonic() - entry.started_at, 3),
+        }
         if error:
-            facts["error"] = error
-        if self._lines[key] == LINES_PER_MINUTE:
-            facts["more"] = "left out for up to a minute"
-        unforeseen = error if not isinstance(error, DataVectorError) else None
-        level = logging.ERROR if unforeseen or isinstance(error, DiskFull) else logging.INFO
-        log.log(level, LogFields({name: _short(value) for name, value in facts.items()}), exc_info=unforeseen)
+            fields["error"] = error
+        if self._line_counts[key] == MAX_LINES_PER_MINUTE:
+            fields["more"] = "suppressed for up to a minute"
+        unexpected_error = None if isinstance(error, DataVectorError) else error
+        level = logging.ERROR if unexpected_error or isinstance(error, DiskFull) else logging.INFO
+        line = LogFields({name: _format_value(value) for name, value in fields.items()})
+        logger.log(level, line, exc_info=unexpected_error)
 
 
-def _short(value: object) -> object:
-    """A fact as the log shows it: a number as it is, a list with commas, all else as one line of text."""
+def _format_value(value: object) -> object:
+    """Keep a number. Turn anything else into one truncated line of text, joining a list with commas."""
     if isinstance(value, int | float):
         return value
-    return printable((",".join(value) if isinstance(value, list) else str(value))[:LONGEST])
+    text = ",".join(value) if isinstance(value, list) else str(value)
+    return printable(text[:MAX_FIELD_CHARS])
 
 
 class LastSeen:
-    """The time of each hospital's last call, to the minute. The store keeps these times, so they outlast a restart.
+    """The time of each hospital's last call, to the minute.
+
+    The times survive a restart as the modification times of empty files in `folder`. Time 0 marks a denied hospital.
 
     Attributes:
-        times: Unix times by hospital.
+        times: Unix time by hospital.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        times = {path.name: path.stat().st_mtime for path in folder.glob("*")}
-        self.times = {name: time for name, time in times.items() if time}
+        mtimes = {path.name: path.stat().st_mtime for path in folder.glob("*")}
+        self.times = {hospital: mtime for hospital, mtime in mtimes.items() if mtime}
 
     def forget(self, hospitals: Iterable[str]) -> None:
-        """Forgets the last calls of denied hospitals, for which nobody waits. Their names stay known."""
+        """Drop the times of denied hospitals, whose silence is expected. The store keeps their names."""
         for hospital in self.times.keys() & set(hospitals):
             del self.times[hospital]
             with contextlib.suppress(FileNotFoundError):
                 os.utime(self._folder / hospital, (0, 0))
 
     def note(self, hospital: str) -> None:
+        """Record that a hospital is calling now."""
         now = time.time()
-        if 0 <= now - self.times.get(hospital, 0) < RESOLUTION_SECONDS:
+        if 0 <= now - self.times.get(hospital, 0) < LAST_SEEN_RESOLUTION_SECONDS:
             return
         self.times[hospital] = now
-        with contextlib.suppress(OSError):  # a full disk is no reason to refuse a withdrawal
+        with contextlib.suppress(OSError):  # a full disk must not block a withdrawal
             (self._folder / hospital).touch()

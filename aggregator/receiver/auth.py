@@ -1,22 +1,22 @@
-"""The gate that every call to the receiver passes. It checks who calls, and gives errors the form of gRPC."""
+"""The middleware of every call to the receiver: authentication, rate limits, access log and gRPC error mapping."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 import grpc
 
-from aggregator.receiver.access_log import Contact, ContactLog
+from aggregator.receiver.access_log import AccessLog, AccessLogEntry
 from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.upload_stream import Ending, endable
+from aggregator.receiver.upload_stream import AbortHandle, abortable
 from aggregator.resources.common import utc_now
 from aggregator.settings import Limits, Tls
 from datavector.errors import (
@@ -28,258 +28,281 @@ from datavector.errors import (
     ProtocolError,
     QuotaExceeded,
     TryAgain,
+    recreate,
 )
 from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, minute, read_report
 from datavector.wire.error_status import MOST, status_code, trailers
 
-DENIAL_SECONDS = 1.0  # between looks for running calls whose callers are denied by now
+logger = logging.getLogger(__name__)
 
-Behaviour = Callable[[Any, "Call"], Awaitable[Any]]
+DENY_CHECK_INTERVAL_SECONDS = 1.0
+RATE_WINDOW_SECONDS = 60
 
+# The methods open to readers (read-only clients). BeginVisit reports only which of their releases were revoked.
+READER_METHODS = frozenset({"Describe", "DescribeRelease", "Fetch", "BeginVisit", "Post"})
+WITHDRAWAL_METHODS = frozenset({"Withdraw", "PreviewWithdrawal", "RepeatWithdrawal"})
 
-# The methods that readers may call. BeginVisit tells them only which of their releases were revoked.
-READING = frozenset({"Describe", "DescribeRelease", "Fetch", "BeginVisit", "Post"})
+# Key in the auth context of a call that is replayed from an offline bundle: see `Call.written_at`.
+WRITTEN_AT_KEY = "written_at"
 
-WRITTEN_AT = "written_at"  # in the auth context of a call that came in a letter
+Handler = Callable[[Any, "Call"], Awaitable[Any]]
+"""The implementation of an RPC method: `(request, call) -> reply`."""
+
+GatedHandler = Callable[[Any, Any], Awaitable[Any]]
+"""A `Handler` wrapped by the `CallGate`, with gRPC's signature: `(request iterator, context) -> reply`."""
 
 
 class Call:
-    """A call that has passed the gate.
+    """An authenticated call.
 
     Args:
-        hospital: name of the caller; empty for a reader, who may see releases only.
-        idle_timeout_seconds: how long the caller may neither send nor take a message. Then `read` and `write` raise
-            TryAgain.
+        hospital: The caller's name. Empty for a reader, which may only download releases.
+        idle_timeout_seconds: How long `read` and `write` wait for the caller before they raise TryAgain.
     """
 
     def __init__(
-        self, hospital: str, contact: Contact, context: grpc.aio.ServicerContext, idle_timeout_seconds: float
+        self, hospital: str, log_entry: AccessLogEntry, context: grpc.aio.ServicerContext, idle_timeout_seconds: float
     ) -> None:
         self.hospital = hospital
-        self._contact = contact
+        self._log_entry = log_entry
         self._context = context
-        self._idle_timeout = idle_timeout_seconds
+        self._idle_timeout_seconds = idle_timeout_seconds
 
     @property
     def written_at(self) -> int | None:
-        """When the hospital wrote the call into a letter, in Unix time; 0 if it never did. None for a live call."""
-        values = self._context.auth_context().get(WRITTEN_AT)
+        """The Unix time at which the hospital wrote this call into an offline bundle.
+
+        None for a live call, and 0 for a default query that the aggregator runs on an offline hospital's behalf.
+        """
+        values = self._context.auth_context().get(WRITTEN_AT_KEY)
         return int(values[0]) if values else None
 
-    def note(self, **facts: object) -> None:
-        """Adds facts to the call's line in the log: `call.note(vector="north-1a2b")`. Empty values are left out."""
-        self._contact.facts |= {name: value for name, value in facts.items() if value}
+    def add_log_fields(self, **fields: object) -> None:
+        """Add fields to the call's access log line, such as `vector="north-1a2b"`. Empty values are omitted."""
+        self._log_entry.fields |= {name: value for name, value in fields.items() if value}
 
     async def read(self) -> Any:
-        """The next message of the request stream, or None when the stream is closed."""
-        async with self._impatience("nothing arrived"):
+        """Return the next message of the request stream, or None at its end."""
+        async with self._idle_timeout("nothing arrived"):
             message = await self._context.read()
         if message is grpc.aio.EOF:
             return None
-        self._contact.bytes += _size(message)
+        self._log_entry.transferred_bytes += _message_size(message)
         return message
 
     async def write(self, message: Any) -> None:
-        """Sends a message, and waits until it is taken."""
-        async with self._impatience("no answer was taken"):
+        """Send a message, and wait until flow control accepts it."""
+        async with self._idle_timeout("the client read nothing"):
             await self._context.write(message)
-        self._contact.bytes += _size(message)
+        self._log_entry.transferred_bytes += _message_size(message)
 
     @asynccontextmanager
-    async def _impatience(self, what: str) -> AsyncIterator[None]:
+    async def _idle_timeout(self, symptom: str) -> AsyncIterator[None]:
+        """Raise TryAgain if the block exceeds the idle timeout or the connection drops."""
+        remedy = "the data transferred so far is kept: run it again to resume"
         try:
-            async with asyncio.timeout(self._idle_timeout):
+            async with asyncio.timeout(self._idle_timeout_seconds):
                 yield
         except TimeoutError:
-            raise TryAgain(
-                f"{what} for {self._idle_timeout:g} seconds", remedy="what arrived is kept: run it again to go on"
-            ) from None
+            raise TryAgain(f"{symptom} for {self._idle_timeout_seconds:g} seconds", remedy=remedy) from None
         except grpc.aio.InternalError as error:
-            raise TryAgain("the connection was cut", remedy="what arrived is kept: run it again to go on") from error
+            raise TryAgain("the connection was lost", remedy=remedy) from error
 
 
 class CallGate:
-    """Wraps behaviours `(request, call) -> reply` for gRPC.
+    """Wraps RPC handlers with authentication, limits and logging.
 
-    Every call must come over TLS 1.3. Its certificate must be of the trust domain, be valid now, name a hospital or a
-    reader, and not be on the deny list. Each caller has a limited number of calls at once. While `watch` runs, a call
-    ends within seconds of its caller's denial.
+    Every call must use TLS 1.3. Its certificate must belong to the trust domain, be valid now, name a hospital or a
+    reader, and not be on the deny list. Each caller's concurrent calls and calls per minute are limited. While `watch`
+    runs, a call is aborted within seconds after its caller is denied.
 
-    A DataVectorError reaches the caller with message and remedy. Any other error is logged, and reaches the caller as
-    INTERNAL without its text.
+    A DataVectorError reaches the caller with its message and remedy. Any other error is logged, and reaches the caller
+    as INTERNAL without its text.
 
     Args:
-        admitted: called with the hospital of each call that is let in.
+        on_authenticated: Called with the hospital's name for every authenticated call of a hospital.
 
     Attributes:
-        deny_list: None if the settings name none.
+        deny_list: None if no deny list is configured.
     """
 
-    def __init__(self, tls: Tls, limits: Limits, metrics: Metrics, admitted: Callable[[str], None]) -> None:
+    def __init__(self, tls: Tls, limits: Limits, metrics: Metrics, on_authenticated: Callable[[str], None]) -> None:
         self.deny_list = DenyList(tls.deny_list) if tls.deny_list else None
         self._trust_domain = tls.trust_domain
-        self._calls: dict[Ending, CertificateReport] = {}
         self._limits = limits
         self._metrics = metrics
-        self._admitted = admitted
-        self._log = ContactLog()
-        self._running: Counter[tuple[str, str]] = Counter()
-        self._begun: Counter[str] = Counter()  # calls by hospital, in this minute
-        self._next_minute = time.monotonic() + 60
+        self._on_authenticated = on_authenticated
+        self._access_log = AccessLog()
+        self._peer_by_call: dict[AbortHandle, CertificateReport] = {}
+        self._running_calls: Counter[tuple[str, bool]] = Counter()  # by caller, and whether they are withdrawals
+        self._calls_in_window: Counter[str] = Counter()  # by caller
+        self._window_ends_at = time.monotonic() + RATE_WINDOW_SECONDS
 
-    def __call__(
-        self, method: str, behaviour: Behaviour, *, reads_first: bool
-    ) -> Callable[[Any, grpc.aio.ServicerContext], Awaitable[Any]]:
-        """Wraps the behaviour of a method.
+    def wrap(self, method: str, handler: Handler, *, is_unary: bool) -> GatedHandler:
+        """Wrap the handler of a method.
 
         Args:
-            reads_first: True for a behaviour that takes the first message as its request, and reads no other.
+            is_unary: Read the only request message and pass it to the handler. Otherwise the handler gets None as its
+                request, and reads the stream itself.
         """
 
-        async def guarded(_: object, context: grpc.aio.ServicerContext) -> Any:
-            session = context.auth_context()
-            contact = Contact(method, session["x509_pem_cert"][0])
+        async def gated_handler(_: object, context: grpc.aio.ServicerContext) -> Any:
+            auth_context = context.auth_context()
+            log_entry = AccessLogEntry(method, auth_context["x509_pem_cert"][0])
             with self._metrics.running_calls.labels(method).track_inprogress():
                 try:
-                    peer = self._admit(session, contact)
-                    with self._counted(method, str(peer.identity)):
-                        call = Call(peer.hospital or "", contact, context, self._limits.idle_timeout_seconds)
-                        reply = await self._until_denied(peer, self._run(behaviour, call, reads_first))
-                    self._log.ended(contact)
+                    peer = self._authenticate(auth_context, log_entry)
+                    with self._enforce_limits(method, str(peer.identity)):
+                        call = Call(peer.hospital or "", log_entry, context, self._limits.idle_timeout_seconds)
+                        reply = await self._run_until_denied(peer, _invoke(handler, call, is_unary=is_unary))
+                    self._access_log.log_end(log_entry)
                     return reply
                 except grpc.aio.AbortError:
                     raise
                 except asyncio.CancelledError:
-                    self._log.ended(contact, "interrupted")
+                    self._access_log.log_end(log_entry, "interrupted")
                     raise
                 except Exception as error:
-                    self._log.refused(contact, error)
-                    outward = _outward(error)
-                    self._metrics.refused_calls.labels(type(outward).__name__).inc()
-                    await context.abort(status_code(outward), str(outward)[:MOST], trailers(outward))
+                    self._access_log.log_error(log_entry, error)
+                    public_error = _sanitize_error(error)
+                    self._metrics.refused_calls.labels(type(public_error).__name__).inc()
+                    await context.abort(status_code(public_error), str(public_error)[:MOST], trailers(public_error))
 
-        return guarded
-
-    async def _run(self, behaviour: Behaviour, call: Call, reads_first: bool) -> Any:
-        request = await call.read() if reads_first else None
-        if reads_first and request is None:
-            raise ProtocolError("a call came without its request", remedy="use DataVector's agent")
-        return await behaviour(request, call)
+        return gated_handler
 
     async def watch(self) -> None:
-        """Ends running calls whose callers are denied by now, and begins the counts of each minute. Never returns."""
+        """Abort the calls of newly denied callers, and reset the rate limits every minute. Runs until cancelled."""
         while True:
-            await asyncio.sleep(DENIAL_SECONDS)
-            if time.monotonic() > self._next_minute:
-                self._next_minute = time.monotonic() + 60
-                self._begun.clear()
-                self._log.begin_minute()
-            denied = {peer for peer in set(self._calls.values()) if self._is_denied(peer)}
-            for ending, peer in self._calls.items():
-                if peer in denied:
-                    ending.end(_denied(peer))
+            await asyncio.sleep(DENY_CHECK_INTERVAL_SECONDS)
+            if time.monotonic() > self._window_ends_at:
+                self._window_ends_at = time.monotonic() + RATE_WINDOW_SECONDS
+                self._calls_in_window.clear()
+                self._access_log.reset_rate_limit()
+            denied_peers = {peer for peer in set(self._peer_by_call.values()) if self._is_denied(peer)}
+            for handle, peer in self._peer_by_call.items():
+                if peer in denied_peers:
+                    logger.debug("aborting a running call of %s, which is now denied", peer.identity.name)
+                    handle.abort(_denied_error(peer))
 
-    async def _until_denied(self, peer: CertificateReport, behaviour: Awaitable[Any]) -> Any:
-        async with endable() as ending:
-            self._calls[ending] = peer
-            try:
-                return await behaviour
-            finally:
-                del self._calls[ending]
-
-    def _is_denied(self, peer: CertificateReport) -> bool:
-        try:
-            return self.deny_list is not None and self.deny_list.names(peer)
-        except Denied:
-            return True
-
-    def _admit(self, session: dict[str, list[bytes]], contact: Contact) -> CertificateReport:
-        """Checks that the caller may make this call, notes its name in `contact`, and returns its certificate."""
-        if session.get("ssl_tls_version") != [b"TLSv1.3"]:
-            version = b"".join(session.get("ssl_tls_version", [b"an unknown version"])).decode()
-            raise CertificateError(f"this connection uses {version}", remedy="connect with TLS 1.3")
-        peer = _report(session["x509_pem_cert"][0])
-        if peer.identity.trust_domain == self._trust_domain:
-            contact.caller = {peer.identity.role: peer.identity.name}
-        self.require_welcome(peer)
-        if peer.hospital is None and contact.method not in READING:
-            raise only_reads()
-        if peer.hospital:
-            self._admitted(peer.hospital)
-        return peer
-
-    def require_welcome(self, peer: CertificateReport) -> None:
-        """Raises CertificateError or Denied if nobody with this certificate is let in now."""
+    def require_authorized(self, peer: CertificateReport) -> None:
+        """Raise CertificateError or Denied unless the holder of this certificate may call the receiver now."""
         if peer.identity.trust_domain != self._trust_domain:
             raise CertificateError(
-                f"this certificate is of the trust domain {peer.identity.trust_domain!r}, here is "
+                f"this certificate belongs to the trust domain {peer.identity.trust_domain!r}, but the aggregator's is "
                 f"{self._trust_domain!r}",
                 remedy="use a certificate of this collaboration",
             )
-        if (now := utc_now()) >= peer.not_after:
+        now = utc_now()
+        if now >= peer.not_after:
             raise CertificateError(
-                f"this certificate expired on {minute(peer.not_after)}, and the site's clock says {minute(now)}",
-                remedy="ask the aggregation site for a new one",
+                f"this certificate expired on {minute(peer.not_after)}, and the aggregator's clock says {minute(now)}",
+                remedy="ask the aggregator's administrator for a new one",
             )
         if peer.identity.role not in (HOSPITAL, READER):
             raise CertificateError(
                 f"this certificate is for {peer.identity.uri}", remedy="use a hospital's certificate"
             )
-        if self.deny_list and self.deny_list.names(peer):
-            raise _denied(peer)
+        if self.deny_list and self.deny_list.denies(peer):
+            raise _denied_error(peer)
+
+    async def _run_until_denied(self, peer: CertificateReport, invocation: Awaitable[Any]) -> Any:
+        """Await a handler's invocation, which `watch` may abort."""
+        async with abortable() as handle:
+            self._peer_by_call[handle] = peer
+            try:
+                return await invocation
+            finally:
+                del self._peer_by_call[handle]
+
+    def _is_denied(self, peer: CertificateReport) -> bool:
+        try:
+            return self.deny_list is not None and self.deny_list.denies(peer)
+        except Denied:
+            return True
+
+    def _authenticate(self, auth_context: dict[str, list[bytes]], log_entry: AccessLogEntry) -> CertificateReport:
+        """Check that the caller may make this call, add its name to `log_entry`, and return its certificate."""
+        if auth_context.get("ssl_tls_version") != [b"TLSv1.3"]:
+            tls_version = b"".join(auth_context.get("ssl_tls_version", [b"an unknown version"])).decode()
+            raise CertificateError(f"this connection uses {tls_version}", remedy="connect with TLS 1.3")
+        peer = _parse_certificate(auth_context["x509_pem_cert"][0])
+        if peer.identity.trust_domain == self._trust_domain:
+            log_entry.caller = {peer.identity.role: peer.identity.name}
+        self.require_authorized(peer)
+        if peer.hospital is None and log_entry.method not in READER_METHODS:
+            raise read_only_error()
+        if peer.hospital:
+            self._on_authenticated(peer.hospital)
+        return peer
 
     @contextmanager
-    def _counted(self, method: str, hospital: str) -> Iterator[None]:
-        """Counts a call while it runs. Limits keep a hospital from taking what the others need.
+    def _enforce_limits(self, method: str, caller: str) -> Iterator[None]:
+        """Count a call while it runs, and reject it above the limits, so that no caller can starve the others.
 
-        Withdrawals have room of their own.
+        Withdrawals have a separate concurrency limit per caller, and are exempt from the global one.
         """
-        self._begun[hospital] += 1
-        if self._begun[hospital] > self._limits.calls_per_minute:
+        limits = self._limits
+        self._calls_in_window[caller] += 1
+        if self._calls_in_window[caller] > limits.calls_per_minute:
             raise TryAgain(
-                f"{hospital!r} has begun {self._limits.calls_per_minute} calls in this minute", remedy="wait a minute"
+                f"{caller!r} has reached the limit of {limits.calls_per_minute} calls per minute",
+                remedy="wait a minute",
             )
-        limits, kind = self._limits, "Withdraw" if "Withdraw" in method else ""
-        if self._running[hospital, kind] >= limits.calls_per_hospital:
+        is_withdrawal = method in WITHDRAWAL_METHODS
+        if self._running_calls[caller, is_withdrawal] >= limits.calls_per_hospital:
             raise QuotaExceeded(
-                f"{hospital!r} has {limits.calls_per_hospital} calls running", remedy="let one end first"
+                f"{caller!r} has {limits.calls_per_hospital} calls running", remedy="wait for one to finish"
             )
-        if not kind and sum(self._running.values()) >= limits.calls:
+        if not is_withdrawal and sum(self._running_calls.values()) >= limits.calls:
             raise TryAgain("the aggregator is busy with other hospitals", remedy="run it again in a minute")
-        self._running[hospital, kind] += 1
+        self._running_calls[caller, is_withdrawal] += 1
         try:
             yield
         finally:
-            self._running[hospital, kind] -= 1
+            self._running_calls[caller, is_withdrawal] -= 1
 
 
-def only_reads() -> Denied:
+def read_only_error() -> Denied:
+    """Return the error for a reader that requests anything but a release."""
     return Denied("this certificate may only read releases", remedy="use a hospital's certificate")
 
 
-def _denied(peer: CertificateReport) -> Denied:
-    return Denied(f"{peer.identity.name!r} or its certificate is on the deny list", remedy="ask the aggregation site")
+def _denied_error(peer: CertificateReport) -> Denied:
+    return Denied(
+        f"{peer.identity.name!r} or its certificate is on the deny list",
+        remedy="contact the aggregator's administrator",
+    )
 
 
-def _size(message: Any) -> int:
-    """The size of a message in bytes. The message is raw if the behaviour parses it."""
+async def _invoke(handler: Handler, call: Call, *, is_unary: bool) -> Any:
+    if not is_unary:
+        return await handler(None, call)
+    request = await call.read()
+    if request is None:
+        raise ProtocolError("the call has no request message", remedy="use DataVector's agent")
+    return await handler(request, call)
+
+
+def _message_size(message: Any) -> int:
+    """Return the size in bytes of a protobuf message, or of a raw one that the handler parses itself."""
     return len(message) if isinstance(message, bytes) else message.ByteSize()
 
 
-def _outward(error: Exception) -> DataVectorError:
-    """The error that the caller sees. It tells nothing about this machine."""
+def _sanitize_error(error: Exception) -> DataVectorError:
+    """Return the error that the caller sees, which reveals nothing about this machine."""
     if isinstance(error, DiskFull):
-        outward = DiskFull(Path())
-        outward.args = ("the aggregator's disk is full; nothing of this call was kept",)
-        outward.message, outward.remedy = outward.args[0], "tell the aggregation site, and run it again later"
-        return outward
+        return recreate(
+            DiskFull.__name__,
+            "the aggregator's disk is full; nothing of this call was kept",
+            "notify the aggregator's administrator, and run it again later",
+        )
     if isinstance(error, DataVectorError):
         return error
     return InternalError(
-        "the aggregator failed on this call", remedy="tell the aggregation site; its log has the cause"
+        "the aggregator failed on this call", remedy="notify the aggregator's administrator; its log has the cause"
     )
 
 
 @lru_cache(maxsize=1024)
-def _report(certificate: bytes) -> CertificateReport:
-    return read_report(certificate)
+def _parse_certificate(pem: bytes) -> CertificateReport:
+    return read_report(pem)

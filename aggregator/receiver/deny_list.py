@@ -1,74 +1,92 @@
-"""The receiver's deny list. While the list cannot be read, everybody is denied."""
+"""The receiver's deny list. It fails closed: while the file is unreadable, every caller is denied."""
 
 from __future__ import annotations
 
 import logging
 import time
 from pathlib import Path
+from typing import NamedTuple
 
-from aggregator.store.deny_list import SERIAL, explain_unclear, read_list
+from aggregator.store.deny_list import SERIAL_TAG, explain_unclear, read_deny_list
 from datavector.errors import ConfigError, Denied
 from datavector.pki.certificate import CertificateReport
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-SETTLED_SECONDS = 2.0  # after which a file that is written in place is taken to be whole
+# A file that is edited in place counts as complete once it has been unchanged for this long.
+WRITE_SETTLE_SECONDS = 2.0
+
+
+class _FileVersion(NamedTuple):
+    inode: int
+    size: int
+    mtime_ns: int
 
 
 class DenyList:
-    """A file of hospitals, readers and certificates that are denied. It is read again when it changes.
+    """A file of denied hospitals, readers and certificates, which is reloaded when it changes.
 
-    Nobody leaves the list while a line is unclear, since that line may mean anybody. The same holds while the file is
-    being written.
+    No entry is dropped while the file has an invalid line, because that line might be a mistyped entry, nor while the
+    file is being written.
 
     Attributes:
-        entries: the entries as last read: see `Denials`.
-        trouble: the fault of the list, as a sentence; empty if it has none.
+        entries: The normalized entries: see `ParsedDenyList`.
+        problem: What is wrong with the file, as a message. Empty if nothing is.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._state: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
+        self._loaded_version: _FileVersion | None = None
         self.entries: frozenset[str] = frozenset()
-        self.trouble = ""
+        self.problem = ""
 
-    def names(self, peer: CertificateReport) -> bool:
-        """True if the list has a certificate or its bearer.
+    def denies(self, peer: CertificateReport) -> bool:
+        """Return True if the list names a certificate or its holder.
 
         Raises:
-            Denied: the list cannot be read. A lost mount must not let anyone back in.
+            Denied: The list is unreadable. A lost mount must not readmit anyone.
         """
-        if not self.look():
-            raise Denied("the aggregator cannot tell whom to deny", remedy="ask the aggregation site")
-        certificate = {f"{SERIAL}{peer.serial}", peer.fingerprint, peer.thumbprint}
-        return bool(self.entries & {peer.identity.name, *certificate})
+        if not self.reload():
+            raise Denied("the aggregator cannot read its deny list", remedy="contact the aggregator's administrator")
+        identifiers = {peer.identity.name, f"{SERIAL_TAG}{peer.serial}", peer.fingerprint, peer.thumbprint}
+        return bool(self.entries & identifiers)
 
-    def require_clear(self) -> None:
-        """Raises ConfigError if the list is there, but cannot be read or has an unclear line.
+    def require_valid(self) -> None:
+        """Raise ConfigError if the file exists but is unreadable or has an invalid line.
 
-        An unclear line could let in somebody whom it means.
+        An invalid line could admit the caller that it was meant to deny.
         """
-        self.look()
-        if self.trouble and self._path.exists():  # a start waits for a list that is not there
-            raise ConfigError(self.trouble, remedy=f"correct {self._path}")
+        self.reload()
+        if self.problem and self._path.exists():  # at startup, the receiver waits for a missing file
+            raise ConfigError(self.problem, remedy=f"correct {self._path}")
 
-    def look(self) -> bool:
-        """Reads the list again if it has changed. Returns False if it cannot be read."""
+    def reload(self) -> bool:
+        """Read the file if it has changed. Return False if it is unreadable."""
         try:
-            status = self._path.stat()
-            state = (status.st_ino, status.st_size, status.st_mtime_ns)
-            if state != self._state:
-                found, same_file = read_list(self._path), self._state is not None and self._state[0] == state[0]
-                writing = same_file and 0 <= time.time() - status.st_mtime < SETTLED_SECONDS
-                self.entries = found.entries | (self.entries if found.unclear or writing else frozenset())
-                self._state = self._state if writing else state  # so that it is read again
-                self._say(explain_unclear(found.unclear) if found.unclear else "")
+            stat = self._path.stat()
+            version = _FileVersion(stat.st_ino, stat.st_size, stat.st_mtime_ns)
+            if version != self._loaded_version:
+                self._load(version, stat.st_mtime)
         except (OSError, ValueError) as error:
-            self._state = None
-            self._say(f"the deny list {self._path} cannot be read, so everybody is denied: {error}")
-        return self._state is not None
+            self._loaded_version = None
+            self._set_problem(f"the deny list {self._path} cannot be read, so all callers are denied: {error}")
+        return self._loaded_version is not None
 
-    def _say(self, trouble: str) -> None:
-        if trouble and trouble != self.trouble:
-            log.error("%s", trouble)
-        self.trouble = trouble
+    def _load(self, version: _FileVersion, mtime: float) -> None:
+        parsed = read_deny_list(self._path)
+        is_same_file = self._loaded_version is not None and self._loaded_version.inode == version.inode
+        is_being_written = is_same_file and 0 <= time.time() - mtime < WRITE_SETTLE_SECONDS
+        if parsed.unclear or is_being_written:
+            self.entries |= parsed.entries
+        else:
+            self.entries = parsed.entries
+        if not is_being_written:  # otherwise the next `reload` reads the file again
+            self._loaded_version = version
+            logger.debug("loaded the deny list %s: %d entries", self._path, len(self.entries))
+        self._set_problem(explain_unclear(parsed.unclear) if parsed.unclear else "")
+
+    def _set_problem(self, problem: str) -> None:
+        """Set `problem`, and log each new one once."""
+        if problem and problem != self.problem:
+            logger.error("%s", problem)
+        self.problem = problem

@@ -1,11 +1,11 @@
-"""Visits: hospitals look at the newest release, and leave counts and sums."""
+"""Evaluation visits: a hospital runs a release on its data, and submits evaluation results and feature statistics."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.resource_view import Records
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
@@ -16,71 +16,80 @@ from datavector.wire.evaluation_visits import from_sums_message, get_trial
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
 
-class Visits:
-    """The visits of hospitals to releases. Nobody waits for them, and they may come in any order.
+class EvaluationVisits:
+    """Accepts hospitals' evaluation visits. They are asynchronous, and may arrive in any order.
 
     Args:
-        wake: called after each visit, unless the hospital refused.
+        wake: Wakes the reconciler. Called after each visit, unless the hospital declined to evaluate.
     """
 
-    def __init__(self, store: Store, records: Records, metrics: Metrics, wake: Callable[[], None]) -> None:
+    def __init__(self, store: Store, resources: ResourceView, metrics: Metrics, wake: Callable[[], None]) -> None:
         self._store = store
-        self._records = records
+        self._resources = resources
         self._metrics = metrics
         self._wake = wake
-        self._done: set[tuple[str, str]] = set()  # version and hospital of visits that left no counts
+        self._visits_without_results: set[tuple[str, str]] = set()  # (version, hospital)
 
-    def is_new(self, hospital: str, version: ModelVersion) -> bool:
-        """True if the hospital has not visited a version yet."""
-        return (version.name, hospital) not in self._done and hospital not in self._store.evaluators(version.name)
+    def is_due(self, hospital: str, version: ModelVersion) -> bool:
+        """Return True if the hospital has not visited the version yet."""
+        if (version.name, hospital) in self._visits_without_results:
+            return False
+        return hospital not in self._store.evaluators(version.name)
 
-    def directions(self, hospital: str, version: ModelVersion) -> FloatArray | None:
-        """The directions in which a hospital is asked for sums of its features, or None.
+    def requested_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
+        """Return the projection in which a hospital should compute feature statistics, or None if none are needed.
 
-        Only hospitals whose vectors are in the version are asked, and each only once.
+        Statistics are requested only from hospitals with a vector in the version, and once per merged backbone.
         """
         if hospital not in version.hospitals or hospital in self._store.visits(version.spec.body):
             return None
-        directions = self._store.directions(version.spec.body)
-        return directions if directions is not None and len(directions) else None
+        projection = self._store.directions(version.spec.body)
+        return projection if projection is not None and len(projection) else None
 
     def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
-        """Keeps the counts and sums that a hospital found.
+        """Store a hospital's evaluation results and feature statistics.
 
-        Those that it left before stay as they are: a hospital comes again if the answer got lost.
+        Earlier submissions are never overwritten, so an agent can safely retry after a lost reply.
 
         Args:
-            base: the version's base model.
+            base: The version's base model.
+
         Returns:
-            The use that is made of them, as a sentence.
+            A receipt for the agent's log, which says how the data is used.
         """
         if report.refusal:
             self._metrics.visits.labels("refusal").inc()
-            self._done.add((version.name, hospital))
+            self._visits_without_results.add((version.name, hospital))
             return "noted"
-        said = list[str]()
-        trial = get_trial(report, base.classes) if report.HasField("validation") else None
-        directions = self.directions(hospital, version) if report.HasField("sums") else None
-        if directions is not None:
-            announced = counts_apart(self._announced(hospital, base), base.classes)
-            sums = from_sums_message(report.sums, len(directions), announced)
-            self._store.save_sums(version.spec.body, hospital, sums)
+        uses: list[str] = []
+        evaluation = get_trial(report, base.classes) if report.HasField("validation") else None
+        projection = self.requested_projection(hospital, version) if report.HasField("sums") else None
+        if projection is not None:
+            max_counts = counts_apart(self._max_announced_counts(hospital, base), base.classes)
+            statistics = from_sums_message(report.sums, len(projection), max_counts)
+            self._store.save_sums(version.spec.body, hospital, statistics)
             self._metrics.visits.labels("sums").inc()
-            said.append("its sums make the next version's last layer, with another hospital's")
-        if trial is not None and hospital not in self._store.evaluators(version.name):
-            self._store.save_trial(version.name, hospital, trial)
+            # Programs written against released versions look for the words up to "version's".
+            uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")
+        if evaluation is None:
+            self._visits_without_results.add((version.name, hospital))
+        elif hospital not in self._store.evaluators(version.name):
+            self._store.save_trial(version.name, hospital, evaluation)
             self._metrics.visits.labels("counts").inc()
-            unit = "image" if trial.counts.scores is None else "patient"
-            said.append(f"its counts on {format_count(trial.counts.patients, unit)} are in the evaluation")
-        if trial is None:
-            self._done.add((version.name, hospital))
+            unit = "image" if evaluation.counts.scores is None else "patient"
+            uses.append(f"its results on {format_count(evaluation.counts.patients, unit)} are in the evaluation")
         self._wake()
-        return "; ".join(said) or "nothing new"
+        return "; ".join(uses) or "nothing new"
 
-    def _announced(self, hospital: str, base: BaseModel) -> list[int]:
-        """For each class, the most training images that the hospital has announced with a vector of this base model."""
-        specs = [vector.spec for vector in self._records.vectors()]
-        counts = [
-            spec.class_counts for spec in specs if (spec.hospital, spec.base_model_ref) == (hospital, base.digest)
+    def _max_announced_counts(self, hospital: str, base: BaseModel) -> list[int]:
+        """Return, per class, the largest training image count among the hospital's vectors of this base model."""
+        counts_per_vector = [
+            vector.spec.class_counts
+            for vector in self._resources.vectors()
+            if vector.spec.hospital == hospital
+            and vector.spec.base_model_ref == base.digest
+            and vector.spec.class_counts
         ]
-        return [max(each, default=0) for each in zip(*filter(None, counts), strict=True)] or [0] * len(base.classes)
+        if not counts_per_vector:
+            return [0] * len(base.classes)
+        return [max(counts) for counts in zip(*counts_per_vector, strict=True)]

@@ -1,8 +1,9 @@
-"""The receiver as a process: alone beside an operator (`datavector receiver`), or with the embedded reconciliation."""
+"""The receiver's process: next to the operator (`datavector receiver`), or inside the embedded aggregator."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import resource
 import signal
 from collections.abc import Coroutine
@@ -10,56 +11,60 @@ from typing import Any
 
 from aggregator.receiver.service import Receiver
 from aggregator.settings import ClusterReceiverSettings
-from aggregator.store.files import Store, alone
+from aggregator.store.files import Store, lock_store
 from datavector.utils.console import print_line
 from datavector.utils.fs import remove_leftovers
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 
-STOP_SECONDS = 5.0
-COUNT_SECONDS = 1.0  # between two counts of the objects, for metrics
-VIEW_SECONDS = 0.2  # between looks for the first view
+logger = logging.getLogger(__name__)
+
+SHUTDOWN_GRACE_SECONDS = 5.0
+REFRESH_INTERVAL_SECONDS = 1.0
+STARTUP_POLL_SECONDS = 0.2
 
 
 def run(settings: ClusterReceiverSettings) -> None:
-    """Serves until SIGTERM or SIGINT."""
+    """Serve until SIGTERM or SIGINT."""
     configure_logging(settings.log_format, settings.log_level)
     store = Store(settings.store)
-    with alone(store.root, patient=True):  # waits for the Pod that this one replaces
-        for folder in ("uploads", "inbox"):  # elsewhere the operator and its Jobs may be writing
+    with lock_store(store.root, wait=True):  # for the Pod that this one replaces
+        for folder in ("uploads", "inbox"):  # the operator and its Jobs may be writing in the other folders
             remove_leftovers(store.root / folder)
         asyncio.run(serve(Receiver(store, settings, wake=lambda: None), settings.metrics_port))
 
 
-async def serve(receiver: Receiver, metrics_port: int, *beside: Coroutine[Any, Any, None]) -> None:
-    """Serves until SIGTERM or SIGINT, or until the receiver or a coroutine of `beside` fails. Its error is raised."""
+async def serve(receiver: Receiver, metrics_port: int, *background: Coroutine[Any, Any, None]) -> None:
+    """Serve until SIGTERM or SIGINT. If the receiver or a `background` coroutine fails, stop and raise its error."""
     if metrics_port:
         serve_metrics(receiver.metrics.registry, metrics_port)
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection is a file
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # every connection takes a file descriptor
     stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    tasks = [asyncio.create_task(each) for each in (stop.wait(), _listen(receiver), *beside)]
-    ended, running = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    await receiver.stop(STOP_SECONDS)
-    for task in running:
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
+    tasks = [asyncio.create_task(coroutine) for coroutine in (stop.wait(), _listen(receiver), *background)]
+    finished, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    logger.debug("shutting down; running calls have %g s to finish", SHUTDOWN_GRACE_SECONDS)
+    await receiver.stop(SHUTDOWN_GRACE_SECONDS)
+    for task in pending:
         task.cancel()
-    await asyncio.gather(*running, return_exceptions=True)
-    for task in ended:
+    await asyncio.gather(*pending, return_exceptions=True)
+    for task in finished:
         task.result()
-    print_line("stopped; starting again goes on from here")
+    logger.info("stopped; the next start resumes from here")
 
 
 async def _listen(receiver: Receiver) -> None:
-    """Listens once the files that the receiver needs are there, and keeps the metrics of objects current."""
-    if missing := receiver.missing():
-        print_line(f"waiting for {missing} (in a cluster the operator writes it)")
-    while receiver.missing():
-        receiver.count()  # tells meanwhile what is wrong with the deny list
-        await asyncio.sleep(VIEW_SECONDS)
+    """Start the receiver once its required files exist, then refresh its metrics until cancelled."""
+    if missing := receiver.missing_files():
+        logger.info("waiting for %s (in a cluster the operator writes it)", ", ".join(map(str, missing)))
+    while receiver.missing_files():
+        receiver.refresh()  # reports problems with the deny list in the meantime
+        await asyncio.sleep(STARTUP_POLL_SECONDS)
     address = await receiver.start()
+    # Printed, not logged: scripts wait for this line, whatever the log level.
     print_line(f"listening on {address} (mutual TLS 1.3, trust domain {receiver.settings.tls.trust_domain})")
     while True:
-        receiver.count()
-        await asyncio.sleep(COUNT_SECONDS)
+        receiver.refresh()
+        await asyncio.sleep(REFRESH_INTERVAL_SECONDS)

@@ -1,8 +1,8 @@
-"""The aggregator's metrics for Prometheus, named as in https://prometheus.io/docs/practices/naming."""
+"""The aggregator's Prometheus metrics. Names follow https://prometheus.io/docs/practices/naming."""
 
 from __future__ import annotations
 
-from collections import Counter as Tally
+import collections
 from collections.abc import Iterable, Mapping
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
@@ -15,10 +15,10 @@ from datavector.utils.prometheus import certificate_expiry
 
 
 class LastSeenGauge(Collector):
-    """The time of each hospital's last call. A hospital that has left has no series any more.
+    """The time of each hospital's last call. The series disappears when its hospital is removed from `times`.
 
     Attributes:
-        times: Unix times by hospital.
+        times: Unix time by hospital.
     """
 
     def __init__(self) -> None:
@@ -26,28 +26,28 @@ class LastSeenGauge(Collector):
 
     def collect(self) -> Iterable[GaugeMetricFamily]:
         name = "datavector_receiver_hospital_last_seen_timestamp_seconds"
-        family = GaugeMetricFamily(name, "When a hospital last called, in Unix time.", labels=["hospital"])
-        for hospital, time in self.times.items():
-            family.add_metric([hospital], time)
+        family = GaugeMetricFamily(name, "Unix time of a hospital's last call.", labels=["hospital"])
+        for hospital, timestamp in self.times.items():
+            family.add_metric([hospital], timestamp)
         yield family
 
 
 class Metrics:
-    """Metrics of one aggregator, in a registry of their own."""
+    """The metrics of one aggregator, in a registry of their own."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self.received_bytes = self._counter("received_bytes", "Bytes of vectors that arrived, repeated ones included.")
-        self.resumed_bytes = self._counter("resumed_bytes", "Bytes that were here already when an upload went on.")
-        self.fetched_bytes = self._counter("fetched_bytes", "Bytes of base models and releases sent out.")
-        self.uploads = self._counter("uploads", "Upload streams by how they ended.", "outcome")
-        self.visits = self._counter("visits", "Hospitals that came by a release, by what they left.", "left")
-        self.refused_calls = self._counter("refused_calls", "Calls that ended with an error, by its class.", "reason")
+        self.received_bytes = self._counter("received_bytes", "Bytes of vectors received, including retransmissions.")
+        self.resumed_bytes = self._counter("resumed_bytes", "Bytes that resumed uploads did not have to send again.")
+        self.fetched_bytes = self._counter("fetched_bytes", "Bytes of base models and releases sent to clients.")
+        self.uploads = self._counter("uploads", "Upload streams, by outcome.", "outcome")
+        self.visits = self._counter("visits", "Evaluation visits, by what the hospital submitted.", "left")
+        self.refused_calls = self._counter("refused_calls", "Failed calls, by error class.", "reason")
         self.running_calls = Gauge(
-            "datavector_receiver_running_calls", "Calls that are running now.", ("method",), registry=self.registry
+            "datavector_receiver_running_calls", "Calls in progress.", ("method",), registry=self.registry
         )
         self.inbox = Gauge(
-            "datavector_receiver_inbox", "Vectors that have arrived and have no object yet.", registry=self.registry
+            "datavector_receiver_inbox", "Received vectors that have no DataVector object yet.", registry=self.registry
         )
         self.certificate_expiry = certificate_expiry(self.registry)
         self.vectors = Gauge("datavector_vectors", "Vectors by consent.", ("consent",), registry=self.registry)
@@ -56,13 +56,13 @@ class Metrics:
         self.registry.register(self.last_seen)
 
     def count_objects(self, vectors: Iterable[DataVector], versions: Iterable[ModelVersion]) -> None:
-        """Sets the gauges of objects to their present numbers."""
-        consents = Tally(vector.spec.consent for vector in vectors)
-        phases = Tally(version.status.phase for version in versions)
+        """Set the gauges of vectors by consent and of versions by phase."""
+        consent_counts = collections.Counter(vector.spec.consent for vector in vectors)
+        phase_counts = collections.Counter(version.status.phase for version in versions)
         for consent in Consent:
-            self.vectors.labels(consent.value).set(consents[consent])
+            self.vectors.labels(consent.value).set(consent_counts[consent])
         for phase in Phase:
-            self.versions.labels(phase.value).set(phases[phase])
+            self.versions.labels(phase.value).set(phase_counts[phase])
 
-    def _counter(self, name: str, text: str, *labels: str) -> Counter:
-        return Counter(f"datavector_receiver_{name}", text, labels, registry=self.registry)
+    def _counter(self, name: str, description: str, *labels: str) -> Counter:
+        return Counter(f"datavector_receiver_{name}", description, labels, registry=self.registry)

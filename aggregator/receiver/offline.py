@@ -1,9 +1,15 @@
-"""Letters of hospitals without a connection. Each holds calls, which pass the same gate as those of the network."""
+"""Offline bundles (`*.letter` files) of air-gapped hospitals, which a relay delivers through the RPC `Post`.
+
+A bundle holds recorded calls. They are replayed through the same `CallGate` as live calls, and their replies go into a
+reply bundle, together with the files that the replies refer to. A hospital's first bundle is just its certificate, and
+has the number 0. Later bundles are numbered by the Unix time at which they were written.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import shutil
 from base64 import b64decode, b64encode
 from collections import defaultdict
@@ -20,8 +26,8 @@ import grpc
 from google.protobuf.message import Message
 from pydantic import BaseModel
 
-from aggregator.receiver.access_log import Contact
-from aggregator.receiver.auth import WRITTEN_AT, Behaviour, Call, CallGate
+from aggregator.receiver.access_log import AccessLogEntry
+from aggregator.receiver.auth import WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
@@ -47,35 +53,43 @@ from datavector.wire.v1.exchange_pb2 import (
     Chunk,
     DescribeReleaseReply,
     DescribeRequest,
+    FetchRequest,
     Part,
     Refusal,
 )
 
-MOST_BYTES = (1 << 32) - 1  # of a letter: a stick with FAT32 takes no larger file
-TRIES, SETTLING_SECONDS = 10, 1.0  # for files that change while they are put into a letter
-QUESTIONS = ("Describe", "BeginVisit", "DescribeRelease")
-ONCE = ("Withdraw", "Upload", "CompleteVisit")  # calls that are carried out once, however often letters have them
-FIRST: Mapping[str, Sequence[Message]] = {  # questions of a hospital that could not ask yet, be it a guest or not
+logger = logging.getLogger(__name__)
+
+SERVICE = exchange_pb2.DESCRIPTOR.services_by_name["Exchange"]
+
+MOST_BYTES = (1 << 32) - 1  # the largest file on removable media with FAT32
+# A query is retried if the files that its reply refers to change while they are being added to the bundle.
+MAX_QUERY_ATTEMPTS = 10
+SETTLING_SECONDS = 1.0
+
+QUERY_METHODS = ("Describe", "BeginVisit", "DescribeRelease")
+# A successful call of these methods is not executed again when later bundles repeat it.
+EXECUTE_ONCE_METHODS = ("Withdraw", "Upload", "CompleteVisit")
+# Answered for a bundle without readable calls. The hospital may or may not be a guest, so both cases are covered.
+DEFAULT_QUERIES: Mapping[str, Sequence[Message]] = {
     "Describe": [DescribeRequest()],
     "BeginVisit": [BeginVisitRequest(), BeginVisitRequest(guest=True)],
 }
-UNREAD = Refusal(
+LOST_KEY_REFUSAL = Refusal(
     kind=TryAgain.__name__,
-    message="the aggregation site could not read the last letter, as it has lost the key for it",
-    remedy="carry the next one, which has all of it",
+    message="the aggregator could not decrypt the last bundle, because it has lost the key",
+    remedy="deliver the next bundle, which repeats its content",
 )
-SERVICE = exchange_pb2.DESCRIPTOR.services_by_name["Exchange"]
-
-Gated = Callable[[Any, Any], Awaitable[Any]]
 
 
 class _Known(BaseModel):
-    """What is known of a hospital's letters.
+    """The state of the bundle exchange with one hospital. The field names are keys of `post/<hospital>.json`.
 
     Attributes:
-        taken, written: numbers of the last ones from and to the hospital.
-        answered: the answers to calls of the last one, by method and call. If they come again, as the answer was lost,
-            these stay.
+        taken: The number of the last bundle received from the hospital.
+        written: The number of the last reply bundle.
+        answered: Cached replies to the last bundle's EXECUTE_ONCE_METHODS, as base64, by "<method>-<call ID>". If the
+            reply bundle is lost and the hospital repeats a call, it gets the same reply.
     """
 
     format: str = "datavector-post/1"
@@ -84,44 +98,52 @@ class _Known(BaseModel):
     answered: dict[str, str] = {}
 
 
-class PostOffice:
-    """Takes letters, has their calls carried out, and answers each with a letter.
+class BundleProcessor:
+    """Receives offline bundles, replays their calls, and returns a reply bundle for each.
 
     Args:
-        behaviours: what a letter may call.
-        gated: the same, behind the gate.
-        discard: removes what has arrived of a hospital's vector, by its SHA-256: a letter has it from its first byte.
+        handlers: The methods that a bundle may call, by name.
+        gated_handlers: The same methods, wrapped by `gate`.
+        discard_upload: Removes a partial upload, given hospital and SHA-256. A bundle always holds the complete vector.
     """
 
     def __init__(
         self,
-        behaviours: Mapping[str, Behaviour],
-        gated: Mapping[str, Gated],
+        handlers: Mapping[str, Handler],
+        gated_handlers: Mapping[str, GatedHandler],
         gate: CallGate,
-        discard: Callable[[str, str], None],
+        discard_upload: Callable[[str, str], None],
         settings: ReceiverSettings,
         store: Store,
     ) -> None:
-        self._discard = discard
-        self._behaviours, self._gated, self._gate, self._settings = behaviours, gated, gate, settings
-        self._store, self._folder = store, store.root / "post"
-        self._busy = defaultdict[str, asyncio.Lock](asyncio.Lock)  # with a letter of a hospital
-        for left in self._folder.glob("*/"):
-            shutil.rmtree(left)
+        self._handlers = handlers
+        self._gated_handlers = gated_handlers
+        self._gate = gate
+        self._discard_upload = discard_upload
+        self._settings = settings
+        self._store = store
+        self._folder = store.root / "post"
+        self._hospital_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        for leftover in self._folder.glob("*/"):  # temporary folders of a killed receiver
+            shutil.rmtree(leftover)
 
-    async def take(self, _: object, call: Call) -> None:
-        """Takes a letter, and sends the answer back."""
-        with TemporaryDirectory(prefix=".", dir=self._folder) as folder:  # which no copy of the store has
-            arrived, answer = Path(folder) / "arrived", Path(folder) / "answer"
-            await self._receive(arrived, call)
-            letter = await asyncio.to_thread(self._open, arrived)
-            if not (hospital := letter.bearer.hospital):
-                raise ProtocolError(f"this letter is by {letter.bearer}", remedy="only hospitals write letters")
-            call.note(letter=f"{hospital}-{letter.number}")
-            async with self._busy[hospital]:
-                with disk_full_at(answer), answer.open("wb") as file:
-                    await self._answer(letter, hospital, file)
-            with answer.open("rb") as file:
+    async def handle(self, _: object, call: Call) -> None:
+        """Handle `Post`: receive a bundle, and stream the reply bundle back."""
+        with TemporaryDirectory(prefix=".", dir=self._folder) as folder:  # backups skip hidden folders
+            bundle_path = Path(folder) / "arrived"
+            reply_path = Path(folder) / "answer"
+            await self._receive(bundle_path, call)
+            bundle = await asyncio.to_thread(self._read_bundle, bundle_path)
+            hospital = bundle.bearer.hospital
+            if not hospital:
+                raise ProtocolError(
+                    f"this bundle was written by {bundle.bearer}", remedy="only hospitals' bundles can be delivered"
+                )
+            call.add_log_fields(letter=f"{hospital}-{bundle.number}")
+            async with self._hospital_locks[hospital]:
+                with disk_full_at(reply_path), reply_path.open("wb") as file:
+                    await self._write_reply(bundle, hospital, file)
+            with reply_path.open("rb") as file:
                 while block := await asyncio.to_thread(file.read, CHUNK):
                     await call.write(Chunk(data=block))
 
@@ -129,221 +151,256 @@ class PostOffice:
         size = 0
         with disk_full_at(path), path.open("wb", buffering=0) as file:
             while (chunk := await call.read()) is not None:
-                if (size := size + len(chunk.data)) > MOST_BYTES:
-                    raise ProtocolError(f"a letter has at most {MOST_BYTES:,} bytes", remedy="carry a smaller one")
-                if not self._store.has_room(size):  # half of what is free stays so
+                size += len(chunk.data)
+                if size > MOST_BYTES:
+                    raise ProtocolError(f"a bundle has at most {MOST_BYTES:,} bytes", remedy="deliver a smaller one")
+                if not self._store.has_room(size):  # a bundle may take at most half of the free space
                     raise DiskFull(path)
                 file.write(chunk.data)
 
-    def _open(self, path: Path) -> Letter:
-        read = read_as_letter if certificates_in(path) else read_letter
-        return read(path, self._settings.tls.ca)
+    def _read_bundle(self, path: Path) -> Letter:
+        """Read and verify a bundle. A plain certificate file counts as a first bundle."""
+        if certificates_in(path):
+            return read_as_letter(path, self._settings.tls.ca)
+        return read_letter(path, self._settings.tls.ca)
 
-    async def _answer(self, letter: Letter, hospital: str, file: BinaryIO) -> None:
-        """Has the calls of a letter carried out, and writes what was answered, with the files that this names.
+    async def _write_reply(self, bundle: Letter, hospital: str, file: BinaryIO) -> None:
+        """Replay a bundle's calls, and write the reply bundle to `file`.
 
-        A letter that was sealed for a key that this site has lost is answered like a first one. The hospital writes
-        again, with all that has no answer yet.
+        A bundle that was encrypted for a key that the aggregator has lost is treated like a first bundle. The hospital
+        then repeats all unanswered calls in its next one.
         """
-        key, tls, known = own_key(self._folder / "key.pem"), self._settings.tls, self._know(letter, hospital)
-        if letter.number:
-            carry_out = self._carry_out
+        key = own_key(self._folder / "key.pem")
+        state = self._advance_state(bundle, hospital)
+        if bundle.number:
+            dispatch = self._dispatch_gated
         else:
-            self._gate.require_welcome(read_report(letter.certificate))
-            carry_out = self._look_up
-        parts = map(Part.FromString, letter.parts(key)) if letter.opens_with(key) else _first()
-        written_at = letter.number if letter.opens_with(key) else 0  # the hospital has not asked what FIRST asks
-        seen = set[str]()
+            self._gate.require_authorized(read_report(bundle.certificate))
+            dispatch = self._dispatch_ungated
+        is_readable = bundle.opens_with(key)
+        parts = map(Part.FromString, bundle.parts(key)) if is_readable else _default_query_parts()
+        written_at = bundle.number if is_readable else 0
         with write_letter(
             file,
-            tls.certificate,
-            tls.key,
-            number=known.written,
-            answers=known.taken,
-            to=letter.reply_to,
+            self._settings.tls.certificate,
+            self._settings.tls.key,
+            number=state.written,
+            answers=state.taken,
+            to=bundle.reply_to,
             reply_to=key.public_key(),
-        ) as seal:
-            answer = _Answer(letter.certificate, written_at, seal, carry_out, self._is_settled)
-            if letter.sealed_for and not letter.opens_with(key):
-                seal(Part(refusal=UNREAD).SerializeToString())
-            for (method, call), own in groupby(parts, attrgetter("method", "call")):
-                if not method:
-                    answer.there.update(next(own).held)
-                    continue
-                name, messages = f"{method}-{call}", (part.message for part in own)
-                if told := known.answered.get(name):
-                    seal(b64decode(told))
-                elif method in QUESTIONS:
-                    await answer.inform(method, call, next(messages))
-                else:
-                    if method == "Upload":
-                        self._discard(hospital, call)
-                    _, part = await answer.carry_out(method, call, messages)
-                    if method in ONCE and not part.HasField("refusal"):
-                        known.answered[name] = b64encode(part.SerializeToString()).decode()
-                        self._note(hospital, known)
-                seen.add(name)
-                for _ in messages:  # that nobody has read
-                    await asyncio.sleep(0)
-            if letter.opens_with(key):
-                known.answered = {name: told for name, told in known.answered.items() if name in seen}
-                self._note(hospital, known)
+        ) as append_part:
+            writer = _ReplyWriter(bundle.certificate, written_at, append_part, dispatch, self._is_signature_current)
+            if bundle.sealed_for and not is_readable:
+                append_part(Part(refusal=LOST_KEY_REFUSAL).SerializeToString())
+            call_keys = await self._replay_calls(parts, writer, hospital, state)
+            if is_readable:
+                state.answered = {name: reply for name, reply in state.answered.items() if name in call_keys}
+                self._save_state(hospital, state)
 
-    def _is_settled(self, release: DescribeReleaseReply) -> bool:
-        """False while the pages of a release were written anew, and are not signed yet."""
-        files = {file.name: file.sha256 for file in release.files}
-        if files.pop(SIGNATURE, None) is None:  # nobody signs here
+    async def _replay_calls(
+        self, parts: Iterable[Part], writer: _ReplyWriter, hospital: str, state: _Known
+    ) -> set[str]:
+        """Replay the calls in a bundle's parts, and return their keys in the reply cache `state.answered`."""
+        call_keys: set[str] = set()
+        for (method, call_id), call_parts in groupby(parts, attrgetter("method", "call")):
+            if not method:  # no call, but the list of files that the hospital has
+                writer.skipped_digests.update(next(call_parts).held)
+                continue
+            call_key = f"{method}-{call_id}"
+            messages = (part.message for part in call_parts)
+            if cached_reply := state.answered.get(call_key):
+                logger.debug("%s repeats the call %s in a bundle, and gets the cached reply", hospital, call_key)
+                writer.append_part(b64decode(cached_reply))
+            elif method in QUERY_METHODS:
+                await writer.answer_query(method, call_id, next(messages))
+            else:
+                if method == "Upload":
+                    self._discard_upload(hospital, call_id)  # an upload's call ID is the vector's SHA-256
+                _, reply_part = await writer.replay(method, call_id, messages)
+                if method in EXECUTE_ONCE_METHODS and not reply_part.HasField("refusal"):
+                    state.answered[call_key] = b64encode(reply_part.SerializeToString()).decode()
+                    self._save_state(hospital, state)
+            call_keys.add(call_key)
+            for _ in messages:  # skip unread messages without blocking the event loop
+                await asyncio.sleep(0)
+        return call_keys
+
+    def _is_signature_current(self, release: DescribeReleaseReply) -> bool:
+        """Return False while a release's reports have been rewritten but not signed again."""
+        digests = {file.name: file.sha256 for file in release.files}
+        if digests.pop(SIGNATURE, None) is None:  # this aggregator does not sign releases
             return True
         with suppress(ReleaseError):
-            return read_signature(self._store.release(release.version), self._settings.tls.ca) == files
+            return read_signature(self._store.release(release.version), self._settings.tls.ca) == digests
         return False
 
-    def _know(self, letter: Letter, hospital: str) -> _Known:
-        """Notes the numbers of a letter and of its answer.
+    def _advance_state(self, bundle: Letter, hospital: str) -> _Known:
+        """Record the number of a bundle, allocate the number of its reply, and return the new state.
 
         Raises:
-            Replaced: a newer letter was here before. What this one withdraws or sends may have changed since.
+            Replaced: A newer bundle has arrived before. This one's withdrawals and uploads may be out of date.
         """
-        path = self._folder / f"{hospital}.json"
-        known = _Known.model_validate_json(path.read_bytes()) if path.is_file() else _Known()
-        if 0 < letter.number < known.taken:
+        path = self._state_path(hospital)
+        state = _Known.model_validate_json(path.read_bytes()) if path.is_file() else _Known()
+        if 0 < bundle.number < state.taken:
             raise Replaced(
-                f"{hospital} has written a newer letter",
-                remedy=f"carry that one, which has all of this one; if it is lost, carry {hospital}.crt in its place",
+                f"{hospital} has written a newer bundle",
+                remedy=f"deliver that one, which includes this one; if it is lost, deliver {hospital}.crt instead",
             )
-        known.taken = max(known.taken, letter.number)
-        known.written = next_number(max(known.written, letter.answers))
-        self._note(hospital, known)
-        return known
+        state.taken = max(state.taken, bundle.number)
+        state.written = next_number(max(state.written, bundle.answers))
+        self._save_state(hospital, state)
+        return state
 
-    def _note(self, hospital: str, known: _Known) -> None:
-        write_json(self._folder / f"{hospital}.json", known.model_dump(), mode=0o600)
+    def _save_state(self, hospital: str, state: _Known) -> None:
+        write_json(self._state_path(hospital), state.model_dump(), mode=0o600)
 
-    async def _carry_out(self, played: _Played) -> Message | None:
-        """Has a call carried out behind the gate. Returns None if it is refused."""
-        if run := self._gated.get(played.method):
-            try:
-                reply: Message | None = await run(None, played)
-                return reply
-            except grpc.aio.AbortError:
-                return None
-        played.refuse(OtherVersion(f"this site does not know {played.method}", remedy="ask it to upgrade"))
-        return None
+    def _state_path(self, hospital: str) -> Path:
+        return self._folder / f"{hospital}.json"
 
-    async def _look_up(self, played: _Played) -> Message | None:
-        """Answers a question that nobody but this site has asked. So the hospital does not count as seen."""
-        hospital, contact = read_report(played.certificate).hospital or "", Contact("Post", played.certificate)
-        call = Call(hospital, contact, played, self._settings.limits.idle_timeout_seconds)
-        try:
-            reply: Message | None = await self._behaviours[played.method](await call.read(), call)
-            return reply
-        except DataVectorError as error:
-            played.refuse(error)
+    async def _dispatch_gated(self, context: _ReplayContext) -> Message | None:
+        """Run a call through the gate. Return its reply, or None if it is rejected."""
+        handler = self._gated_handlers.get(context.method)
+        if handler is None:
+            context.reject(
+                OtherVersion(
+                    f"the aggregator does not support {context.method}", remedy="ask its administrator to upgrade"
+                )
+            )
             return None
+        try:
+            reply: Message | None = await handler(None, context)
+        except grpc.aio.AbortError:
+            return None
+        return reply
+
+    async def _dispatch_ungated(self, context: _ReplayContext) -> Message | None:
+        """Run a default query for a first bundle. The hospital made no call, so its last-seen time stays as it is."""
+        hospital = read_report(context.certificate).hospital or ""
+        log_entry = AccessLogEntry("Post", context.certificate)
+        call = Call(hospital, log_entry, context, self._settings.limits.idle_timeout_seconds)
+        try:
+            reply: Message | None = await self._handlers[context.method](await call.read(), call)
+        except DataVectorError as error:
+            context.reject(error)
+            return None
+        return reply
 
 
 @dataclass
-class _Answer:
-    """What is written in answer to a letter.
+class _ReplyWriter:
+    """Replays calls and writes their results into a reply bundle.
 
     Attributes:
-        written_at: as `Call.written_at`.
-        seal: adds a part.
-        run: has a call carried out.
-        is_settled: False for a release that is just being written anew.
-        there: SHA-256 of files that the hospital does not need.
+        certificate: The hospital's certificate, as PEM.
+        written_at: The Unix time at which the hospital wrote the calls, or 0 for default queries.
+        append_part: Encrypts a serialized `Part` and appends it to the reply bundle.
+        dispatch: Runs one call, and returns its reply, or None if it is rejected.
+        is_signature_current: Returns False for a release that is being rewritten.
+        skipped_digests: The SHA-256 of files that the hospital has, or that are in the reply bundle already.
     """
 
     certificate: bytes
     written_at: int
-    seal: Callable[[bytes], None]
-    run: Callable[[_Played], Awaitable[Message | None]]
-    is_settled: Callable[[DescribeReleaseReply], bool]
-    there: set[str] = field(default_factory=set)
+    append_part: Callable[[bytes], None]
+    dispatch: Callable[[_ReplayContext], Awaitable[Message | None]]
+    is_signature_current: Callable[[DescribeReleaseReply], bool]
+    skipped_digests: set[str] = field(default_factory=set)
 
-    async def carry_out(self, method: str, call: str, messages: Iterator[bytes]) -> tuple[Message | None, Part]:
-        """Has a call carried out, and writes what became of it."""
-        played = _Played(self.certificate, self.written_at, method, messages)
-        reply = await self.run(played)
-        part = Part(method=method, call=call, refusal=played.refusal)
+    async def replay(self, method: str, call_id: str, messages: Iterator[bytes]) -> tuple[Message | None, Part]:
+        """Run a call and append its result. Return the reply (None if rejected) and the appended part."""
+        context = _ReplayContext(self.certificate, self.written_at, method, messages)
+        reply = await self.dispatch(context)
+        part = Part(method=method, call=call_id, refusal=context.refusal)
         if reply is not None:
             part.message = reply.SerializeToString()
-        self.seal(part.SerializeToString())
+        self.append_part(part.SerializeToString())
         return reply, part
 
-    async def inform(self, method: str, call: str, question: bytes) -> None:
-        """Answers a question, with the files that the answer names. If these change meanwhile, it is answered anew."""
-        for left in reversed(range(TRIES)):
-            reply, _ = await self.carry_out(method, call, iter([question]))
-            settled = not (left and isinstance(reply, DescribeReleaseReply)) or self.is_settled(reply)
-            if reply is None or (settled and await self._enclose(reply)):
-                break
+    async def answer_query(self, method: str, call_id: str, request: bytes) -> None:
+        """Append a query's reply and the files that it refers to. Retry if those files change in between."""
+        for attempt in range(1, MAX_QUERY_ATTEMPTS + 1):
+            reply, _ = await self.replay(method, call_id, iter([request]))
+            if reply is None:
+                return
+            awaits_signature = (
+                attempt < MAX_QUERY_ATTEMPTS
+                and isinstance(reply, DescribeReleaseReply)
+                and not self.is_signature_current(reply)
+            )
+            if not awaits_signature and await self._attach_files(reply):
+                return
             await asyncio.sleep(SETTLING_SECONDS)
 
-    async def _enclose(self, reply: Message) -> bool:
-        """Adds the files that an answer names. Returns False if one has changed, or is gone."""
+    async def _attach_files(self, reply: Message) -> bool:
+        """Append the files that a reply refers to. Return False if one has changed or is gone."""
         for request, info in files_named(reply):
-            if info.sha256 not in self.there:
-                digest = hashlib.sha256()
-
-                def take(data: bytes, sha256: str = info.sha256, digest: Any = digest) -> None:
-                    digest.update(data)
-                    self.seal(Part(method="Fetch", call=sha256, message=data).SerializeToString())
-
-                take(b"")  # with which a file begins
-                messages = iter([request.SerializeToString()])
-                await self.run(_Played(self.certificate, self.written_at, "Fetch", messages, take))
-                if digest.hexdigest() != info.sha256:
-                    return False
-                self.there.add(info.sha256)
+            if info.sha256 in self.skipped_digests:
+                continue
+            if not await self._attach_file(request, info.sha256):
+                return False
+            self.skipped_digests.add(info.sha256)
         return True
+
+    async def _attach_file(self, request: FetchRequest, sha256: str) -> bool:
+        """Replay a download into the bundle. Return True if its content has the expected digest."""
+        digest = hashlib.sha256()
+
+        def append_chunk(data: bytes) -> None:
+            digest.update(data)
+            self.append_part(Part(method="Fetch", call=sha256, message=data).SerializeToString())
+
+        append_chunk(b"")  # an empty chunk marks the start of a file
+        messages = iter([request.SerializeToString()])
+        await self.dispatch(_ReplayContext(self.certificate, self.written_at, "Fetch", messages, append_chunk))
+        return digest.hexdigest() == sha256
 
 
 @dataclass
-class _Played:
-    """Stands for gRPC's context of a call that came in a letter, whose signature vouches for it as TLS does.
+class _ReplayContext:
+    """Stands in for gRPC's `ServicerContext` in a replayed call. The bundle's signature takes the place of TLS.
 
     Attributes:
-        requests: the serialised messages of the call.
-        take: is called with the data of each Chunk of the answer.
-        refusal: the error with which the call has ended.
+        requests: The call's serialized request messages.
+        on_chunk: Called with the data of each `Chunk` that the handler streams back.
+        refusal: The error with which the call ended, if any.
     """
 
     certificate: bytes
     written_at: int
     method: str
     requests: Iterator[bytes]
-    take: Callable[[bytes], None] = lambda _: None
+    on_chunk: Callable[[bytes], None] = lambda _: None
     refusal: Refusal | None = None
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return {
             "ssl_tls_version": [b"TLSv1.3"],
             "x509_pem_cert": [self.certificate],
-            WRITTEN_AT: [b"%d" % self.written_at],
+            WRITTEN_AT_KEY: [b"%d" % self.written_at],
         }
 
     async def read(self) -> Any:
-        await asyncio.sleep(0)  # others have their turn
+        await asyncio.sleep(0)  # yield to other calls
         message = next(self.requests, None)
         if message is None:
             return grpc.aio.EOF
-        request = getattr(exchange_pb2, SERVICE.methods_by_name[self.method].input_type.name)
-        return message if request is exchange_pb2.UploadRequest else request.FromString(message)
+        request_type = getattr(exchange_pb2, SERVICE.methods_by_name[self.method].input_type.name)
+        return message if request_type is exchange_pb2.UploadRequest else request_type.FromString(message)
 
     async def write(self, message: Chunk) -> None:
         await asyncio.sleep(0)
-        self.take(message.data)
+        self.on_chunk(message.data)
 
-    def refuse(self, error: DataVectorError) -> None:
+    def reject(self, error: DataVectorError) -> None:
         self.refusal = refusal_of(trailers(error))
 
-    async def abort(self, _: grpc.StatusCode, __: str, told: Iterable[tuple[str, str | bytes]]) -> None:
-        self.refusal = refusal_of(told)
+    async def abort(self, _: grpc.StatusCode, __: str, metadata: Iterable[tuple[str, str | bytes]]) -> None:
+        self.refusal = refusal_of(metadata)
         raise grpc.aio.AbortError
 
 
-def _first() -> Iterator[Part]:
-    for method, requests in FIRST.items():
+def _default_query_parts() -> Iterator[Part]:
+    for method, requests in DEFAULT_QUERIES.items():
         for request in requests:
             yield Part(method=method, call=subject_of(request), message=request.SerializeToString())

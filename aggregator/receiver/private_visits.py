@@ -1,4 +1,7 @@
-"""Guests: hospitals that send nothing but sums with a guarantee, which count in the next last layer."""
+"""Visits of guests: DP-only participants, which send nothing but differentially private feature statistics.
+
+The statistics go into the next version's head. The protocol calls one such DP query a `Look`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.resource_view import Records
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
@@ -19,60 +22,70 @@ from datavector.wire import private_visits as wire
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
-SETTLED = timedelta(days=1)  # after which hospitals may well never train on from a network
+# A merged backbone of this age is treated as final, since hospitals may never retrain from it.
+SETTLED = timedelta(days=1)
 
 
 class GuestVisits:
-    """The looks of guests at releases. A look costs a guest a part of its guarantee, so nobody asks for more than one.
+    """Guests' DP queries. Each spends privacy budget, so the aggregator requests only one per merged backbone.
 
     Args:
-        wake: called after each look.
+        wake: Wakes the reconciler. Called after each query.
     """
 
-    def __init__(self, store: Store, records: Records, metrics: Metrics, wake: Callable[[], None]) -> None:
+    def __init__(self, store: Store, resources: ResourceView, metrics: Metrics, wake: Callable[[], None]) -> None:
         self._store = store
-        self._records = records
-        self._book = GuestBook(store.root)
+        self._resources = resources
+        self._guest_store = GuestBook(store.root)
         self._metrics = metrics
         self._wake = wake
 
     def wanted(self, hospital: str, version: ModelVersion, last_generation: int) -> bool:
-        """True if a version's network has nothing of a hospital yet, and guests can sum its features.
+        """Return True if the version's backbone is ready for DP queries and has no contribution from the hospital.
 
-        Hospitals soon train on from a network before the last generation, and guests would have to look again. So such
-        a network is only shown after a day.
+        A backbone before the last generation is usually superseded soon, and guests would have to spend budget again.
+        It is therefore offered only after a day.
         """
-        body = version.spec.body
-        if hospital in (*version.hospitals, *self._book.guests(body)) or self._book.frame(body) is None:
+        backbone = version.spec.body
+        contributors = (*version.hospitals, *self._guest_store.guests(backbone))
+        if hospital in contributors or self._guest_store.frame(backbone) is None:
             return False
-        same = (each.status.ready_at for each in self._records.versions() if each.spec.body == body)
-        since = min(filter(None, same), default=utc_now())
-        return version.spec.generation >= last_generation or utc_now() - since > SETTLED
+        ready_times = [
+            sibling.status.ready_at
+            for sibling in self._resources.versions()
+            if sibling.spec.body == backbone and sibling.status.ready_at
+        ]
+        first_ready_at = min(ready_times, default=utc_now())
+        return version.spec.generation >= last_generation or utc_now() - first_ready_at > SETTLED
 
-    def show(self, version: ModelVersion, reply: BeginVisitReply) -> None:
-        """Says in a reply how a guest sums a version's features."""
-        frame, directions = self._book.frame(version.spec.body), self._store.directions(version.spec.body)
-        if frame and directions is not None:
-            reply.frame.CopyFrom(wire.to_frame_message(frame))
-            reply.directions = directions[: len(frame.centre)].astype("<f4").tobytes()
+    def add_query_parameters(self, version: ModelVersion, reply: BeginVisitReply) -> None:
+        """Add to `reply` the projection, and the centre and radius with which a guest clips its features."""
+        clipping = self._guest_store.frame(version.spec.body)
+        projection = self._store.directions(version.spec.body)
+        if clipping and projection is not None:
+            reply.frame.CopyFrom(wire.to_frame_message(clipping))
+            reply.directions = projection[: len(clipping.centre)].astype("<f4").tobytes()
 
-    def looks(self, hospital: str) -> list[exchange_pb2.Look]:
-        """All looks that a guest has ever had here."""
-        return [exchange_pb2.Look(**look._asdict()) for look in self._book.looks(hospital)]
+    def past_queries(self, hospital: str) -> list[exchange_pb2.Look]:
+        """Return all DP queries that a guest has ever answered for this aggregator."""
+        return [exchange_pb2.Look(**query._asdict()) for query in self._guest_store.queries(hospital)]
 
     def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
-        """Keeps the sums that a guest has sent. Sent again, they are the same.
+        """Store a guest's noisy feature statistics. Sending the same report again changes nothing.
 
         Returns:
-            The use that is made of them, as a sentence.
+            A receipt for the agent's log, which says how the data is used.
         """
-        if (frame := self._book.frame(version.spec.body)) is None:
-            raise NotReady(f"nobody asks guests for sums of {version.name!r} any more", remedy="come by again later")
-        sums = wire.from_guest_message(report.guest, len(apart(base.classes)), len(frame.centre))
+        clipping = self._guest_store.frame(version.spec.body)
+        if clipping is None:
+            raise NotReady(f"guest statistics for {version.name!r} are no longer needed", remedy="try again later")
+        statistics = wire.from_guest_message(report.guest, len(apart(base.classes)), len(clipping.centre))
         sha256 = hashlib.sha256(report.SerializeToString(deterministic=True)).hexdigest()
-        if self._records.withdrawal(hospital, sha256):
-            raise AlreadyWithdrawn("these sums were withdrawn", remedy="to take part again run `datavector rejoin`")
-        self._book.add(version.spec.body, hospital, Look(base.digest, sha256, sums.noise), sums)
+        if self._resources.blocking_withdrawal(hospital, sha256):
+            raise AlreadyWithdrawn(
+                "these feature statistics were withdrawn", remedy="to take part again, run `datavector rejoin`"
+            )
+        self._guest_store.add(version.spec.body, hospital, Look(base.digest, sha256, statistics.noise), statistics)
         self._metrics.visits.labels("guest").inc()
         self._wake()
-        return "its sums count in the next version's last layer, if two hospitals leave theirs without noise"
+        return "its feature statistics go into the next version's head, once two hospitals send theirs without noise"

@@ -1,4 +1,4 @@
-"""The policies, vectors and versions that the receiver knows."""
+"""The receiver's view of policies, vectors and versions."""
 
 from __future__ import annotations
 
@@ -18,192 +18,224 @@ from aggregator.store.private_statistics import GuestBook
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-MOST_NAMED = 10_000  # that a withdrawal may name
-MOST_SAID = 200  # withdrawals of a hospital for vectors that the site never saw
+MAX_VECTORS_PER_WITHDRAWAL = 10_000
+MAX_UNVERIFIED_WITHDRAWALS = 200  # per hospital, of vectors that the aggregator never received
 
 
-class Records(Objects):
-    """The view, and on top of it the vectors that hospitals have sent and withdrawn since.
+class ResourceView(Objects):
+    """The reconciler's `view.json`, overlaid with the uploads and withdrawals that came after it.
 
-    So uploads and withdrawals count at once, whether or not anybody reconciles. A version with a withdrawn vector is
-    Revoked here before its object says so.
+    Uploads and withdrawals thus take effect immediately, even while the reconciler is down. A version with a withdrawn
+    vector is Revoked here before its object is updated.
     """
 
     def __init__(self, store: Path) -> None:
-        self._path = store / VIEW
+        self._view_path = store / VIEW
         self._inbox = Inbox(store)
-        self._guests = GuestBook(store)
-        self._waiting = dict[str, DataVector]()
+        self._guest_store = GuestBook(store)
+        self._inbox_vectors: dict[str, DataVector] = {}
         for name in self._inbox.names():
             try:
-                self._waiting[name] = self._inbox.read(name)
-            except UsageError as error:  # the others count, and withdrawals must arrive
-                log.error("%s", error)
-        self._read_at: tuple[int, int] | None = None
-        self._combined_at = 0
+                self._inbox_vectors[name] = self._inbox.read(name)
+            except UsageError as error:  # one damaged file must block neither other vectors nor withdrawals
+                logger.error("%s", error)
         self._view = View()
-        self._has_view = False
+        self._is_loaded = False
+        self._view_file_version: tuple[int, int] | None = None  # (mtime in ns, inode) at the last read
+        self._withdrawals_mtime_ns = 0  # at the last `_rebuild`
         self._vectors: dict[str, DataVector] = {}
         self._versions: list[ModelVersion] = []
-        self._combine()
+        self._rebuild()
 
-    def has_view(self) -> bool:
-        """True once there was a view that could be read. Without a view nothing is known."""
-        self._look()
-        return self._has_view
+    def is_loaded(self) -> bool:
+        """Return True once a valid `view.json` has been read. Until then, no policy or version is known."""
+        self._refresh()
+        return self._is_loaded
 
     def all(self, kind: type[AnyResource]) -> list[AnyResource]:
-        self._look()
-        known = {MergePolicy: self._view.policies, DataVector: self._vectors.values(), ModelVersion: self._versions}
-        return [*known[kind]]  # type: ignore[list-item]
+        self._refresh()
+        by_kind = {MergePolicy: self._view.policies, DataVector: self._vectors.values(), ModelVersion: self._versions}
+        return [*by_kind[kind]]  # type: ignore[list-item]
 
-    def revoked(self, held: Iterable[str]) -> list[str]:
-        """The versions in `held` that nobody may use any more.
+    def revoked_among(self, version_names: Iterable[str]) -> list[str]:
+        """Return those of a client's versions that must no longer be used.
 
-        Once anything was withdrawn, they include versions without a record, which may hold a withdrawn vector. There is
-        one exception: no version has a record, and only vectors that were never here were withdrawn. Such a site is
-        new, or about to be restored.
+        Once anything was withdrawn, versions without an object count as revoked, since they may contain a withdrawn
+        vector. The exception is an aggregator that has no versions and only unverified withdrawals: it is new, or about
+        to be restored.
         """
-        known = {version.name: version.status.phase is Phase.REVOKED for version in self.versions()}
-        unknown = any(known or not withdrawal.only_said for withdrawal in self._inbox.withdrawn().values())
-        return sorted(name for name in set(held) if known.get(name, unknown))
+        is_revoked = {version.name: version.status.phase is Phase.REVOKED for version in self.versions()}
+        revoke_unknown = any(is_revoked or not withdrawal.only_said for withdrawal in self._inbox.withdrawn().values())
+        return sorted(name for name in set(version_names) if is_revoked.get(name, revoke_unknown))
 
-    def has_news(self, hospital: str) -> bool:
-        """True if a hospital has sent a vector that the view does not have yet."""
-        known = {vector.name for vector in self._view.vectors}
-        return any(each.spec.hospital == hospital for name, each in self._waiting.items() if name not in known)
+    def has_unreconciled_vector(self, hospital: str) -> bool:
+        """Return True if a hospital has uploaded a vector that is not in `view.json` yet."""
+        reconciled_names = {vector.name for vector in self._view.vectors}
+        return any(
+            vector.spec.hospital == hospital and name not in reconciled_names
+            for name, vector in self._inbox_vectors.items()
+        )
 
-    def waiting(self) -> int:
-        """The number of vectors that the registry does not have yet."""
+    def inbox_size(self) -> int:
+        """Return the number of uploaded vectors that are not in the registry yet."""
         return len(self._inbox.names())
 
-    def withdrawal(self, hospital: str, sha256: str) -> Withdrawal | None:
-        """The withdrawal that keeps a hospital from sending a file."""
+    def blocking_withdrawal(self, hospital: str, sha256: str) -> Withdrawal | None:
+        """Return the withdrawal that forbids a hospital to send the data with this digest, if there is one."""
         return self._inbox.withdrawal(hospital, f"sha256:{sha256}")
 
-    def withdrawn(self, hospital: str) -> list[SentVector]:
-        """The withdrawn vectors of a hospital, whoever withdrew them."""
-        found = (each for each in self._inbox.withdrawn().values() if each.hospital == hospital)
+    def withdrawn_vectors(self, hospital: str) -> list[SentVector]:
+        """Return a hospital's withdrawn vectors, whether the hospital or an administrator withdrew them."""
         return [
-            SentVector(base_digest=each.base_model_ref, sha256=each.digest.removeprefix("sha256:")) for each in found
+            SentVector(base_digest=withdrawal.base_model_ref, sha256=withdrawal.digest.removeprefix("sha256:"))
+            for withdrawal in self._inbox.withdrawn().values()
+            if withdrawal.hospital == hospital
         ]
 
-    def left(self) -> set[str]:
-        """Hospitals that have taken back everything they sent."""
-        taking_part = {vector.spec.hospital for vector in self.vectors() if vector.granted}
-        return {withdrawal.hospital for withdrawal in self._inbox.withdrawn().values()} - taking_part
+    def departed_hospitals(self) -> set[str]:
+        """Return the hospitals that have withdrawn, and have no vector with consent."""
+        participating = {vector.spec.hospital for vector in self.vectors() if vector.granted}
+        return {withdrawal.hospital for withdrawal in self._inbox.withdrawn().values()} - participating
 
     def add(self, vector: DataVector) -> DataVector:
-        """Records a vector, and returns it. A vector that is already there under that name stays, and is returned."""
-        self._look()
-        if known := self._vectors.get(vector.name):
-            return known
+        """Record a vector and return it. If one of that name exists, return that one unchanged."""
+        self._refresh()
+        if existing := self._vectors.get(vector.name):
+            return existing
         self._inbox.add(vector)
-        self._waiting[vector.name] = self._vectors[vector.name] = vector
+        self._inbox_vectors[vector.name] = vector
+        self._vectors[vector.name] = vector
         return vector
 
     def withdraw(self, hospital: str, request: WithdrawRequest) -> tuple[list[str], list[str]]:
-        """Takes back a hospital's vectors, for ever; a preview changes nothing.
+        """Withdraw a hospital's vectors and guest statistics permanently. A preview changes nothing.
 
         Returns:
-            Names of the withdrawn vectors, and of all versions that contain one.
+            The names of the withdrawn vectors, and the names of the versions that contain one.
         """
-        self._look()
+        self._refresh()
         now = utc_now()
-        known = self._known(hospital, now)
-        said = self._said(hospital, request.sent, known, now)
-        withdrawn = {
+        on_record = self._withdrawals_for_recorded(hospital, now)
+        listed = self._withdrawals_for_listed(hospital, request.sent, on_record, now)
+        candidates = listed if request.only_sent else on_record | listed
+        withdrawals = {
             digest: withdrawal
-            for digest, withdrawal in ((known if not request.only_sent else {}) | said).items()
+            for digest, withdrawal in candidates.items()
             if request.base_digest in ("", withdrawal.base_model_ref)
         }
         if not request.preview:
-            for withdrawal in withdrawn.values():
+            for withdrawal in withdrawals.values():
                 self._inbox.withdraw(withdrawal)
-            self._guests.erase(hospital, withdrawn)
-            self._combine()
-        revoked = [
-            version.name for version in self._versions if any(source.digest in withdrawn for source in version.sources)
+            self._guest_store.erase(hospital, withdrawals)
+            self._rebuild()
+        revoked_versions = [
+            version.name
+            for version in self._versions
+            if any(source.digest in withdrawals for source in version.sources)
         ]
-        return sorted(withdrawal.vector for withdrawal in withdrawn.values()), revoked
+        return sorted(withdrawal.vector for withdrawal in withdrawals.values()), revoked_versions
 
-    def _known(self, hospital: str, now: datetime) -> dict[str, Withdrawal]:
-        """All that a hospital has sent, by digest: vectors, also those whose objects are gone, and sums as a guest.
+    def _withdrawals_for_recorded(self, hospital: str, now: datetime) -> dict[str, Withdrawal]:
+        """Build a withdrawal, by digest, for everything that the aggregator has on record from a hospital.
 
-        Versions and withdrawals still tell of these.
+        That covers guest statistics and vectors, including vectors whose objects are deleted but which a version or an
+        earlier withdrawal still names.
         """
-        looks = (_withdrawal(hospital, look.base_digest, look.sha256, now) for look in self._guests.looks(hospital))
-        found = {withdrawal.digest: withdrawal for withdrawal in looks}
-        found |= {digest: each for digest, each in self._inbox.withdrawn().items() if each.hospital == hospital}
+        withdrawals: dict[str, Withdrawal] = {}
+        for query in self._guest_store.queries(hospital):
+            withdrawal = _build_withdrawal(hospital, query.base_digest, query.sha256, now)
+            withdrawals[withdrawal.digest] = withdrawal
+        for digest, withdrawal in self._inbox.withdrawn().items():
+            if withdrawal.hospital == hospital:
+                withdrawals[digest] = withdrawal
         for version in self._versions:
-            for entry in version.spec.inputs:
-                if entry.hospital == hospital and entry.digest not in found:
-                    found[entry.digest] = Withdrawal(
-                        vector=entry.data_vector,
+            for source in version.spec.inputs:
+                if source.hospital == hospital and source.digest not in withdrawals:
+                    withdrawals[source.digest] = Withdrawal(
+                        vector=source.data_vector,
                         hospital=hospital,
                         base_model_ref=version.spec.base_model_ref,
-                        digest=entry.digest,
+                        digest=source.digest,
                         withdrawn_at=now,
                     )
-        own = (vector for vector in self._vectors.values() if vector.spec.hospital == hospital)
-        return {vector.spec.artifact.digest: Withdrawal.of(vector, now) for vector in own} | found
+        for_vectors = {
+            vector.spec.artifact.digest: Withdrawal.of(vector, now)
+            for vector in self._vectors.values()
+            if vector.spec.hospital == hospital
+        }
+        return for_vectors | withdrawals
 
-    def _said(
-        self, hospital: str, sent: Sequence[SentVector], known: dict[str, Withdrawal], now: datetime
+    def _withdrawals_for_listed(
+        self, hospital: str, listed: Sequence[SentVector], on_record: dict[str, Withdrawal], now: datetime
     ) -> dict[str, Withdrawal]:
-        """The vectors that a hospital says it has sent, by digest, without those that only another one has sent."""
-        others = {vector.spec.artifact.digest for vector in self._vectors.values()}
-        others |= {source.digest for version in self._versions for source in version.sources}
-        found, room = {}, MOST_SAID - sum(each.only_said for each in known.values())
-        for each in sent[:MOST_NAMED]:
-            digest = f"sha256:{each.sha256}"
-            if digest in known:
-                found[digest] = known[digest]
-            elif digest not in others and room > 0:
-                room -= 1
-                found[digest] = _withdrawal(hospital, each.base_digest, each.sha256, now, only_said=True)
-        return found
+        """Build a withdrawal, by digest, for each vector that a hospital lists as sent.
 
-    def _look(self) -> None:
-        """Reads the view again if it has changed, and withdrawals that others have written."""
+        A digest that only another hospital has sent is skipped. One that the aggregator never received gets an
+        unverified withdrawal.
+
+        Args:
+            on_record: The result of `_withdrawals_for_recorded` for this hospital.
+        """
+        received_digests = {vector.spec.artifact.digest for vector in self._vectors.values()}
+        received_digests |= {source.digest for version in self._versions for source in version.sources}
+        unverified_count = len([withdrawal for withdrawal in on_record.values() if withdrawal.only_said])
+        withdrawals = {}
+        for sent in listed[:MAX_VECTORS_PER_WITHDRAWAL]:
+            digest = f"sha256:{sent.sha256}"
+            if digest in on_record:
+                withdrawals[digest] = on_record[digest]
+            elif digest not in received_digests and unverified_count < MAX_UNVERIFIED_WITHDRAWALS:
+                unverified_count += 1
+                withdrawals[digest] = _build_withdrawal(hospital, sent.base_digest, sent.sha256, now, unverified=True)
+        return withdrawals
+
+    def _refresh(self) -> None:
+        """Pick up a changed `view.json`, and withdrawals that the reconciler has written."""
         try:
-            status = self._path.stat()
+            stat = self._view_path.stat()
         except FileNotFoundError:
             return
-        if (read_at := (status.st_mtime_ns, status.st_ino)) != self._read_at:
-            waiting = self._inbox.names()  # before the view is read: what has left the inbox is in it
-            self._read_at = read_at
+        file_version = (stat.st_mtime_ns, stat.st_ino)
+        if file_version != self._view_file_version:
+            # List the inbox first: a vector that has left it by then is in the view that is read next.
+            inbox_names = self._inbox.names()
+            self._view_file_version = file_version
             try:
-                self._view = View.read(self._path.parent)
-            except ValueError:  # a backup is being unpacked, or another version of the operator has written it
-                log.error("%s cannot be understood; what it said before still counts", self._path)
+                self._view = View.read(self._view_path.parent)
+            except ValueError:  # a backup is being unpacked, or another version of the operator wrote the file
+                logger.error("%s cannot be parsed; its previous content stays in use", self._view_path)
                 return
-            self._has_view = True
-            self._waiting = {name: vector for name, vector in self._waiting.items() if name in waiting}
-            self._combine()
-        elif self._inbox.changed_at() != self._combined_at:
-            self._combine()
+            logger.debug("loaded %s: %d vectors, %d versions", VIEW, len(self._view.vectors), len(self._view.versions))
+            self._is_loaded = True
+            self._inbox_vectors = {name: vector for name, vector in self._inbox_vectors.items() if name in inbox_names}
+            self._rebuild()
+        elif self._inbox.withdrawals_mtime_ns() != self._withdrawals_mtime_ns:
+            self._rebuild()
 
-    def _combine(self) -> None:
-        now, self._combined_at = utc_now(), self._inbox.changed_at()
-        vectors = self._waiting | {vector.name: vector for vector in self._view.vectors}
-        withdrawn = in_force(self._inbox.withdrawn(), vectors.values(), self._view.versions)
+    def _rebuild(self) -> None:
+        """Overlay the view with the inbox's vectors and with all withdrawals."""
+        now = utc_now()
+        self._withdrawals_mtime_ns = self._inbox.withdrawals_mtime_ns()
+        vectors = self._inbox_vectors | {vector.name: vector for vector in self._view.vectors}
+        withdrawals = in_force(self._inbox.withdrawn(), vectors.values(), self._view.versions)
         self._vectors = {
-            name: taken_back(vector, now) if vector.spec.artifact.digest in withdrawn else vector
+            name: taken_back(vector, now) if vector.spec.artifact.digest in withdrawals else vector
             for name, vector in vectors.items()
         }
-        revoked = {version.name: version for version in revocations(withdrawn, self._view.versions, now)}
+        revoked = {version.name: version for version in revocations(withdrawals, self._view.versions, now)}
         self._versions = [revoked.get(version.name, version) for version in self._view.versions]
 
 
-def _withdrawal(hospital: str, base: str, sha256: str, now: datetime, *, only_said: bool = False) -> Withdrawal:
+def _build_withdrawal(
+    hospital: str, base_digest: str, sha256: str, now: datetime, *, unverified: bool = False
+) -> Withdrawal:
     return Withdrawal(
-        vector=vector_name(hospital, base, sha256),
+        vector=vector_name(hospital, base_digest, sha256),
         hospital=hospital,
-        base_model_ref=base,
+        base_model_ref=base_digest,
         digest=f"sha256:{sha256}",
         withdrawn_at=now,
-        only_said=only_said,
+        only_said=unverified,
     )

@@ -1,12 +1,13 @@
-"""The receiver: the one service that agents dial, over mutual TLS 1.3. It never imports torch.
+"""The gRPC service that agents call, over mutual TLS 1.3. It never imports torch.
 
-It tells a hospital its name and the policies, hands out base models and releases, and takes vectors, visits and
-withdrawals. The reconciliation decides what follows from them: the receiver only calls `wake`.
+The receiver describes the policies, serves base models and releases, and accepts vectors, evaluation visits and
+withdrawals. It only stores them and calls `wake`: the reconciler decides what follows.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -17,16 +18,16 @@ from google.protobuf.descriptor import MethodDescriptor
 from aggregator.control.generations import last_generation
 from aggregator.control.status import ON_HOLD, guarded
 from aggregator.receiver.access_log import LastSeen
-from aggregator.receiver.auth import Behaviour, Call, CallGate, only_reads
-from aggregator.receiver.evaluation_visits import Visits
+from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
+from aggregator.receiver.evaluation_visits import EvaluationVisits
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.offline import Gated, PostOffice
+from aggregator.receiver.offline import BundleProcessor
 from aggregator.receiver.private_visits import GuestVisits
-from aggregator.receiver.resource_view import Records
-from aggregator.receiver.tls_credentials import ServerKeys
+from aggregator.receiver.resource_view import ResourceView
+from aggregator.receiver.tls_credentials import ReloadingCredentials
 from aggregator.receiver.training_requests import Trainings
-from aggregator.receiver.upload_stream import SHA256
-from aggregator.receiver.uploads import Uploads, announced, remember_sha256
+from aggregator.receiver.upload_stream import SHA256_PATTERN
+from aggregator.receiver.uploads import Uploads, cached_sha256, parse_announcement
 from aggregator.resources.common import Said
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
@@ -65,22 +66,26 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 
-MODELS = (".onnx", ".safetensors")  # files whose downloads are logged, unlike those of labels and cards
+logger = logging.getLogger(__name__)
+
 SERVICE = exchange_pb2.DESCRIPTOR.services_by_name["Exchange"]
-GONE = ("Meet", "BeginStatistics", "SendStatistics", "Evaluate")  # old agents call them for tasks
+# Downloads of these files appear in the access log; those of labels and model cards do not.
+MODEL_FILE_SUFFIXES = (".onnx", ".safetensors")
+# Methods of earlier protocol versions, which old agents may still call.
+REMOVED_METHODS = ("Meet", "BeginStatistics", "SendStatistics", "Evaluate")
 
 
 class Receiver:
-    """Serves the Exchange service.
+    """The server of the Exchange service.
 
     All state is touched in the event loop's thread only, so a step without `await` is atomic.
 
     Args:
-        wake: called after every commit, withdrawal and visit.
+        wake: Wakes the reconciler. Called after every commit, withdrawal and visit.
 
     Attributes:
-        records: the policies, vectors and versions that it knows.
-        port: the port that it listens on, once started.
+        resources: The policies, vectors and versions that the receiver knows.
+        port: The listening port, once started.
     """
 
     def __init__(
@@ -91,91 +96,91 @@ class Receiver:
         metrics: Metrics | None = None,
     ) -> None:
         self.store = store
-        self.records = Records(store.root)
+        self.resources = ResourceView(store.root)
         self.settings = settings
         self.metrics = metrics or Metrics()
-        self.metrics.inbox.set_function(self.records.waiting)
+        self.metrics.inbox.set_function(self.resources.inbox_size)
         self.port = 0
         self._wake = wake
-        self._seen = LastSeen(store.root / "seen")
-        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._seen.note)
-        self._bases: dict[str, BaseModel] = {}
-        self._uploads = Uploads(store, self.records, self.metrics, wake, settings.limits)
-        self._visits = Visits(store, self.records, self.metrics, wake)
-        self._guests = GuestVisits(store, self.records, self.metrics, wake)
-        self._trainings = Trainings()
-        self._hold = RestoreHold(store, wake)
-        self._guard: Said = {}  # as it was last told
+        self._last_seen = LastSeen(store.root / "seen")
+        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._last_seen.note)
+        self._bases: dict[str, BaseModel] = {}  # by digest
+        self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
+        self._evaluation_visits = EvaluationVisits(store, self.resources, self.metrics, wake)
+        self._guest_visits = GuestVisits(store, self.resources, self.metrics, wake)
+        self._retraining = Trainings()
+        self._restore_hold = RestoreHold(store, wake)
+        self._reported_condition: Said = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
-        self._watching: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
 
-    def missing(self) -> str:
-        """The paths of files that the receiver needs and that are not there yet; empty if all are there."""
-        absent = [] if self.records.has_view() else [self.store.root / VIEW]
+    def missing_files(self) -> list[Path]:
+        """Return the files that must exist before the receiver can start, and do not yet."""
+        missing = [] if self.resources.is_loaded() else [self.store.root / VIEW]
         deny_list = self.settings.tls.deny_list
         if deny_list and not deny_list.exists():
-            absent.append(deny_list)
-        return ", ".join(map(str, absent))
+            missing.append(deny_list)
+        return missing
 
     async def start(self) -> str:
-        """Begins to listen.
-
-        Returns:
-            address:port.
-        """
-        tls, listen = self.settings.tls, self.settings.listen
+        """Start listening, and return the bound address as host:port."""
+        address = self.settings.listen
         if self._gate.deny_list:
-            self._gate.deny_list.require_clear()
-        keys = ServerKeys(tls)
-        self.metrics.certificate_expiry.set_function(keys.expiry)
+            self._gate.deny_list.require_valid()
+        credentials = ReloadingCredentials(self.settings.tls)
+        self.metrics.certificate_expiry.set_function(credentials.expiry_timestamp)
         self._bases = {base.digest: base for base in await asyncio.to_thread(self.store.bases)}
-        self._server = grpc.aio.server(options=_options(self.settings.limits))
-        self._server.add_generic_rpc_handlers((self._handlers(),))
+        logger.debug("base models in the store: %s", ", ".join(base.name for base in self._bases.values()) or "none")
+        self._server = grpc.aio.server(options=_server_options(self.settings.limits))
+        self._server.add_generic_rpc_handlers((self._build_handlers(),))
         try:
-            self.port = self._server.add_secure_port(listen, keys.credentials())
+            self.port = self._server.add_secure_port(address, credentials.for_grpc())
         except RuntimeError as error:
             raise UsageError(
-                f"{listen} cannot be listened on", remedy="give address:port, such as 0.0.0.0:8443, with a free port"
+                f"cannot listen on {address}", remedy="give address:port, such as 0.0.0.0:8443, with a free port"
             ) from error
         await self._server.start()
-        self._watching = [
-            asyncio.create_task(keys.watch(), name="watch the certificate"),
-            asyncio.create_task(self._gate.watch(), name="end the calls of those who are denied"),
-            asyncio.create_task(self._hold.watch(), name="end the hold after a restore"),
+        self._background_tasks = [
+            asyncio.create_task(credentials.watch(), name="reload the certificate"),
+            asyncio.create_task(self._gate.watch(), name="abort the calls of denied clients"),
+            asyncio.create_task(self._restore_hold.watch(), name="end the hold after a restore"),
         ]
-        return f"{listen.rpartition(':')[0]}:{self.port}"
+        host = address.rpartition(":")[0]
+        return f"{host}:{self.port}"
 
     async def stop(self, grace: float | None = 5) -> None:
-        """Takes no new calls, gives running ones `grace` seconds, and finishes commits."""
-        for task in self._watching:
+        """Stop accepting calls, give running calls `grace` seconds, and wait for commits in progress."""
+        for task in self._background_tasks:
             task.cancel()
         if self._server:
             await self._server.stop(grace)
         await self._uploads.finish_commits()
 
     @property
-    def guard(self) -> Said:
-        """The condition with which policies tell of the deny list; empty if there is no list."""
+    def deny_list_condition(self) -> Said:
+        """The policies' condition `Guarded`, which reports the state of the deny list. Empty without a list."""
         deny_list = self._gate.deny_list
         if deny_list is None:
             return {}
-        return guarded(deny_list.trouble, deny_list.entries, hospitals=self.store.hospitals())
+        return guarded(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
 
-    def count(self) -> None:
-        """Sets the metrics of objects and hospitals to the present numbers. Calls `wake` if `guard` has changed."""
-        self.metrics.count_objects(self.records.vectors(), self.records.versions())
-        left = self.records.left()
+    def refresh(self) -> None:
+        """Update the gauges and reload the deny list. Wake the reconciler if `deny_list_condition` has changed."""
+        self.metrics.count_objects(self.resources.vectors(), self.resources.versions())
+        departed = self.resources.departed_hospitals()
         if deny_list := self._gate.deny_list:
-            deny_list.look()
-            self._seen.forget(deny_list.entries)
-            if self.guard != self._guard:
-                self._guard = self.guard
+            deny_list.reload()
+            self._last_seen.forget(deny_list.entries)
+            if self.deny_list_condition != self._reported_condition:
+                self._reported_condition = self.deny_list_condition
                 self._wake()
-        self.metrics.last_seen.times = {name: time for name, time in self._seen.times.items() if name not in left}
+        self.metrics.last_seen.times = {
+            hospital: timestamp for hospital, timestamp in self._last_seen.times.items() if hospital not in departed
+        }
 
-    def _handlers(self) -> grpc.GenericRpcHandler:
-        """Every method of the service with its behaviour behind the gate."""
-        behaviours: dict[str, Behaviour] = {
+    def _build_handlers(self) -> grpc.GenericRpcHandler:
+        """Build the gRPC handlers of all methods, each wrapped by the `CallGate`."""
+        handlers: dict[str, Handler] = {
             "Describe": self._describe,
             "Fetch": self._fetch,
             "BeginUpload": self._begin_upload,
@@ -189,80 +194,84 @@ class Receiver:
             "ListTasks": self._list_tasks,
         }
         gated = {
-            name: self._gate(name, run, reads_first=not SERVICE.methods_by_name[name].client_streaming)
-            for name, run in behaviours.items()
+            method: self._gate.wrap(method, handler, is_unary=not SERVICE.methods_by_name[method].client_streaming)
+            for method, handler in handlers.items()
         }
-        office = PostOffice(behaviours, {**gated}, self._gate, self._uploads.discard, self.settings, self.store)
-        gated["Post"] = self._gate("Post", office.take, reads_first=False)
-        handlers = {name: _handler(SERVICE.methods_by_name[name], run) for name, run in gated.items()}
-        for name in GONE:
-            handlers[name] = grpc.stream_stream_rpc_method_handler(self._gate(name, _refuse_gone, reads_first=False))
-        return grpc.method_handlers_generic_handler(SERVICE.full_name, handlers)
+        # The processor gets a copy without Post, so that a bundle cannot contain another bundle.
+        bundles = BundleProcessor(handlers, dict(gated), self._gate, self._uploads.discard, self.settings, self.store)
+        gated["Post"] = self._gate.wrap("Post", bundles.handle, is_unary=False)
+        rpc_handlers = {
+            method: _rpc_method_handler(SERVICE.methods_by_name[method], handler) for method, handler in gated.items()
+        }
+        for method in REMOVED_METHODS:
+            reject = self._gate.wrap(method, _reject_removed_method, is_unary=False)
+            rpc_handlers[method] = grpc.stream_stream_rpc_method_handler(reject)
+        return grpc.method_handlers_generic_handler(SERVICE.full_name, rpc_handlers)
 
-    # --- Base models, releases, files
+    # --- Policies, releases and downloads
 
     async def _describe(self, _: DescribeRequest, call: Call) -> DescribeReply:
         policies = []
-        for policy in self.records.policies():
-            base = await self._base_of(policy)
-            ready = newest_ready(self._versions(policy.name))
+        for policy in self.resources.policies():
+            base = await self._policy_base(policy)
+            ready = newest_ready(self._offered_versions(policy.name))
             policies.append(
                 PolicyInfo(
                     name=policy.name,
                     base_digest=base.digest if base else "",
-                    base_files=await _infos({name: base.path / name for name in FILES}) if base else (),
+                    base_files=await _describe_files(_base_files(base)) if base else (),
                     waiting_for=policy.status.waiting_for,
                     ready_version=ready.name if ready else "",
-                    last_sequence=last_sequence(self.records.vectors(), call.hospital, base.digest) if base else 0,
-                    looks=self._guests.looks(call.hospital),
+                    last_sequence=last_sequence(self.resources.vectors(), call.hospital, base.digest) if base else 0,
+                    looks=self._guest_visits.past_queries(call.hospital),
                 )
             )
         return DescribeReply(hospital=call.hospital, policies=policies)
 
     async def _describe_release(self, request: DescribeReleaseRequest, _: Call) -> DescribeReleaseReply:
         self._require_no_hold()
-        policy = request.policy or self._only_policy()
-        versions = self._versions(policy)
-        version = (newest_ready if request.newest else newest_served)(versions)
+        policy_name = request.policy or self._default_policy_name()
+        versions = self._offered_versions(policy_name)
+        version = newest_ready(versions) if request.newest else newest_served(versions)
         if version is None:
-            known = self.records.by_name(MergePolicy).get(policy)
-            waiting_for = known.status.waiting_for if known else ""
-            raise NotReady(
-                f"policy {policy!r} has no {'served' if newest_ready(versions) else 'Ready'} version"
-                + (f" ({waiting_for})" if waiting_for else ""),
-                remedy="try again later",
-            )
+            state = "served" if newest_ready(versions) else "Ready"
+            message = f"policy {policy_name!r} has no {state} version"
+            policy = self.resources.by_name(MergePolicy).get(policy_name)
+            if policy and policy.status.waiting_for:
+                message += f" ({policy.status.waiting_for})"
+            raise NotReady(message, remedy="try again later")
         try:
-            files = await _infos(self._release_files(version.name))
+            files = await _describe_files(self._release_files(version.name))
         except FileNotFoundError:
-            raise NotReady(f"{version.name!r} was revoked just now", remedy="try again") from None
+            raise NotReady(f"{version.name!r} has just been revoked", remedy="try again") from None
         return DescribeReleaseReply(version=version.name, files=files)
 
     async def _fetch(self, request: FetchRequest, call: Call) -> None:
         if not call.hospital and request.WhichOneof("source") != "release":
-            raise only_reads()
-        path = await self._source(request)
-        if path.suffix in MODELS:
-            call.note(file=request.file, base=request.base_digest, version=request.visit or request.release)
+            raise read_only_error()
+        path = await self._resolve_file(request)
+        version_name = request.visit or request.release
+        if path.suffix in MODEL_FILE_SUFFIXES:
+            call.add_log_fields(file=request.file, base=request.base_digest, version=version_name)
         size = path.stat().st_size
         if request.offset > size:
             raise ProtocolError(
-                f"{request.file} has {size} bytes, none at {request.offset}", remedy="fetch it from its start"
+                f"offset {request.offset} is past the end of {request.file}, which has {size} bytes",
+                remedy="fetch it from offset 0",
             )
         with path.open("rb", buffering=0) as file:
             file.seek(request.offset)
             while block := await asyncio.to_thread(file.read, CHUNK):
-                if version := request.visit or request.release:
-                    self._require_ready(version)  # a withdrawal ends the download in the middle
+                if version_name:
+                    self._require_ready(version_name)  # a withdrawal aborts a download in progress
                 await call.write(Chunk(data=block))
                 self.metrics.fetched_bytes.inc(len(block))
 
-    async def _source(self, request: FetchRequest) -> Path:
-        """The file that a request names. Only names that this store has are made into paths."""
+    async def _resolve_file(self, request: FetchRequest) -> Path:
+        """Return the requested file. The name is looked up among existing files, never joined to a path."""
         match request.WhichOneof("source"):
             case "base_digest":
-                base = await self._base(request.base_digest)
-                files = {name: base.path / name for name in FILES}
+                files = _base_files(await self._require_base(request.base_digest))
             case "visit":
                 weights = self.store.weights(self._require_ready(request.visit).name)
                 files = {weights.name: weights}
@@ -272,13 +281,12 @@ class Receiver:
                 files = {}
         path = files.get(request.file)
         if path is None or not path.is_file():
-            raise NotFound(
-                f"there is no file {request.file!r} in what was asked for", remedy="fetch a file of its list"
-            )
+            raise NotFound(f"the requested model has no file {request.file!r}", remedy="fetch one of its listed files")
         return path
 
-    def _release_files(self, name: str) -> dict[str, Path]:
-        folder = self.store.release(self._require_ready(name).name)
+    def _release_files(self, version_name: str) -> dict[str, Path]:
+        """Return the files of a Ready version's release, by relative path."""
+        folder = self.store.release(self._require_ready(version_name).name)
         paths = sorted(path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("."))
         return {path.relative_to(folder).as_posix(): path for path in paths}
 
@@ -286,76 +294,86 @@ class Receiver:
         if self.store.is_on_hold():
             raise NotReady(ON_HOLD, remedy="try again later")
 
-    def _require_ready(self, name: str) -> ModelVersion:
+    def _require_ready(self, version_name: str) -> ModelVersion:
         self._require_no_hold()
-        version = self.records.by_name(ModelVersion).get(name)
+        version = self.resources.by_name(ModelVersion).get(version_name)
         if version is None or version.status.phase is not Phase.READY:
-            raise NotReady(f"{name!r} is no Ready version", remedy="ask for the newest: datavector release fetch")
+            raise NotReady(
+                f"{version_name!r} is not a Ready version", remedy="fetch the newest one: datavector release fetch"
+            )
         return version
 
-    def _versions(self, policy: str) -> list[ModelVersion]:
-        """The versions of a policy that may be offered."""
+    def _offered_versions(self, policy_name: str) -> list[ModelVersion]:
+        """Return a policy's versions, or none during the hold after a restore."""
         if self.store.is_on_hold():
             return []
-        return [version for version in self.records.versions() if version.spec.policy_ref == policy]
+        return [version for version in self.resources.versions() if version.spec.policy_ref == policy_name]
 
-    def _only_policy(self) -> str:
-        names = sorted(policy.name for policy in self.records.policies())
+    def _default_policy_name(self) -> str:
+        """Return the name of the only policy. Raises NotFound unless there is exactly one."""
+        names = sorted(policy.name for policy in self.resources.policies())
         if len(names) != 1:
             raise NotFound(f"there are {len(names)} policies: {', '.join(names)}", remedy="name one: --set policy=NAME")
         return names[0]
 
-    # --- Vectors
+    # --- Uploads and withdrawals
 
     async def _begin_upload(self, info: VectorInfo, call: Call) -> BeginUploadReply:
-        vector = await self._announced(info, call.hospital)
+        vector = await self._check_announcement(info, call.hospital)
         reply = await self._uploads.begin(vector)
-        if reply.committed:  # it was here already, and no upload follows
-            call.note(vector=vector.name, base=info.base_digest)
+        if reply.committed:  # the vector is stored already, so no Upload call follows that would be logged
+            call.add_log_fields(vector=vector.name, base=info.base_digest)
         return reply
 
     async def _upload(self, _: object, call: Call) -> UploadReply:
-        opening = await _opening(call)
-        vector = await self._announced(opening.vector, call.hospital)
-        base = await self._base(vector.spec.base_model_ref)
-        call.note(vector=vector.name, digest=vector.spec.artifact.digest, base=base.digest)
-        stored = await self._uploads.receive(vector, base.vector_layout, opening.offset, call.read)
+        header = await _read_upload_header(call)
+        vector = await self._check_announcement(header.vector, call.hospital)
+        base = await self._require_base(vector.spec.base_model_ref)
+        call.add_log_fields(vector=vector.name, digest=vector.spec.artifact.digest, base=base.digest)
+        stored = await self._uploads.receive(vector, base.vector_layout, header.offset, call.read)
         return UploadReply(vector=stored.name)
 
-    async def _announced(self, info: VectorInfo, hospital: str) -> DataVector:
-        merged = [base for policy in self.records.policies() if (base := await self._base_of(policy))]
-        base = next((base for base in merged if base.digest == info.base_digest), None)
+    async def _check_announcement(self, info: VectorInfo, hospital: str) -> DataVector:
+        """Check that a policy can merge the announced vector, and return the vector's resource."""
+        policy_bases = [await self._policy_base(policy) for policy in self.resources.policies()]
+        accepted_bases = [base for base in policy_bases if base]
+        base = next((base for base in accepted_bases if base.digest == info.base_digest), None)
         if base is None:
-            names = ", ".join(f"{base.name} ({base.digest})" for base in merged) or "none yet"
+            names = ", ".join(f"{base.name} ({base.digest})" for base in accepted_bases) or "none yet"
             raise BaseModelError(
-                f"no policy merges vectors of the base model {info.base_digest[:80]!r}; merged are those of: {names}",
-                remedy="fetch that base and train again",
+                f"no policy merges vectors of the base model {info.base_digest[:80]!r}; accepted base models: {names}",
+                remedy="fetch one of those and train again",
             )
-        return announced(hospital, base, info, self._start(info, hospital) if info.start else None)
+        start_version = self._require_start_version(info, hospital) if info.start else None
+        return parse_announcement(hospital, base, info, start_version)
 
-    def _start(self, info: VectorInfo, hospital: str) -> ModelVersion:
-        """The version whose network a vector was trained from.
+    def _require_start_version(self, info: VectorInfo, hospital: str) -> ModelVersion:
+        """Return the merged version from which a vector was retrained.
 
-        If that version is revoked or gone, the vector is refused, and what has arrived of it is removed.
+        Raises:
+            Replaced: The version is revoked or deleted. The partial upload of the vector is discarded.
         """
-        for version in self.records.versions():
-            same = (version.name, version.spec.base_model_ref) == (info.start, info.base_digest)
-            if same and version.status.phase is not Phase.REVOKED:
+        for version in self.resources.versions():
+            matches = version.name == info.start and version.spec.base_model_ref == info.base_digest
+            if matches and version.status.phase is not Phase.REVOKED:
                 return version
         self._uploads.discard(hospital, info.sha256)
         raise Replaced(
-            f"the vector was trained from {info.start[:80]!r}, which is revoked or gone",
-            remedy="nothing is to be done: the agent trains on from the network that stands",
+            f"the vector was trained from {info.start[:80]!r}, which is revoked or deleted",
+            remedy="no action is needed: the agent retrains from the current model",
         )
 
     async def _withdraw(self, request: WithdrawRequest, call: Call) -> WithdrawReply:
-        if any(not SHA256.fullmatch(each.sha256) or not DIGEST.fullmatch(each.base_digest) for each in request.sent):
-            raise ProtocolError("a withdrawal names what is no digest", remedy="use a matching version")
+        for sent in request.sent:
+            if not SHA256_PATTERN.fullmatch(sent.sha256) or not DIGEST.fullmatch(sent.base_digest):
+                raise ProtocolError(
+                    "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
+                )
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         if not request.preview:
-            self._hold.confirm(call.hospital, call.written_at)
+            self._restore_hold.confirm(call.hospital, call.written_at)
             self._wake()
-            call.note(vectors=vectors, revoked=versions, reason=request.reason)
+            call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
         return WithdrawReply(vectors=vectors, revoked_versions=versions)
 
     async def _preview_withdrawal(self, request: WithdrawRequest, call: Call) -> WithdrawReply:
@@ -366,85 +384,133 @@ class Receiver:
         request.only_sent = True
         return await self._withdraw(request, call)
 
-    # --- Hospitals that come by
+    # --- Visits
 
     async def _begin_visit(self, request: BeginVisitRequest, call: Call) -> BeginVisitReply:
-        version, served, network, alone = None, None, None, False
-        # `release fetch` calls too, but repeats no withdrawal. It always names the release that it holds.
-        if call.hospital and (request.guest or not request.only_looks or not request.held):
-            self._hold.confirm(call.hospital, call.written_at)
-        with suppress(NotFound):  # revoked releases are told even if no policy is found
-            policy = request.policy or self._only_policy()
-            versions = self._versions(policy) if call.hospital else []
-            version, served = newest_ready(versions), newest_served(versions)
-            if call.hospital and not request.guest:
-                known = self.records.by_name(MergePolicy).get(policy)
-                alone = known is not None and call.hospital in known.status.alone
-                network = None if request.only_looks else await self._network(call.hospital, policy)
-        news = BeginVisitReply(
+        """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
+        hospital = call.hospital
+        # `release fetch` calls this method too, but does not repeat withdrawals. It always names the release it holds.
+        may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)
+        if hospital and not may_be_release_fetch:
+            self._restore_hold.confirm(hospital, call.written_at)
+
+        newest: ModelVersion | None = None
+        served: ModelVersion | None = None
+        retraining: Network | None = None
+        waits_for_cohort = False
+        with suppress(NotFound):  # revocations are reported even without a default policy
+            policy_name = request.policy or self._default_policy_name()
+            versions = self._offered_versions(policy_name) if hospital else []
+            newest = newest_ready(versions)
+            served = newest_served(versions)
+            if hospital and not request.guest:
+                policy = self.resources.by_name(MergePolicy).get(policy_name)
+                waits_for_cohort = policy is not None and hospital in policy.status.alone
+                if not request.only_looks:
+                    retraining = await self._retraining_request(hospital, policy_name)
+
+        reply = BeginVisitReply(
             poll_seconds=self._poll_seconds(),
-            revoked=self.records.revoked(request.held),
-            network=network if network and network.version else None,
-            anew=network if network and not network.version else None,
-            withdrawn=Withdrawn(vectors=self.records.withdrawn(call.hospital)) if call.hospital else None,
-            alone=alone,
+            revoked=self.resources.revoked_among(request.held),
+            network=retraining if retraining and retraining.version else None,  # from a merged model
+            anew=retraining if retraining and not retraining.version else None,  # from the base model
+            withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
+            alone=waits_for_cohort,
         )
         if request.guest:
-            offered = version if version and await self._wants_guest(call.hospital, version) else None
-        else:  # a version at the gate is compared with the served one, where hospitals have tried both
-            new = (each for each in (version, served) if each and self._visits.is_new(call.hospital, each))
-            offered = next(new, None)
-        if offered and (weights := await self._weights(offered)):
-            news.version, news.base_digest = offered.name, offered.spec.base_model_ref
-            news.weights.CopyFrom(weights)
-            news.familiar = b"" if request.guest else self.store.familiar(offered.name)
-            if request.guest:
-                self._guests.show(offered, news)
-            elif offered is version and (directions := self._visits.directions(call.hospital, offered)) is not None:
-                news.directions = directions.astype("<f4").tobytes()
-        return news
+            await self._offer_dp_query(reply, hospital, newest)
+        else:
+            await self._offer_evaluation(reply, hospital, newest, served)
+        return reply
 
-    async def _wants_guest(self, hospital: str, version: ModelVersion) -> bool:
-        policy = self.records.by_name(MergePolicy).get(version.spec.policy_ref)
-        if policy is None:  # no next version will have the sums
+    async def _offer_evaluation(
+        self, reply: BeginVisitReply, hospital: str, newest: ModelVersion | None, served: ModelVersion | None
+    ) -> None:
+        """Add to `reply` the newest Ready version, or else the served one, if the hospital has yet to evaluate it.
+
+        The release gate compares the two at the hospitals that have evaluated both.
+        """
+        visits = self._evaluation_visits
+        candidates = [version for version in (newest, served) if version]
+        version = next((version for version in candidates if visits.is_due(hospital, version)), None)
+        if version is None or not await self._offer_weights(reply, version):
+            return
+        reply.familiar = self.store.load_ood_detector(version.name)
+        projection = visits.requested_projection(hospital, version) if version is newest else None
+        if projection is not None:
+            reply.directions = projection.astype("<f4").tobytes()
+
+    async def _offer_dp_query(self, reply: BeginVisitReply, hospital: str, version: ModelVersion | None) -> None:
+        """Add to `reply` a DP query on the version, if one is due for this guest."""
+        if version is None:
+            return
+        policy = self.resources.by_name(MergePolicy).get(version.spec.policy_ref)
+        if policy is None:  # no further version would use the statistics
+            return
+        final_generation = last_generation(policy, await self._require_base(version.spec.base_model_ref))
+        if self._guest_visits.wanted(hospital, version, final_generation) and await self._offer_weights(reply, version):
+            self._guest_visits.add_query_parameters(version, reply)
+
+    async def _offer_weights(self, reply: BeginVisitReply, version: ModelVersion) -> bool:
+        """Add a version and its weights file to `reply`. Return False if the file has just been erased."""
+        weights = await self._describe_weights(version)
+        if weights is None:
             return False
-        last = last_generation(policy, await self._base(version.spec.base_model_ref))
-        return self._guests.wanted(hospital, version, last)
+        reply.version = version.name
+        reply.base_digest = version.spec.base_model_ref
+        reply.weights.CopyFrom(weights)
+        return True
 
-    async def _weights(self, version: ModelVersion) -> FileInfo | None:
-        """The file of a version's network; None if it was erased meanwhile."""
+    async def _describe_weights(self, version: ModelVersion) -> FileInfo | None:
+        """Describe a version's weights file. Return None if it has just been erased."""
         path = self.store.weights(version.name)
         with suppress(FileNotFoundError):
-            return (await _infos({path.name: path}))[0]
+            return (await _describe_files({path.name: path}))[0]
         return None
 
-    async def _network(self, hospital: str, name: str) -> Network | None:
-        """The network from which a hospital is asked to train for a policy: a merged one, or the base model."""
-        policy = self.records.by_name(MergePolicy).get(name)
-        if policy is None or self.store.is_on_hold() or (base := await self._base_of(policy)) is None:
+    async def _retraining_request(self, hospital: str, policy_name: str) -> Network | None:
+        """Return the model from which a hospital should retrain, if any. An empty `version` means the base model."""
+        policy = self.resources.by_name(MergePolicy).get(policy_name)
+        if policy is None or self.store.is_on_hold():
             return None
-        vectors, versions, has_news = self.records.vectors(), self.records.versions(), self.records.has_news(hospital)
-        wish = self._trainings.wish(hospital, policy, base, vectors, versions, has_news=has_news)
-        if wish is None or wish.network is None:
-            return wish and Network(last_sequence=wish.last_sequence)
-        if (weights := await self._weights(wish.network)) is None:
+        base = await self._policy_base(policy)
+        if base is None:
             return None
+        request = self._retraining.wish(
+            hospital,
+            policy,
+            base,
+            self.resources.vectors(),
+            self.resources.versions(),
+            has_news=self.resources.has_unreconciled_vector(hospital),
+        )
+        if request is None:
+            return None
+        if request.network is None:
+            logger.debug("asking %s to retrain from the base model of %s", hospital, policy_name)
+            return Network(last_sequence=request.last_sequence)
+        weights = await self._describe_weights(request.network)
+        if weights is None:
+            return None
+        logger.debug("asking %s to train generation %d from %s", hospital, request.generation, request.network.name)
         return Network(
-            version=wish.network.name,
+            version=request.network.name,
             weights=weights,
-            generation=wish.generation,
-            last_sequence=wish.last_sequence,
+            generation=request.generation,
+            last_sequence=request.last_sequence,
         )
 
     async def _complete_visit(self, report: VisitReport, call: Call) -> VisitReply:
         version = self._require_ready(report.version)
-        base = await self._base(version.spec.base_model_ref)
-        visits = self._guests if report.HasField("guest") else self._visits
-        said = visits.complete(call.hospital, version, base, report)
-        call.note(version=version.name, base=base.digest, refusal=report.refusal, said=said)
-        return VisitReply(said=said)
+        base = await self._require_base(version.spec.base_model_ref)
+        visits = self._guest_visits if report.HasField("guest") else self._evaluation_visits
+        receipt = visits.complete(call.hospital, version, base, report)
+        call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
+        call.add_log_fields(said=receipt)  # a released name
+        return VisitReply(said=receipt)  # a released name
 
     async def _list_tasks(self, _: ListTasksRequest, __: Call) -> ListTasksReply:
+        """Answer the poll of the oldest agents. There are never any tasks."""
         return ListTasksReply(poll_seconds=self._poll_seconds())
 
     def _poll_seconds(self) -> int:
@@ -452,19 +518,22 @@ class Receiver:
 
     # --- Base models
 
-    async def _base(self, digest: str) -> BaseModel:
-        """A base model of the store by digest. Verifying one takes a while, so verified ones are remembered."""
+    async def _require_base(self, digest: str) -> BaseModel:
+        """Return the base model with this digest. Verification is slow, so the result is cached."""
         if digest not in self._bases and DIGEST.fullmatch(digest) and self.store.base_file(digest, FILES[0]):
             self._bases[digest] = await asyncio.to_thread(self.store.base, digest)
         if digest not in self._bases:
-            raise NotFound(f"there is no base model {digest!r} here", remedy="ask which ones there are: Describe")
+            raise NotFound(
+                f"the aggregator has no base model {digest!r}", remedy="call Describe to list its base models"
+            )
         return self._bases[digest]
 
-    async def _base_of(self, policy: MergePolicy) -> BaseModel | None:
+    async def _policy_base(self, policy: MergePolicy) -> BaseModel | None:
+        """Return a policy's base model, or None if it is missing, ambiguous or damaged."""
         reference = policy.spec.base_model_ref
-        match find_bases(self._bases.values(), reference):
-            case [known]:
-                return known
+        cached = find_bases(self._bases.values(), reference)
+        if len(cached) == 1:
+            return cached[0]
         try:
             base = await asyncio.to_thread(self.store.base, reference)
         except BaseModelError:
@@ -472,69 +541,71 @@ class Receiver:
         return self._bases.setdefault(base.digest, base)
 
 
-def _handler(method: MethodDescriptor, gated: Gated) -> grpc.RpcMethodHandler:
-    """gRPC's description of a method. Uploads come as bytes: see datavector.wire.upload_chunks.
+def _rpc_method_handler(method: MethodDescriptor, handler: GatedHandler) -> grpc.RpcMethodHandler:
+    """Build gRPC's handler of a method. Upload messages stay raw bytes: see datavector.wire.upload_chunks.
 
-    Every request is described as a stream, even if it has only one message. So the gate gets a call as soon as its
-    headers are there, and a hospital that sends nothing more holds up only itself.
+    Every method is registered as client-streaming, even if its request is a single message. The gate then sees a call
+    as soon as its headers arrive, and a client that sends nothing more blocks only itself.
     """
-    make = grpc.stream_stream_rpc_method_handler if method.server_streaming else grpc.stream_unary_rpc_method_handler
-    request = getattr(exchange_pb2, method.input_type.name)
-    handler: grpc.RpcMethodHandler = make(
-        gated,
-        request_deserializer=None if request is UploadRequest else request.FromString,
-        response_serializer=getattr(exchange_pb2, method.output_type.name).SerializeToString,
+    build = grpc.stream_stream_rpc_method_handler if method.server_streaming else grpc.stream_unary_rpc_method_handler
+    request_type = getattr(exchange_pb2, method.input_type.name)
+    reply_type = getattr(exchange_pb2, method.output_type.name)
+    rpc_handler: grpc.RpcMethodHandler = build(
+        handler,
+        request_deserializer=None if request_type is UploadRequest else request_type.FromString,
+        response_serializer=reply_type.SerializeToString,
     )
-    return handler
+    return rpc_handler
 
 
-def _options(limits: Limits) -> list[tuple[str, int]]:
-    age = int(limits.max_connection_age_seconds * 1000)
+def _server_options(limits: Limits) -> list[tuple[str, int]]:
+    max_age_ms = int(limits.max_connection_age_seconds * 1000)
     return [
         ("grpc.max_concurrent_streams", limits.calls_per_hospital),
         ("grpc.so_reuseport", 0),
         ("grpc.server_handshake_timeout_ms", 10_000),
         ("grpc.max_receive_message_length", MAX_MESSAGE),
         ("grpc.max_send_message_length", MAX_MESSAGE),
-        ("grpc.max_connection_age_ms", age),
-        ("grpc.max_connection_age_grace_ms", age),
+        ("grpc.max_connection_age_ms", max_age_ms),
+        ("grpc.max_connection_age_grace_ms", max_age_ms),
         ("grpc.keepalive_time_ms", 20_000),
         ("grpc.keepalive_timeout_ms", 10_000),
-        ("grpc.http2.ping_timeout_ms", 30_000),  # an answer may wait behind what a slow link still carries
+        ("grpc.http2.ping_timeout_ms", 30_000),  # on a slow link, the ping's reply queues behind data
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.max_ping_strikes", 0),
-        # A fixed window instead of one that grows with the link: bytes in flight take memory, and are lost when a link
-        # is cut. 4 MiB carry 300 Mbit/s over a round trip of 100 ms.
+        # A fixed flow-control window instead of an adaptive one: bytes in flight take memory, and are lost when the
+        # connection drops. 4 MiB sustain 300 Mbit/s at a round-trip time of 100 ms.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", 4 << 20),
     ]
 
 
-async def _refuse_gone(_: object, __: Call) -> None:
+async def _reject_removed_method(_: object, __: Call) -> None:
     raise OtherVersion(
-        "this agent is older than the aggregation site, which has no such task any more",
+        "this agent is older than the aggregator, which no longer supports this call",
         remedy="use the same release of DataVector on both sides",
     )
 
 
-async def _opening(call: Call) -> UploadOpen:
-    """The first message of an upload."""
-    first = read_request(await call.read() or b"")
-    if isinstance(first, memoryview) or first.WhichOneof("part") != "open":
-        raise ProtocolError("an upload did not begin with its announcement", remedy="send open, chunks, final")
-    return first.open
+async def _read_upload_header(call: Call) -> UploadOpen:
+    """Read the first message of an upload, which announces the vector and the offset."""
+    message = read_request(await call.read() or b"")
+    if isinstance(message, memoryview) or message.WhichOneof("part") != "open":
+        raise ProtocolError("the upload did not begin with an `open` message", remedy="send open, chunks, final")
+    return message.open
 
 
-async def _infos(files: dict[str, Path]) -> list[FileInfo]:
-    """Name, size and digest of files.
+def _base_files(base: BaseModel) -> dict[str, Path]:
+    """Return the files of a base model that hospitals may download, by name."""
+    return {name: base.path / name for name in FILES}
 
-    Raises:
-        FileNotFoundError: one was erased meanwhile.
-    """
+
+async def _describe_files(files: dict[str, Path]) -> list[FileInfo]:
+    """Return the name, size and SHA-256 of each file. Raises FileNotFoundError if one has just been erased."""
     infos = []
     for name, path in files.items():
-        status = path.stat()
-        sha256 = await asyncio.to_thread(remember_sha256, path, status.st_size, status.st_mtime_ns, status.st_ino)
-        infos.append(FileInfo(name=name, size=status.st_size, sha256=sha256))
+        stat = path.stat()
+        sha256 = await asyncio.to_thread(cached_sha256, path, stat.st_size, stat.st_mtime_ns, stat.st_ino)
+        infos.append(FileInfo(name=name, size=stat.st_size, sha256=sha256))
     return infos

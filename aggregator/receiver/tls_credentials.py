@@ -1,4 +1,4 @@
-"""The receiver's certificate, its key, and the authorities of hospitals; renewed files count for new connections."""
+"""The receiver's certificate, key and client CAs. Renewed files apply to new connections without a restart."""
 
 from __future__ import annotations
 
@@ -12,69 +12,71 @@ from datavector.errors import CertificateError
 from datavector.pki.certificate import AGGREGATOR, CertificateReport, Credentials, minute
 from datavector.pki.reload import Renewable
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-RENEWAL_SECONDS = 10.0  # between looks at the files while nobody connects
+RELOAD_INTERVAL_SECONDS = 10.0  # the files are also checked before every handshake
 
 
-class ServerKeys:
-    """The credentials that the receiver serves with. The certificate must be the aggregator's of the trust domain."""
+class ReloadingCredentials:
+    """The server's TLS credentials. The certificate must have the aggregator role in the configured trust domain."""
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        self._files = Renewable(tls.certificate, tls.key, tls.ca, self._require_own)
-        self._served = self._files.current
+        self._files = Renewable(tls.certificate, tls.key, tls.ca, self._require_aggregator_identity)
+        self._in_use = self._files.current
 
-    def expiry(self) -> float:
-        """The expiry of the certificate in use, or of its authority's, in Unix time."""
+    def expiry_timestamp(self) -> float:
+        """Return the Unix time at which the certificate or its CA expires, whichever is earlier."""
         return self._files.current.ends.timestamp()
 
-    def credentials(self) -> grpc.ServerCredentials:
-        """Credentials for gRPC, which asks before each handshake whether there are newer ones."""
+    def for_grpc(self) -> grpc.ServerCredentials:
+        """Return dynamic credentials, which gRPC refreshes before each handshake."""
         return grpc.dynamic_ssl_server_credentials(
-            _configuration(self._served), self._newer, require_client_authentication=True
+            _to_grpc_configuration(self._in_use), self._fetch_if_renewed, require_client_authentication=True
         )
 
     async def watch(self) -> None:
-        """Keeps looking for renewed files, and warns once a day if the certificate expires soon."""
-        warned = ""
+        """Poll for renewed files, and warn once a day if the certificate expires soon. Runs until cancelled."""
+        last_warning = ""
         while True:
-            self._renew()
-            if (warning := self._files.current.warning()) and warning != warned:
-                log.warning("%s", warning)
-            warned = warning
-            await asyncio.sleep(RENEWAL_SECONDS)
+            self._reload()
+            warning = self._files.current.warning()
+            if warning and warning != last_warning:
+                logger.warning("%s", warning)
+            last_warning = warning
+            await asyncio.sleep(RELOAD_INTERVAL_SECONDS)
 
-    def _newer(self) -> grpc.ServerCertificateConfiguration | None:
-        """The credentials if they are new, else None. gRPC calls this in its own threads, one at a time."""
-        self._renew()
-        if (current := self._files.current) is self._served:
+    def _fetch_if_renewed(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return the credentials if they have changed. gRPC calls this from its own threads, one at a time."""
+        self._reload()
+        current = self._files.current
+        if current is self._in_use:
             return None
-        self._served = current
-        return _configuration(current)
+        self._in_use = current
+        return _to_grpc_configuration(current)
 
-    def _renew(self) -> None:
+    def _reload(self) -> None:
         if self._files.renew():
-            log.info(
+            logger.info(
                 "renewed certificate files are in use; the certificate is valid until %s",
                 minute(self._files.current.ends),
             )
 
-    def _require_own(self, report: CertificateReport) -> None:
-        certificate, trust_domain = self._tls.certificate, self._tls.trust_domain
+    def _require_aggregator_identity(self, report: CertificateReport) -> None:
+        path = self._tls.certificate
         if report.identity.role != AGGREGATOR:
             raise CertificateError(
-                f"{certificate} is the certificate of {report.identity.uri}",
-                remedy="use the one for the aggregator that `datavector certs init` makes",
+                f"{path} is the certificate of {report.identity.uri}",
+                remedy="use the aggregator's certificate, which `datavector certs init` creates",
             )
-        if report.identity.trust_domain != trust_domain:
+        if report.identity.trust_domain != self._tls.trust_domain:
             raise CertificateError(
-                f"{certificate} is of the trust domain {report.identity.trust_domain!r}, "
-                f"tls.trust_domain is {trust_domain!r}",
-                remedy="set tls.trust_domain to the certificates'",
+                f"{path} belongs to the trust domain {report.identity.trust_domain!r}, "
+                f"but tls.trust_domain is {self._tls.trust_domain!r}",
+                remedy="set tls.trust_domain to the trust domain of the certificates",
             )
 
 
-def _configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
-    pair = (credentials.key, credentials.certificate)
-    return grpc.ssl_server_certificate_configuration([pair], root_certificates=credentials.ca)
+def _to_grpc_configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
+    key_pair = (credentials.key, credentials.certificate)
+    return grpc.ssl_server_certificate_configuration([key_pair], root_certificates=credentials.ca)

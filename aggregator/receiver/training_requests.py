@@ -1,7 +1,8 @@
-"""The further training that a hospital is asked for when it comes by.
+"""Decides which hospitals are asked to retrain when they connect.
 
-Usually it trains on from a merged network, for the next generation. Besides, hospitals are asked for a vector so that
-another one's need not enter a version alone: as many as are needed, those that come by first.
+Usually a hospital retrains from a merged model, for the next generation. A hospital is also asked for a new vector to
+complete a cohort, so that another hospital's vector need not enter a version alone. Only as many hospitals are asked
+as the cohort needs, in the order in which they connect.
 """
 
 from __future__ import annotations
@@ -18,16 +19,17 @@ from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 
-PATIENCE_SECONDS = 3600.0  # after which somebody else is asked, too
+# If a hospital has not delivered the requested vector after this time, another hospital is asked.
+RESPONSE_TIMEOUT_SECONDS = 3600.0
 
 
-class Wish(NamedTuple):
-    """A training that the site asks for.
+class TrainingRequest(NamedTuple):
+    """The aggregator's request that a hospital retrain.
 
     Attributes:
-        network: the merged network from which to train; None for the base model, with another seed.
-        generation: that of the new vector.
-        last_sequence: of the hospital's vectors.
+        network: The merged version to start from. None means the base model, with a new seed.
+        generation: The generation of the new vector.
+        last_sequence: The highest sequence number among the hospital's vectors.
     """
 
     network: ModelVersion | None
@@ -35,15 +37,25 @@ class Wish(NamedTuple):
     last_sequence: int
 
 
+class _CohortRequest(NamedTuple):
+    """A request to complete a cohort: the hospital's last sequence number at that time, and the monotonic time."""
+
+    sequence: int
+    requested_at: float
+
+
+_NEVER_REQUESTED = _CohortRequest(sequence=-1, requested_at=0.0)
+
+
 class Trainings:
-    """Knows who was asked to keep another hospital company."""
+    """Issues training requests, and tracks in memory which hospitals were asked to complete a cohort."""
 
     def __init__(self) -> None:
-        # By policy and hospital: the last sequence of its vectors when it was asked, and since when it has been.
-        self._asked: defaultdict[str, dict[str, tuple[int, float]]] = defaultdict(dict)
-        # By policy: who came by again without a vector. An agent that trains does not call meanwhile, and older ones do
-        # not know the question, so others are asked, too.
-        self._idle: defaultdict[str, set[str]] = defaultdict(set)
+        # By policy, then by hospital.
+        self._cohort_requests: defaultdict[str, dict[str, _CohortRequest]] = defaultdict(dict)
+        # By policy: hospitals that polled again without delivering. An agent does not poll while it trains, and older
+        # agents ignore the request, so these hospitals are not counted on.
+        self._idle_hospitals: defaultdict[str, set[str]] = defaultdict(set)
 
     def wish(
         self,
@@ -54,48 +66,61 @@ class Trainings:
         versions: Iterable[ModelVersion],
         *,
         has_news: bool,
-    ) -> Wish | None:
-        """The training that a hospital is asked for now.
+    ) -> TrainingRequest | None:
+        """Return the training that a hospital should run now, if any.
 
         Args:
-            base: the policy's.
-            has_news: true if the hospital has sent something that nobody has looked at yet.
+            base: The policy's base model.
+            has_news: The hospital has uploaded a vector that the reconciler has not processed yet.
         """
-        own = Vectors(each for each in vectors if each.spec.base_model_ref == base.digest)
-        vectors = [each for each in own.newest if each.granted and not each.status.erased_at]
-        generations = Generations(policy, base, versions, vectors)
-        quarantined = hospital in {each.spec.hospital for each in own.quarantined}  # it waits for a person
-        needed = not has_news and not quarantined and self._is_needed(hospital, policy, own)
-        network, sequence = generations.to_teach(hospital, needed=needed), last_sequence(own, hospital, base.digest)
-        if network:
-            return Wish(network, generations.after(network), sequence)
-        return Wish(None, 0, sequence) if needed and sequence else None
+        base_vectors = Vectors(vector for vector in vectors if vector.spec.base_model_ref == base.digest)
+        current_vectors = [vector for vector in base_vectors.newest if vector.granted and not vector.status.erased_at]
+        generations = Generations(policy, base, versions, current_vectors)
+        awaits_review = any(vector.spec.hospital == hospital for vector in base_vectors.quarantined)
+        is_needed = not has_news and not awaits_review and self._recruit_for_cohort(hospital, policy, base_vectors)
+        start_version = generations.to_teach(hospital, needed=is_needed)
+        sequence = last_sequence(base_vectors, hospital, base.digest)
+        if start_version:
+            return TrainingRequest(start_version, generations.after(start_version), sequence)
+        if is_needed and sequence:
+            return TrainingRequest(None, 0, sequence)
+        return None
 
-    def _is_needed(self, hospital: str, policy: MergePolicy, vectors: Vectors) -> bool:
-        """True if a policy needs another vector of a hospital, whether for itself or for the company of others."""
-        alone = policy.status.alone
+    def _recruit_for_cohort(self, hospital: str, policy: MergePolicy, vectors: Vectors) -> bool:
+        """Return True if the policy's cohort rule needs a new vector from this hospital, and record the request."""
         if policy.spec.suspend:
             return False
-        if hospital in policy.status.parted:
+        if hospital in policy.status.parted:  # its old vector would reveal those of other hospitals
             return True
-        if not alone or hospital in alone:
+        waiting_hospitals = policy.status.alone
+        if not waiting_hospitals or hospital in waiting_hospitals:
             return False
-        sent = {each.spec.hospital: each.spec.sequence for each in vectors.oldest_first}
-        asked, now = self._asked[policy.name], time.monotonic()
-        training = {
+
+        last_sequences = {vector.spec.hospital: vector.spec.sequence for vector in vectors.oldest_first}
+        requests = self._cohort_requests[policy.name]
+        idle_hospitals = self._idle_hospitals[policy.name]
+        now = time.monotonic()
+        pending_hospitals = {
             name
-            for name, (sequence, since) in asked.items()
-            if sent.get(name) == sequence and now - since < PATIENCE_SECONDS
+            for name, request in requests.items()
+            if last_sequences.get(name) == request.sequence and now - request.requested_at < RESPONSE_TIMEOUT_SECONDS
         }
-        idle = self._idle[policy.name]
-        if hospital in training:
-            idle.add(hospital)
+        if hospital in pending_hospitals:
+            idle_hospitals.add(hospital)
             return True
-        sequence, since = asked.get(hospital, (-1, 0.0))
-        did_not_answer = sequence == sent.get(hospital, 0)
-        had_its_turn = did_not_answer and now - since < 2 * PATIENCE_SECONDS
-        if had_its_turn or len(alone) + len(training - idle) >= policy.spec.trigger.fewest_together:
+
+        sequence = last_sequences.get(hospital, 0)
+        previous_request = requests.get(hospital, _NEVER_REQUESTED)
+        has_not_delivered = previous_request.sequence == sequence
+        if has_not_delivered and now - previous_request.requested_at < 2 * RESPONSE_TIMEOUT_SECONDS:
+            return False  # its request has timed out, and other hospitals get their turn first
+        expected_cohort_size = len(waiting_hospitals) + len(pending_hospitals - idle_hospitals)
+        if expected_cohort_size >= policy.spec.trigger.fewest_together:
             return False
-        asked[hospital] = sent.get(hospital, 0), now
-        (idle.add if did_not_answer else idle.discard)(hospital)
+
+        requests[hospital] = _CohortRequest(sequence, now)
+        if has_not_delivered:
+            idle_hospitals.add(hospital)
+        else:
+            idle_hospitals.discard(hospital)
         return True

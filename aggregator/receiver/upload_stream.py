@@ -1,4 +1,4 @@
-"""Checks the bytes of an upload, and appends them to its file, until a final record that fits."""
+"""Validates an upload's bytes while appending them to its file, and lets other tasks abort a running call."""
 
 from __future__ import annotations
 
@@ -14,93 +14,106 @@ from datavector.errors import ArtifactError, DataVectorError, ProtocolError, Try
 from datavector.utils.fs import disk_full_at
 from datavector.wire.upload_chunks import CHUNK, read_request
 
-ReadPart = Callable[[], Awaitable[bytes | None]]
+ReadMessage = Callable[[], Awaitable[bytes | None]]
+"""Returns the next serialized message of an upload, or None at the end of the stream."""
 
-SHA256 = re.compile(r"[0-9a-f]{64}")
+SHA256_PATTERN = re.compile(r"[0-9a-f]{64}")
 
 
-class Ending:
-    """A handle by which others end a running call."""
+class AbortHandle:
+    """Lets another task abort an `abortable` block with an error."""
 
-    def __init__(self, timer: asyncio.Timeout) -> None:
-        self._timer = timer
-        self._reason: DataVectorError | None = None
+    def __init__(self, timeout: asyncio.Timeout) -> None:
+        self._timeout = timeout
+        self._error: DataVectorError | None = None
 
-    def end(self, reason: DataVectorError, *, at_once: bool = True) -> None:
-        """Ends the call with `reason`: at once, wherever it waits, or else at its next `check`. A first reason wins."""
-        self._reason = self._reason or reason
-        if at_once:
-            with suppress(RuntimeError):  # it is ending already
-                self._timer.reschedule(asyncio.get_running_loop().time())
+    def abort(self, error: DataVectorError, *, immediately: bool = True) -> None:
+        """Abort the block with `error`. If it is aborted repeatedly, the first error wins.
 
-    def check(self) -> None:
-        """Raises the reason, if the call was ended."""
-        if self._reason is not None:
-            raise self._reason
+        Args:
+            immediately: Interrupt the block's current `await`. Otherwise it runs until its next `raise_if_aborted`.
+        """
+        self._error = self._error or error
+        if immediately:
+            with suppress(RuntimeError):  # the block is already exiting
+                self._timeout.reschedule(asyncio.get_running_loop().time())
+
+    def raise_if_aborted(self) -> None:
+        if self._error is not None:
+            raise self._error
 
 
 @asynccontextmanager
-async def endable() -> AsyncIterator[Ending]:
-    """Runs a block that others can end. Their reason is then raised here."""
-    ending = None
+async def abortable() -> AsyncIterator[AbortHandle]:
+    """Run a block that other tasks can abort through the yielded handle. The block then raises their error."""
+    handle = None
     try:
-        async with asyncio.timeout(None) as timer:
-            ending = Ending(timer)
-            yield ending
+        async with asyncio.timeout(None) as timeout:
+            handle = AbortHandle(timeout)
+            yield handle
     except TimeoutError:
-        if ending:
-            ending.check()
+        if handle:
+            handle.raise_if_aborted()
         raise
 
 
-async def append(
-    path: Path, offset: int, read: ReadPart, scanner: VectorScanner, sha256: str, ending: Ending, metrics: Metrics
+async def append_chunks(
+    path: Path,
+    offset: int,
+    read: ReadMessage,
+    scanner: VectorScanner,
+    sha256: str,
+    abort_handle: AbortHandle,
+    metrics: Metrics,
 ) -> None:
-    """Takes the messages (chunk*, final) that go on from `offset`, which must be the end of the file.
+    """Append an upload's chunks to `path`, and check the complete file against the stream's `final` record.
 
     Args:
-        scanner: a new one. The bytes that are in the file already pass through it first.
-        sha256: the digest that was announced.
+        offset: Where the stream resumes. Must equal the file's size.
+        scanner: An unused scanner. When resuming, it is fed the file's existing bytes first.
+        sha256: The announced digest.
 
     Raises:
-        TryAgain: the stream ended without its final record, or `offset` is wrong. What arrived is kept.
-        ArtifactError: the file is not what was announced, or not of its layout.
-        DiskFull: no space is left.
+        TryAgain: The stream ended without its final record, or `offset` is wrong. The received bytes are kept.
+        ArtifactError: The file does not match the announced digest or the base model's layout.
+        DiskFull: No space is left.
     """
     with disk_full_at(path), path.open("ab", buffering=0) as file:
         if file.tell() != offset:
-            raise interrupted(f"the upload goes on from byte {file.tell()}, not {offset}")
+            raise interrupted_error(f"the upload must resume at byte {file.tell()}, not {offset}")
         if offset:
             await asyncio.to_thread(_rescan, path, scanner)
             metrics.resumed_bytes.inc(offset)
         while True:
-            message = await read()
-            ending.check()
-            if message is None:
-                raise interrupted("the stream ended without its final record")
-            part = read_request(message)
-            if not isinstance(part, memoryview):
+            serialized = await read()
+            abort_handle.raise_if_aborted()
+            if serialized is None:
+                raise interrupted_error("the stream ended without its final record")
+            message = read_request(serialized)
+            if not isinstance(message, memoryview):  # a control message instead of a chunk
                 break
-            scanner.feed(part)
-            metrics.received_bytes.inc(len(part))
-            while part:
-                part = part[file.write(part) :]
-    if part.WhichOneof("part") != "final":
-        raise ProtocolError("an upload was opened twice", remedy="send open, chunks, final")
-    scanner.finish(size=part.final.size, sha256=part.final.sha256)
-    if part.final.sha256 != sha256:
+            scanner.feed(message)
+            metrics.received_bytes.inc(len(message))
+            unwritten = message
+            while unwritten:  # an unbuffered write may be partial
+                unwritten = unwritten[file.write(unwritten) :]
+    if message.WhichOneof("part") != "final":
+        raise ProtocolError("the upload was opened twice", remedy="send open, chunks, final")
+    scanner.finish(size=message.final.size, sha256=message.final.sha256)
+    if message.final.sha256 != sha256:
         raise ArtifactError(
-            f"the vector was announced with SHA-256 {sha256}, but ended with {part.final.sha256}",
-            remedy="the file changed while it was sent: send it again",
+            f"the vector was announced with SHA-256 {sha256}, but ended with {message.final.sha256}",
+            remedy="the file changed during the upload: send it again",
         )
 
 
-def interrupted(reason: str) -> TryAgain:
-    return TryAgain(reason, remedy="what arrived is kept: go on from the durable offset")
+def interrupted_error(reason: str) -> TryAgain:
+    """Return the error for an upload that can be resumed."""
+    return TryAgain(reason, remedy="the received bytes are kept: resume from the offset that BeginUpload returns")
 
 
 def _rescan(path: Path, scanner: VectorScanner) -> None:
-    """Passes the bytes that are in the file through the scanner: a resumed upload is checked from its first byte."""
+    """Feed a partial file to the scanner, so that a resumed upload is validated from its first byte."""
     with path.open("rb", buffering=0) as file:
         while block := file.read(CHUNK):
             scanner.feed(block)

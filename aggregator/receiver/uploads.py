@@ -1,16 +1,17 @@
-"""Vectors on their way in: durable offset, takeover, checks while bytes pass by, commit.
+"""Resumable uploads of vectors: offsets, quotas, takeover by a newer stream, commit and withdrawal.
 
-The order on commit is: fsync the file, rename it to its blob, fsync the folder, record the vector, answer. After a
-crash between any two of these steps, the next try does the rest.
+The order on commit is: fsync the file, rename it to its blob, fsync the folder, record the vector, reply. After a
+crash between any two of these steps, the next attempt does the rest.
 
-Until a vector is recorded, it has a folder of its own, which holds its future record. So a withdrawal finds this vector
-and takes it back, too.
+Until a vector is recorded, it has an upload folder with the partial file and a *pending record*, the DataVector that
+it will become. A withdrawal therefore covers unfinished uploads too.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,13 +23,20 @@ import numpy as np
 
 from aggregator.control.revocation import taken_back
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.resource_view import Records
-from aggregator.receiver.upload_stream import SHA256, Ending, ReadPart, append, endable, interrupted
+from aggregator.receiver.resource_view import ResourceView
+from aggregator.receiver.upload_stream import (
+    SHA256_PATTERN,
+    AbortHandle,
+    ReadMessage,
+    abortable,
+    append_chunks,
+    interrupted_error,
+)
 from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.vector import MOST_IMAGES, DataVector, VectorSpec, VectorStatus, last_sequence, vector_name
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
-from aggregator.store.files import PART, RECORD, Store
+from aggregator.store.files import PART, PENDING_RECORD_FILE, Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner
@@ -48,35 +56,31 @@ from datavector.utils.clock import is_of_late
 from datavector.utils.fs import disk_full_at, fsync, sha256_file, write_json
 from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, WithdrawRequest
 
-HIGHEST_SEQUENCE = 2**31
-MOST_A_DAY = 100  # vectors of a hospital: each leaves an object for some weeks
+logger = logging.getLogger(__name__)
+
+MAX_SEQUENCE = 2**31
+MAX_VECTORS_PER_DAY = 100  # per hospital, because every vector's object is retained for weeks
 
 
-def announced(hospital: str, base: BaseModel, info: VectorInfo, start: ModelVersion | None = None) -> DataVector:
-    """The vector that a hospital announces, after a check against the base model.
+def parse_announcement(
+    hospital: str, base: BaseModel, info: VectorInfo, start_version: ModelVersion | None = None
+) -> DataVector:
+    """Validate a hospital's announcement of a vector against the base model, and return the vector's resource.
 
     Args:
-        start: the version whose network the vector was trained from; None for the base model.
+        start_version: The merged version from which the vector was retrained. None for the base model.
     """
-    sound = 1 <= info.sequence <= HIGHEST_SEQUENCE and 1 <= info.sample_count <= MOST_IMAGES
-    # Old agents do not tell the images of each class.
-    sound = sound and len(info.class_counts) in (0, len(base.classes))
-    told = np.array(info.class_counts, dtype=np.float64)
-    sound = sound and count_images(told, base.classes.softmax_size) <= info.sample_count
-    # A vector that only keeps another hospital company is of no further generation.
-    own = start.spec.generation if start else 0
-    sound = sound and info.generation in ((own or 1, own + 1) if start else (0,))
-    if not SHA256.fullmatch(info.sha256) or not sound:
+    if not _is_valid_announcement(info, base, start_version):
         raise ProtocolError(
-            f"a vector was announced with SHA-256 {info.sha256[:80]!r}, sequence {info.sequence} and "
-            f"{info.sample_count} images, {sum(info.class_counts)} of {len(info.class_counts)} classes, for "
+            f"invalid announcement of a vector: SHA-256 {info.sha256[:80]!r}, sequence {info.sequence}, "
+            f"{info.sample_count} images, {sum(info.class_counts)} labels in {len(info.class_counts)} classes, "
             f"generation {info.generation}",
-            remedy="announce a digest of 64 hexadecimal digits, numbers from 1 on, the images of each class, and "
-            "the generation that the site named",
+            remedy="announce a digest of 64 hexadecimal digits, a sequence and an image count of at least 1, one count "
+            "per class, and the generation that the aggregator requested",
         )
     if info.size != base.vector_layout.size:
         raise WrongLayout(
-            f"the vector has {info.size} bytes, vectors of {base.name} have {base.vector_layout.size}",
+            f"the vector has {info.size} bytes, but vectors of {base.name} have {base.vector_layout.size}",
             remedy="send a vector of the base model that the aggregator merges",
         )
     return DataVector(
@@ -88,89 +92,109 @@ def announced(hospital: str, base: BaseModel, info: VectorInfo, start: ModelVers
             artifact=Artifact(digest=f"sha256:{info.sha256}", size=info.size),
             sample_count=info.sample_count,
             class_counts=tuple(info.class_counts),
-            start=start.name if start else None,
+            start=start_version.name if start_version else None,
             generation=info.generation,
         ),
     )
 
 
+def _is_valid_announcement(info: VectorInfo, base: BaseModel, start_version: ModelVersion | None) -> bool:
+    if not SHA256_PATTERN.fullmatch(info.sha256):
+        return False
+    if not (1 <= info.sequence <= MAX_SEQUENCE and 1 <= info.sample_count <= MOST_IMAGES):
+        return False
+    if len(info.class_counts) not in (0, len(base.classes)):  # old agents send no class counts
+        return False
+    class_counts = np.array(info.class_counts, dtype=np.float64)
+    if count_images(class_counts, base.classes.softmax_size) > info.sample_count:
+        return False
+    if start_version is None:
+        return info.generation == 0
+    # A vector that only completes a cohort stays in its start version's generation, which is then at least 1.
+    start_generation = start_version.spec.generation
+    return info.generation in (max(start_generation, 1), start_generation + 1)
+
+
 @dataclass(eq=False)
-class Stream:
-    """One open Upload call."""
+class UploadStream:
+    """One open Upload call. `commit` is set once all bytes have arrived."""
 
     vector: DataVector
-    ending: Ending
+    abort_handle: AbortHandle
     commit: asyncio.Task[DataVector] | None = None
 
-    def end(self, reason: DataVectorError) -> None:
-        """Ends the call with `reason`: at once if it waits for the hospital, else at its next step."""
-        self.ending.end(reason, at_once=self.commit is None)
+    def abort(self, error: DataVectorError) -> None:
+        """Abort the call: immediately while it is receiving, or at the commit's next check."""
+        self.abort_handle.abort(error, immediately=self.commit is None)
 
 
 class Uploads:
-    """All uploads of a receiver. At most one stream writes a vector at a time: the newest.
+    """All uploads of a receiver. Only the newest stream of a vector may write to its file.
 
     Args:
-        wake: called after every recorded vector, whether or not its hospital still listens.
+        wake: Wakes the reconciler. Called after every recorded vector, even if its hospital has disconnected.
     """
 
     def __init__(
-        self, store: Store, records: Records, metrics: Metrics, wake: Callable[[], None], limits: Limits
+        self, store: Store, resources: ResourceView, metrics: Metrics, wake: Callable[[], None], limits: Limits
     ) -> None:
         self._store = store
-        self._records = records
+        self._resources = resources
         self._metrics = metrics
         self._wake = wake
         self._limits = limits
-        self._streams: dict[tuple[str, str], Stream] = {}  # by hospital and SHA-256
+        self._streams: dict[tuple[str, str], UploadStream] = {}  # by (hospital, SHA-256)
 
     async def begin(self, vector: DataVector) -> BeginUploadReply:
-        """The durable offset, from which an upload goes on.
+        """Return the offset at which a vector's upload resumes.
 
-        An older stream of the same vector is ended, so that the offset stays true. The upload is refused at once if the
-        disk has no room for the rest of it.
+        An older stream of the same vector is aborted, so that the offset stays valid.
+
+        Raises:
+            DiskFull: The rest of the vector would not fit.
         """
-        if stored := await self._stored(vector):
+        if stored := await self._find_stored(vector):
             return BeginUploadReply(offset=stored.spec.artifact.size, committed=True, vector=stored.name)
-        self._take_over(vector)
+        self._claim_upload_slot(vector)
         path = self._store.upload(*vector.file) / PART
         offset = path.stat().st_size if path.is_file() else 0
-        needed = vector.spec.artifact.size - offset
-        if not self._store.has_room(needed):
-            raise DiskFull(path, needed=needed)
-        self._note(vector)
+        remaining_bytes = vector.spec.artifact.size - offset
+        if not self._store.has_room(remaining_bytes):
+            raise DiskFull(path, needed=remaining_bytes)
+        self._write_pending_record(vector)
+        logger.debug("the upload of %s starts at byte %d of %d", vector.name, offset, vector.spec.artifact.size)
         return BeginUploadReply(offset=offset)
 
-    async def receive(self, vector: DataVector, layout: Layout, offset: int, read: ReadPart) -> DataVector:
-        """Takes messages (chunk*, final) that go on from `offset`, and commits.
+    async def receive(self, vector: DataVector, layout: Layout, offset: int, read: ReadMessage) -> DataVector:
+        """Receive a vector's chunks from `offset` up to the final record, and commit the vector.
 
-        What arrived is kept if the stream stalls, ends without its final record, or is taken over by another one. After
-        an ArtifactError or DiskFull, nothing of the vector is kept. If a stream that went on from an offset ends in
-        something else than was announced, the error is TryAgain.
+        The received bytes are kept if the stream stalls, ends early, or is taken over by another stream. They are
+        discarded after an ArtifactError or DiskFull. If a resumed upload fails validation, the error is TryAgain.
         """
-        if stored := await self._stored(vector):
+        if stored := await self._find_stored(vector):
             self._metrics.uploads.labels("repeated").inc()
             return stored
-        self._take_over(vector)
+        self._claim_upload_slot(vector)
         folder = self._store.upload(*vector.file)
         try:
-            self._note(vector)
-            async with endable() as ending:
-                stream = self._streams[vector.file] = Stream(vector, ending)
+            self._write_pending_record(vector)
+            async with abortable() as abort_handle:
+                stream = UploadStream(vector, abort_handle)
+                self._streams[vector.file] = stream
                 try:
                     scanner = VectorScanner(layout)
-                    await append(folder / PART, offset, read, scanner, folder.name, ending, self._metrics)
-                    # The commit goes on even if the call ends here: a hospital that lost the answer asks again.
+                    await append_chunks(folder / PART, offset, read, scanner, folder.name, abort_handle, self._metrics)
+                    # The commit finishes even if the call is cancelled. An agent that lost the reply asks again.
                     stream.commit = asyncio.create_task(self._commit(stream, folder / PART))
                     recorded = await asyncio.shield(stream.commit)
                 finally:
                     if stream.commit is None:
-                        self._close(stream)
+                        self._unregister(stream)
         except (ArtifactError, DiskFull) as error:
             self._metrics.uploads.labels("refused").inc()
-            self._discard(vector.spec.hospital, folder)
-            if offset and isinstance(error, ArtifactError):  # a power cut may have left zeros in what had arrived
-                raise TryAgain(error.message, remedy="it is sent again from its first byte") from error
+            self._discard_folder(vector.spec.hospital, folder)
+            if offset and isinstance(error, ArtifactError):  # a power cut may have left zeros in the partial file
+                raise TryAgain(error.message, remedy="the agent uploads it again from its first byte") from error
             raise
         except BaseException:
             self._metrics.uploads.labels("interrupted").inc()
@@ -179,185 +203,197 @@ class Uploads:
         return recorded
 
     def withdraw(self, hospital: str, request: WithdrawRequest) -> tuple[list[str], list[str]]:
-        """Takes back a hospital's vectors: those that are recorded and those on their way.
+        """Withdraw a hospital's vectors, both recorded ones and unfinished uploads.
 
-        Of a vector on its way, only the record stays, in the folder of its upload. Newer uploads replace it in the end.
+        Of an unfinished upload only the pending record stays, marked as withdrawn, until newer uploads evict it.
 
         Returns:
-            Names of the withdrawn vectors, and of the versions that contain one.
+            The names of the withdrawn vectors, and the names of the versions that contain one.
         """
-        sent = {each.sha256 for each in request.sent}
+        listed_digests = {sent.sha256 for sent in request.sent}
 
-        def is_meant(sha256: str, base: str) -> bool:
-            return request.base_digest in ("", base) and (not request.only_sent or sha256 in sent)
+        def is_covered(sha256: str, base_digest: str) -> bool:
+            return request.base_digest in ("", base_digest) and (not request.only_sent or sha256 in listed_digests)
 
-        vectors, versions = self._records.withdraw(hospital, request)
-        arriving = {
-            folder: vector
-            for folder in self._store.uploads(hospital)
-            if (vector := _record_to_be(folder)) and is_meant(folder.name, vector.spec.base_model_ref)
-        }
-        names = sorted({*vectors, *(vector.name for vector in arriving.values())})
+        recorded_names, revoked_versions = self._resources.withdraw(hospital, request)
+        unfinished: dict[Path, DataVector] = {}
+        for folder in self._store.uploads(hospital):
+            pending = _read_pending_record(folder)
+            if pending and is_covered(folder.name, pending.spec.base_model_ref):
+                unfinished[folder] = pending
+        names = sorted({*recorded_names, *(vector.name for vector in unfinished.values())})
         if request.preview:
-            return names, versions
-        reason = AlreadyWithdrawn("this hospital withdrew while the vector was on its way", remedy="do not send it")
-        for (other, sha256), stream in self._streams.items():
-            if other == hospital and is_meant(sha256, stream.vector.spec.base_model_ref):
-                stream.end(reason)
-        for folder, vector in arriving.items():
-            self._discard(hospital, folder)
-            write_json(folder / RECORD, taken_back(vector, utc_now()).dump(), mode=0o600)
-        for stream in self._streams.values():
-            if stream.vector.spec.start in versions:
-                stream.end(Replaced(f"{stream.vector.spec.start} was revoked", remedy="nothing is to be done"))
-        for other, folder in self._store.all_uploads():
-            if (vector := _record_to_be(folder)) and vector.spec.start in versions:
-                self._discard(other, folder)
-        return names, versions
+            return names, revoked_versions
+
+        error = AlreadyWithdrawn("this hospital withdrew the vector during its upload", remedy="do not send it again")
+        for (uploader, sha256), stream in self._streams.items():
+            if uploader == hospital and is_covered(sha256, stream.vector.spec.base_model_ref):
+                stream.abort(error)
+        for folder, vector in unfinished.items():
+            self._discard_folder(hospital, folder)
+            write_json(folder / PENDING_RECORD_FILE, taken_back(vector, utc_now()).dump(), mode=0o600)
+        self._discard_retrained_from(revoked_versions)
+        return names, revoked_versions
 
     def discard(self, hospital: str, sha256: str) -> None:
-        """Removes what has arrived of a vector that is not accepted any more."""
-        if SHA256.fullmatch(sha256):
-            self._discard(hospital, self._store.upload(hospital, sha256))
+        """Remove the partial upload of a vector, if there is one."""
+        if SHA256_PATTERN.fullmatch(sha256):
+            self._discard_folder(hospital, self._store.upload(hospital, sha256))
 
     async def finish_commits(self) -> None:
-        """Waits for the commits that are under way."""
+        """Wait for the commits in progress."""
         commits = [stream.commit for stream in self._streams.values() if stream.commit]
         await asyncio.gather(*commits, return_exceptions=True)
 
-    # --- Before the bytes
+    # --- Checks before the transfer
 
-    async def _stored(self, vector: DataVector) -> DataVector | None:
-        """The vector if it is here already: recorded, just being committed, or left unrecorded by a crash.
+    async def _find_stored(self, vector: DataVector) -> DataVector | None:
+        """Return the vector's record if its file is stored already, so that no upload is needed.
 
-        A vector whose file is lost or damaged does not count as here, though it has its record.
+        Waits for a commit in progress, and records a blob that a crash left unrecorded. Returns None for a recorded
+        vector whose file is lost or damaged.
         """
         stream = self._streams.get(vector.file)
         if stream and stream.commit:
             await asyncio.wait([stream.commit])
-        self._recorded(vector)
+        self._require_acceptable(vector)
         blob = self._store.blob(*vector.file)
-        holds = await asyncio.to_thread(_holds, blob, blob.name)
-        # While the file was read, another call may have recorded it, and a withdrawal may have taken it back.
-        recorded = self._recorded(vector)
-        if not holds or not blob.is_file():
+        is_intact = await asyncio.to_thread(_has_digest, blob, blob.name)
+        # While the file was being hashed, another call may have recorded or withdrawn the vector.
+        recorded = self._require_acceptable(vector)
+        if not is_intact or not blob.is_file():
             return None
         if recorded:
             return recorded
         self._check_quota(vector.spec.hospital)
-        return self._add(vector)
+        return self._record_vector(vector)
 
-    def _recorded(self, announced: DataVector) -> DataVector | None:
-        """The record of a vector that may still be merged, or None if there is no record, and the vector may come.
+    def _require_acceptable(self, announced: DataVector) -> DataVector | None:
+        """Check that a vector may still be merged. Return its existing record, or None if it is new.
 
-        A vector is refused if a newer one has taken its place, or if it was taken back: by this hospital, or by another
-        one that had sent the same bytes.
+        Raises:
+            AlreadyWithdrawn: This hospital has withdrawn the vector, or another that had sent the same bytes has.
+            Replaced: The hospital has sent a newer vector for the same policy and generation.
         """
         spec = announced.spec
-        if withdrawal := self._records.withdrawal(*announced.file):
-            raise _already(withdrawal.vector, withdrawal.withdrawn_at)
-        vectors = self._records.by_name(DataVector)
-        vector = vectors.get(announced.name)
-        if vector is None and (left := _record_to_be(self._store.upload(*announced.file))) and not left.granted:
-            vector = left
-        rivals = (each for each in vectors.values() if each.place == announced.place)
-        last = last_sequence(rivals, spec.hospital, spec.base_model_ref)
-        if vector is None:
-            if spec.sequence < last:
+        if withdrawal := self._resources.blocking_withdrawal(*announced.file):
+            raise _already_withdrawn_error(withdrawal.vector, withdrawal.withdrawn_at)
+        vectors = self._resources.by_name(DataVector)
+        existing = vectors.get(announced.name)
+        if existing is None:
+            pending = _read_pending_record(self._store.upload(*announced.file))
+            if pending and not pending.granted:
+                existing = pending
+        same_slot = (vector for vector in vectors.values() if vector.place == announced.place)
+        newest_sequence = last_sequence(same_slot, spec.hospital, spec.base_model_ref)
+        if existing is None:
+            if spec.sequence < newest_sequence:
                 raise Replaced(
-                    f"{spec.hospital!r} has sent a newer vector (sequence {last}) than this one ({spec.sequence})",
-                    remedy="to send this one all the same, remove vector.json in the agent's state folder, "
-                    "and start it",
+                    f"{spec.hospital!r} has sent a newer vector (sequence {newest_sequence}) than this one "
+                    f"({spec.sequence})",
+                    remedy="to send this one anyway, remove vector.json from the agent's state folder and start the "
+                    "agent",
                 )
             return None
-        if not vector.granted:
-            raise _already(vector.name, vector.status.withdrawn_at)  # the operator writes the time a moment later
-        if vector.spec.sequence < last or vector.status.erased_at is not None:
+        if not existing.granted:
+            # `withdrawn_at` may be None: the operator sets it a moment after the consent changes.
+            raise _already_withdrawn_error(existing.name, existing.status.withdrawn_at)
+        if existing.spec.sequence < newest_sequence or existing.status.erased_at is not None:
             raise Replaced(
-                f"{vector.name} was replaced by a newer vector",
-                remedy="nothing is to be done, as the newer one counts; to replace that, change training.seed or the "
+                f"{existing.name} was replaced by a newer vector",
+                remedy="no action is needed, as the newer one is used; to replace it, change training.seed or the "
                 "images, then train again",
             )
-        return vector
-
-    def _add(self, vector: DataVector) -> DataVector:
-        if vector.spec.start:
-            self._store.note_generations()
-        recorded = self._records.add(_stored_now(vector))
-        self._wake()
-        shutil.rmtree(self._store.upload(*vector.file), ignore_errors=True)
-        return recorded
+        return existing
 
     def _check_quota(self, hospital: str) -> None:
-        own = [vector for vector in self._records.vectors() if vector.spec.hospital == hospital]
-        stored = [vector.status.stored_at for vector in own if vector.status.stored_at]
-        if sum(map(is_of_late, stored)) >= MOST_A_DAY:
+        """Raise QuotaExceeded if a hospital has reached its limit of vectors per day, or of stored vectors."""
+        vectors = [vector for vector in self._resources.vectors() if vector.spec.hospital == hospital]
+        recent = [vector for vector in vectors if vector.status.stored_at and is_of_late(vector.status.stored_at)]
+        if len(recent) >= MAX_VECTORS_PER_DAY:
             raise QuotaExceeded(
-                f"{hospital!r} has sent {MOST_A_DAY} vectors within a day, more are not taken",
+                f"{hospital!r} has sent {MAX_VECTORS_PER_DAY} vectors within a day, which is the limit",
                 remedy="wait until tomorrow",
             )
-        kept = [vector.name for vector in own if self._store.blob_size(vector) is not None]
-        if len(kept) >= self._limits.vectors_per_hospital:
+        stored = [vector for vector in vectors if self._store.blob_size(vector) is not None]
+        if len(stored) >= self._limits.vectors_per_hospital:
             raise QuotaExceeded(
-                f"{hospital!r} has {len(kept)} vectors here, more are not kept",
-                remedy="withdraw, or wait until replaced ones are erased",
+                f"{hospital!r} has {len(stored)} vectors stored, which is the limit",
+                remedy="withdraw, or wait until replaced vectors are erased",
             )
 
-    def _take_over(self, vector: DataVector) -> None:
-        """Ends an older stream of this vector, and makes room for the new one.
+    def _claim_upload_slot(self, vector: DataVector) -> None:
+        """Abort an older stream of this vector, and evict the hospital's oldest abandoned uploads above its limit.
 
-        A hospital with too many vectors or open streams is refused. Its oldest abandoned uploads over the quota are
-        discarded.
+        Raises:
+            QuotaExceeded: The hospital has too many vectors or open streams.
         """
         hospital, sha256 = vector.file
-        if older := self._streams.pop(vector.file, None):
-            older.end(interrupted("another stream of this vector took over"))
+        max_uploads = self._limits.uploads_per_hospital
+        if older_stream := self._streams.pop(vector.file, None):
+            older_stream.abort(interrupted_error("another stream of this vector took over"))
         self._check_quota(hospital)
-        streaming = {other for name, other in self._streams if name == hospital}
-        if len(streaming) >= self._limits.uploads_per_hospital:
+        streaming_digests = {digest for uploader, digest in self._streams if uploader == hospital}
+        if len(streaming_digests) >= max_uploads:
             raise QuotaExceeded(
-                f"{hospital!r} has {len(streaming)} open uploads, more are not taken",
-                remedy="let one end first",
+                f"{hospital!r} has {len(streaming_digests)} open uploads, which is the limit",
+                remedy="wait for one to finish",
             )
-        open_now = {*streaming, sha256}
-        abandoned = [folder for folder in self._store.uploads(hospital) if folder.name not in open_now]
-        for folder in abandoned[: max(len(abandoned) + len(open_now) - self._limits.uploads_per_hospital, 0)]:
-            self._discard(hospital, folder)
+        active_digests = {*streaming_digests, sha256}
+        abandoned = [folder for folder in self._store.uploads(hospital) if folder.name not in active_digests]
+        excess = max(len(abandoned) + len(active_digests) - max_uploads, 0)
+        for folder in abandoned[:excess]:
+            logger.debug("evicting the abandoned upload %s of %s", folder.name, hospital)
+            self._discard_folder(hospital, folder)
 
-    def _note(self, vector: DataVector) -> None:
-        """Makes the folder of a vector on its way, with its future record."""
+    # --- Upload folders
+
+    def _write_pending_record(self, vector: DataVector) -> None:
+        """Create a vector's upload folder with its pending record, unless that exists."""
         folder = self._store.upload(*vector.file)
-        if _record_to_be(folder) is None:
-            write_json(folder / RECORD, _stored_now(vector).dump(), mode=0o600)
+        if _read_pending_record(folder) is None:
+            write_json(folder / PENDING_RECORD_FILE, _with_timestamps(vector).dump(), mode=0o600)
 
-    def _discard(self, hospital: str, folder: Path) -> None:
-        """Removes a vector that is not recorded: what has arrived of it, or the blob that a crash has left."""
-        recorded = {
+    def _discard_folder(self, hospital: str, folder: Path) -> None:
+        """Remove an upload folder, and the blob too if a crash left it unrecorded."""
+        recorded_digests = {
             vector.spec.artifact.digest
-            for vector in self._records.vectors()
+            for vector in self._resources.vectors()
             if vector.granted and vector.spec.hospital == hospital
         }
-        if f"sha256:{folder.name}" not in recorded:
+        if f"sha256:{folder.name}" not in recorded_digests:
             self._store.erase_blob(hospital, folder.name)
         shutil.rmtree(folder, ignore_errors=True)
 
-    async def _commit(self, stream: Stream, path: Path) -> DataVector:
+    def _discard_retrained_from(self, revoked_versions: list[str]) -> None:
+        """Abort and remove every hospital's unfinished uploads of vectors that were retrained from these versions."""
+        for stream in self._streams.values():
+            if stream.vector.spec.start in revoked_versions:
+                stream.abort(Replaced(f"{stream.vector.spec.start} was revoked", remedy="no action is needed"))
+        for hospital, folder in self._store.all_uploads():
+            pending = _read_pending_record(folder)
+            if pending and pending.spec.start in revoked_versions:
+                self._discard_folder(hospital, folder)
+
+    # --- Commit
+
+    async def _commit(self, stream: UploadStream, path: Path) -> DataVector:
         try:
             with disk_full_at(path):
                 await asyncio.to_thread(fsync, path)
-                return self._record(stream, path)
+                return self._promote_to_blob(stream, path)
         except FileNotFoundError:
-            stream.ending.check()  # a withdrawal has removed it
+            stream.abort_handle.raise_if_aborted()  # a withdrawal has removed the file
             raise
         finally:
-            self._close(stream)
+            self._unregister(stream)
 
-    def _record(self, stream: Stream, path: Path) -> DataVector:
-        """Makes a vector of a file on disk, in one step.
+    def _promote_to_blob(self, stream: UploadStream, path: Path) -> DataVector:
+        """Rename a complete, synced file to its blob, and record the vector.
 
-        So a withdrawal comes either before this step, and prevents it, or after it, and finds the vector.
+        This has no `await`. A withdrawal thus comes either before it and prevents it, or after it and finds the vector.
         """
-        stream.ending.check()
+        stream.abort_handle.raise_if_aborted()
         blob = self._store.blob(*stream.vector.file)
         if not blob.parent.is_dir():
             blob.parent.mkdir()
@@ -365,46 +401,59 @@ class Uploads:
         path.rename(blob)
         fsync(blob.parent)
         try:
-            return self._add(stream.vector)
+            return self._record_vector(stream.vector)
         except DataVectorError:
             blob.rename(path)
             raise
 
-    def _close(self, stream: Stream) -> None:
-        if self._streams.get(stream.vector.file) is stream:
+    def _record_vector(self, vector: DataVector) -> DataVector:
+        """Add a vector whose blob exists to the inbox, and remove its upload folder."""
+        if vector.spec.start:
+            self._store.upgrade_format_for_generations()
+        recorded = self._resources.add(_with_timestamps(vector))
+        self._wake()
+        shutil.rmtree(self._store.upload(*vector.file), ignore_errors=True)
+        return recorded
+
+    def _unregister(self, stream: UploadStream) -> None:
+        if self._streams.get(stream.vector.file) is stream:  # a newer stream may have taken over
             del self._streams[stream.vector.file]
 
 
-def _stored_now(vector: DataVector) -> DataVector:
-    """The record of a vector whose file is there from now on."""
-    metadata = Metadata(name=vector.name, creation_timestamp=(now := utc_now()))
+def _with_timestamps(vector: DataVector) -> DataVector:
+    """Return a copy of the vector that was created and stored now."""
+    now = utc_now()
+    metadata = Metadata(name=vector.name, creation_timestamp=now)
     return vector.model_copy(update={"metadata": metadata, "status": VectorStatus(stored_at=now)})
 
 
-def _already(vector: str, when: datetime | None) -> AlreadyWithdrawn:
+def _already_withdrawn_error(name: str, withdrawn_at: datetime | None) -> AlreadyWithdrawn:
+    message = f"{name} was withdrawn"
+    if withdrawn_at:
+        message += f" at {withdrawn_at:%Y-%m-%d %H:%M}Z"
     return AlreadyWithdrawn(
-        f"{vector} was withdrawn" + (f" at {when:%Y-%m-%d %H:%M}Z" if when else ""),
-        remedy="consent goes one way: to take part again run `datavector rejoin`, then train with another seed",
+        message,
+        remedy="a withdrawal is permanent: to take part again, run `datavector rejoin`, then train with another seed",
     )
 
 
-def _record_to_be(folder: Path) -> DataVector | None:
-    """The future record of a vector on its way; None if its folder has none, or a damaged one."""
+def _read_pending_record(folder: Path) -> DataVector | None:
+    """Read the pending record in an upload folder. Return None if it is missing or damaged."""
     try:
-        return DataVector.parse(json.loads((folder / RECORD).read_bytes()))
+        return DataVector.parse(json.loads((folder / PENDING_RECORD_FILE).read_bytes()))
     except (FileNotFoundError, ValueError):
         return None
 
 
-def _holds(path: Path, sha256: str) -> bool:
+def _has_digest(path: Path, sha256: str) -> bool:
     try:
-        status = path.stat()
-        return remember_sha256(path, status.st_size, status.st_mtime_ns, status.st_ino) == sha256
+        stat = path.stat()
+        return cached_sha256(path, stat.st_size, stat.st_mtime_ns, stat.st_ino) == sha256
     except FileNotFoundError:
         return False
 
 
 @lru_cache(maxsize=256)
-def remember_sha256(path: Path, size: int, mtime_ns: int, inode: int) -> str:  # noqa: ARG001  they change with the file
-    """SHA-256 of a file, which is read once."""
+def cached_sha256(path: Path, size: int, mtime_ns: int, inode: int) -> str:  # noqa: ARG001
+    """Return a file's SHA-256. `size`, `mtime_ns` and `inode` are cache keys, so a changed file is hashed again."""
     return sha256_file(path)

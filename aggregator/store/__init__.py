@@ -1,4 +1,4 @@
-"""The files on the aggregator's volume, which all its processes share.
+"""The store: the files on the aggregator's volume, which all of its processes share.
 
-aggregator.control decides what follows from them.
+This package only reads and writes them. The decisions are made in aggregator.control.
 """

@@ -1,16 +1,17 @@
-"""Incremental backup and restore of a store. `copies.py` has the layout of a target.
+"""Incremental, content-addressed backup and restore of a store. `backup_layout.py` describes a target's layout.
 
 Invariants:
 
-- A backup purges withdrawn data and expired copies before it uploads, so a full target delays neither.
-- Whichever copy is restored, withdrawals, denials and the record of what was released are those of the newest one.
-- Only one store writes to a target, and only while it holds the lock `copying`.
+- A backup run purges withdrawn data and expired backups before it uploads, so a full target delays neither.
+- Whichever backup is restored, withdrawals, denials and the record of past releases come from the newest one.
+- Only one store writes to a target, and only while it holds the store's backup lock.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import math
 import os
 import uuid
@@ -24,570 +25,651 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from aggregator.settings import URL_SCHEME
-from aggregator.store.backup_bucket import Bucket
+from aggregator.store.backup_bucket import BucketTarget
 from aggregator.store.backup_layout import (
-    LASTING,
-    NAME_FORMAT,
-    NOTE,
-    REGISTRY,
-    Copy,
-    Damaged,
-    File,
-    content_sizes,
-    copy_names,
-    digests,
-    is_below,
-    shown,
-    store_paths,
-    time_of,
-    withdrawn_paths,
+    BACKUP_LOCK_FILE,
+    BACKUP_NAME_FORMAT,
+    BACKUP_STATE_FILE,
+    NO_ROLLBACK_PATHS,
+    REGISTRY_FILE,
+    BackupManifest,
+    DamagedManifest,
+    FileEntry,
+    build_withdrawn_filter,
+    format_backup_time,
+    is_under,
+    list_backups,
+    list_blob_sizes,
+    parse_backup_time,
+    referenced_digests,
+    walk_store,
 )
-from aggregator.store.backup_target import Folder, Gone, Place, TargetError
-from aggregator.store.files import CAME_BACK, MARK, PRIVATE, RESTORED, RESTORING, SHARED, Store, alone
+from aggregator.store.backup_target import BackupTarget, FolderTarget, MissingAtTarget, TargetError
+from aggregator.store.files import (
+    PRIVATE_FOLDERS,
+    PUBLIC_FOLDERS,
+    RECOVERED_MARKER,
+    RESTORED_MARKER,
+    RESTORING_MARKER,
+    STORE_MARKER,
+    Store,
+    lock_store,
+)
 from aggregator.store.inbox import VIEW
 from aggregator.store.mount_check import require_mounted
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
 from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
 
-THREADS = 8  # files in transfer at once
-PASSES = 5  # over a store that changes while it is copied
+logger = logging.getLogger(__name__)
+
+TRANSFER_THREADS = 8
+MAX_UPLOAD_PASSES = 5  # a pass over the store is repeated if `view.json` changed during it
 DAY = timedelta(days=1)
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-class NoCopies(NotFound):
-    """The target answers, and holds no copy."""
+class NoBackups(NotFound):
+    """The target is reachable, but holds no backup."""
 
 
-def open_place(name: str) -> Place:
+def open_target(location: str) -> BackupTarget:
     """Open the backup target at a path or URL."""
-    scheme = URL_SCHEME.match(name)
+    scheme = URL_SCHEME.match(location)
     if scheme and not scheme[1]:
-        raise UsageError(f"{name} is neither a folder nor an address", remedy="write s3://bucket/folder, or ./NAME")
-    return Bucket(name.strip()) if scheme else Folder(Path(name))
+        raise UsageError(f"{location} is neither a folder nor a URL", remedy="write s3://bucket/folder, or ./NAME")
+    return BucketTarget(location.strip()) if scheme else FolderTarget(Path(location))
 
 
-class Backup:
-    """The copies at a target.
+class BackupRepository:
+    """All backups at one target.
 
     Args:
-        place: a folder's path, or a URL.
-        made: true to create a folder that does not exist.
+        location: A folder's path, or a URL.
+        create: Create the folder if it does not exist.
     """
 
-    def __init__(self, place: str, *, made: bool = False) -> None:
-        self._place = open_place(place)
-        self._dropped: list[str] = []  # copies that the running backup has removed as damaged
-        if made and isinstance(self._place, Folder):
-            self._place.create()
+    def __init__(self, location: str, *, create: bool = False) -> None:
+        self._target = open_target(location)
+        self._removed_as_damaged: list[str] = []  # names of backups, during the current run
+        if create and isinstance(self._target, FolderTarget):
+            self._target.create()
 
     def names(self) -> list[str]:
-        """The names of all copies, oldest first."""
-        return copy_names(self._place)
+        """Return the names of all backups, oldest first."""
+        return list_backups(self._target)
 
-    def read(self, name: str) -> Copy:
-        return Copy.read(self._place, name)
+    def read(self, name: str) -> BackupManifest:
+        return BackupManifest.read(self._target, name)
 
     # --- Backup
 
-    def save(self, root: Path, *, keep: timedelta, verify: bool = False) -> Copy:
-        """Copy a store, which may be in use.
+    def save(self, root: Path, *, keep: timedelta, verify: bool = False) -> BackupManifest:
+        """Back up the store at `root`, which may be in use.
 
         Args:
-            keep: how long copies are kept: all of the last day, one a day before that, and always the newest.
-            verify: true to read all contents back, and to upload damaged ones again.
+            keep: The retention period. Within it, all backups of the last day are kept, and one per earlier day. The
+                newest backup is always kept.
+            verify: Read all blobs back, and upload damaged ones again.
+
         Raises:
-            UsageError: the target holds copies of another store.
-            ArtifactError: the new copy is complete, but `verify` found damage in older ones that cannot be repaired.
+            UsageError: The target holds backups of another store.
+            ArtifactError: The new backup is complete, but `verify` found irreparable damage in older ones.
         """
         Store(root, read_only=True).check()
-        if isinstance(self._place, Folder) and self._place.path.is_relative_to(root.resolve()):
-            raise UsageError(f"{self._place.name} is in the store itself", remedy="name a place on another disk")
-        with locked(root / "copying", TryAgain(f"{root} is just being copied", remedy="wait until that has ended")):
-            self._dropped.clear()
+        if isinstance(self._target, FolderTarget) and self._target.path.is_relative_to(root.resolve()):
+            raise UsageError(f"{self._target.name} is inside the store", remedy="choose a target on another disk")
+        busy = TryAgain(f"a backup of {root} is already running", remedy="wait until it has finished")
+        with locked(root / BACKUP_LOCK_FILE, busy):
+            self._removed_as_damaged.clear()
             try:
-                copy = self._save(root, keep, verify)
+                manifest = self._save_locked(root, keep, verify)
             except PermissionError as error:
-                raise TryAgain(f"{error.filename} cannot be read", remedy="copy as the aggregator's user") from error
+                raise TryAgain(
+                    f"{error.filename} cannot be read", remedy="run the backup as the aggregator's user"
+                ) from error
             if verify:
                 self._require_complete()
-        return copy
+        return manifest
 
-    def _save(self, root: Path, keep: timedelta, verify: bool) -> Copy:
+    def _save_locked(self, root: Path, keep: timedelta, verify: bool) -> BackupManifest:
         now = datetime.now(UTC)
-        previous = self._previous_copy(root, now)
+        previous = self._read_previous(root, now)
         self._recover_withdrawals(root, previous)
 
-        def tidy_key(withdrawals: Iterable[str]) -> list[Any]:
-            """What must change before tidying, which reads every manifest, is worth repeating."""
-            return [self._place.name, f"{now:%Y%m%d}", keep.total_seconds(), sorted(withdrawals)]
+        def prune_key(withdrawal_paths: Iterable[str]) -> list[Any]:
+            """Return the inputs of pruning. It reads every manifest, so it is skipped while these are unchanged."""
+            return [self._target.name, f"{now:%Y%m%d}", keep.total_seconds(), sorted(withdrawal_paths)]
 
-        tidied = _note(root).get("tidied") != tidy_key(_withdrawals(root))
-        if tidied:
-            self._tidy(root, keep, now)
+        is_pruning_due = _read_state(root).get("tidied") != prune_key(_withdrawal_paths(root))
+        if is_pruning_due:
+            self._prune(root, keep, now)
         if verify:
-            self._remove_damaged()
+            self._remove_damaged_blobs()
         try:
-            copy = self._write_copy(root, previous, now)
+            manifest = self._write_backup(root, previous, now)
         except TargetError:
-            # The target may be full of copies that have expired since it was last tidied.
-            if tidied or not self._tidy(root, keep, now):
+            # The target may be full of backups that have expired since it was last pruned.
+            if is_pruning_due or not self._prune(root, keep, now):
                 raise
-            copy = self._write_copy(root, previous, now)
-        self._note_copy(root, copy, tidied=None)
-        if tidied or copy.withdrawn != previous.withdrawn:
-            self._tidy(root, keep, now)
-        self._note_copy(root, copy, tidied=tidy_key(copy.withdrawn))
-        return copy
+            manifest = self._write_backup(root, previous, now)
+        self._write_state(root, manifest, prune_key=None)
+        if is_pruning_due or manifest.withdrawals != previous.withdrawals:
+            self._prune(root, keep, now)
+        self._write_state(root, manifest, prune_key=prune_key(manifest.withdrawals))
+        return manifest
 
-    def _previous_copy(self, root: Path, now: datetime) -> Copy:
-        """The newest readable copy, which must be of this store; an empty one without a name if there is none."""
-        identity, target = _identity(root), self._place.name
-        readable = filter(None, map(self._read_or_remove, reversed(self.names())))
-        previous = next(readable, Copy("", identity, {}))
-        if previous.store != identity:
+    def _read_previous(self, root: Path, now: datetime) -> BackupManifest:
+        """Return the newest readable backup, which must be of this store, or an empty manifest if there is none."""
+        store_id = _ensure_store_id(root)
+        target_name = self._target.name
+        previous = BackupManifest("", store_id, {})
+        for name in reversed(self.names()):
+            if manifest := self._read_or_remove(name):
+                previous = manifest
+                break
+        if previous.store_id != store_id:
             raise UsageError(
-                f"{target} has copies of another store than {root}, or of this one before it was lost",
-                remedy="restore them with `datavector restore` into an empty folder, or name another place",
+                f"{target_name} has backups of a store other than {root}, or of this one before it was lost",
+                remedy="restore them with `datavector restore` into an empty folder, or choose another target",
             )
-        if previous.name and time_of(previous.name) > now + DAY:
+        if previous.name and parse_backup_time(previous.name) > now + DAY:
             raise TryAgain(
-                f"the newest copy is of {shown(previous.name)}, and it is {now:%Y-%m-%dT%H:%M:%S} (UTC)",
-                remedy=f"set this machine's clock, or remove copies/{previous.name}.json at {target}",
+                f"the newest backup is dated {format_backup_time(previous.name)}, "
+                f"but the time is {now:%Y-%m-%dT%H:%M:%S} (UTC)",
+                remedy=f"set this machine's clock, or remove copies/{previous.name}.json at {target_name}",
             )
-        note = _note(root)
-        if note.get("place") == target and note["copied"] > previous.name:
-            print_line(
-                f"warning: {target} lacks the copy of {shown(note['copied'])} that was made there; is it the same disk?"
+        state = _read_state(root)
+        if state.get("place") == target_name and state["copied"] > previous.name:
+            logger.warning(
+                "%s lacks the backup of %s that was written there; is it the same disk?",
+                target_name,
+                format_backup_time(state["copied"]),
             )
         return previous
 
-    def _recover_withdrawals(self, root: Path, previous: Copy) -> None:
-        """Give the store the withdrawals that only the target knows, as after a rollback to a snapshot."""
-        for path, file in previous.withdrawn.items():
+    def _recover_withdrawals(self, root: Path, previous: BackupManifest) -> None:
+        """Copy withdrawals that only the target has back into the store, as after a rollback to a disk snapshot."""
+        for path, entry in previous.withdrawals.items():
             if not (root / path).exists():
-                if not self._fetch(root, path, file):
-                    (root / path).touch(0o600)  # the name alone keeps the vector withdrawn
-                print_line(f"{root} had lost the withdrawal {Path(path).stem}, and has it back from {self._place.name}")
+                if not self._download(root, path, entry):
+                    (root / path).touch(0o600)  # the file name alone keeps the vector withdrawn
+                logger.warning(
+                    "%s had lost the withdrawal %s, which is now recovered from %s",
+                    root,
+                    Path(path).stem,
+                    self._target.name,
+                )
 
-    def _write_copy(self, root: Path, previous: Copy, now: datetime) -> Copy:
-        """Upload what the target lacks, then the manifest."""
-        uploaded = content_sizes(self._place)
+    def _write_backup(self, root: Path, previous: BackupManifest, now: datetime) -> BackupManifest:
+        """Upload the blobs that the target lacks, then the manifest."""
+        blob_sizes = list_blob_sizes(self._target)
         files = previous.files
-        for _ in range(PASSES):
-            view = _content(root / VIEW)
-            files = self._upload(root, _consented_paths(root), files, uploaded)
-            if view == _content(root / VIEW):
+        for _ in range(MAX_UPLOAD_PASSES):
+            view = _read_bytes_or_empty(root / VIEW)
+            files = self._upload(root, _consented_paths(root), files, blob_sizes)
+            if view == _read_bytes_or_empty(root / VIEW):
                 break
-        Store(root, read_only=True).check()  # the volume may have gone meanwhile
-        if MARK not in files:
+        Store(root, read_only=True).check()  # the volume may have been unmounted in the meantime
+        if STORE_MARKER not in files:
             raise StoreMissing(root)
-        copy = Copy(max(f"{now:{NAME_FORMAT}}", previous.name), previous.store, files)
-        copy.write(self._place)
-        return copy
+        name = max(f"{now:{BACKUP_NAME_FORMAT}}", previous.name)  # stays the newest even if the clock went back
+        manifest = BackupManifest(name, previous.store_id, files)
+        manifest.write(self._target)
+        return manifest
 
     def _upload(
-        self, root: Path, paths: list[str], known: Mapping[str, File], uploaded: dict[str, int]
-    ) -> dict[str, File]:
-        """Upload the files whose content the target lacks. Return all that still exist.
+        self, root: Path, paths: list[str], previous_files: Mapping[str, FileEntry], blob_sizes: dict[str, int]
+    ) -> dict[str, FileEntry]:
+        """Upload the files whose content the target lacks. Return an entry for each path that still exists.
 
         Args:
-            known: files of an earlier copy. One with the same size and time is not hashed again.
-            uploaded: the size of each content at the target, by digest; is updated.
+            previous_files: Entries of an earlier backup. A file with unchanged size and mtime is not hashed again.
+            blob_sizes: The size of each blob at the target, by digest. Updated in place.
         """
-        locks: dict[str, Lock] = {}  # by digest, so that equal files are uploaded once
+        locks: dict[str, Lock] = {}  # by digest, so that identical files are uploaded once
 
-        def upload(path: str) -> File | None:
-            with suppress(FileNotFoundError), (root / path).open("rb") as content:
-                stat, earlier = os.fstat(content.fileno()), known.get(path)
-                size, mode = stat.st_size, stat.st_mode & 0o777
-                unchanged = earlier and (earlier.size, earlier.changed_ns) == (size, stat.st_mtime_ns)
-                if earlier and unchanged and uploaded.get(earlier.sha256) == size:
-                    return earlier._replace(mode=mode)
-                sha256 = hashlib.file_digest(content, "sha256").hexdigest()
+        def upload_file(path: str) -> FileEntry | None:
+            with suppress(FileNotFoundError), (root / path).open("rb") as file:
+                stat = os.fstat(file.fileno())
+                size = stat.st_size
+                mode = stat.st_mode & 0o777
+                previous = previous_files.get(path)
+                is_unchanged = previous and (previous.size, previous.mtime_ns) == (size, stat.st_mtime_ns)
+                if previous and is_unchanged and blob_sizes.get(previous.sha256) == size:
+                    return previous._replace(mode=mode)
+                sha256 = hashlib.file_digest(file, "sha256").hexdigest()
                 with locks.setdefault(sha256, Lock()):
-                    if uploaded.get(sha256) != size:
-                        content.seek(0)
-                        self._place.put(f"files/{sha256}", content, size)
-                        uploaded[sha256] = size
-                return File(sha256, size, mode, stat.st_mtime_ns)
+                    if blob_sizes.get(sha256) != size:
+                        file.seek(0)
+                        self._target.put(f"files/{sha256}", file, size)
+                        blob_sizes[sha256] = size
+                return FileEntry(sha256, size, mode, stat.st_mtime_ns)
             return None
 
-        files = _in_threads("copying", upload, paths)
-        return {path: file for path, file in zip(paths, files, strict=True) if file}
+        entries = _map_in_threads("copying", upload_file, paths)
+        return {path: entry for path, entry in zip(paths, entries, strict=True) if entry}
 
-    def _note_copy(self, root: Path, copy: Copy, *, tidied: list[Any] | None) -> None:
-        """Record a copy in the store, with the mount point of a folder: see `require_mounted`."""
-        mounts = _known_folders(root)
-        if isinstance(self._place, Folder):
-            mounts[self._place.name] = str(self._place.mount_point())
-        note = {"store": copy.store, "place": self._place.name, "copied": copy.name, "mounts": mounts, "tidied": tidied}
-        write_json(root / NOTE, note, mode=0o600)
+    def _write_state(self, root: Path, manifest: BackupManifest, *, prune_key: list[Any] | None) -> None:
+        """Record the last backup in the store's `backup.json`: see `_read_state`."""
+        mount_points = _recorded_mount_points(root)
+        if isinstance(self._target, FolderTarget):
+            mount_points[self._target.name] = str(self._target.mount_point())
+        state = {
+            "store": manifest.store_id,
+            "place": self._target.name,
+            "copied": manifest.name,
+            "mounts": mount_points,
+            "tidied": prune_key,
+        }
+        write_json(root / BACKUP_STATE_FILE, state, mode=0o600)
 
-    def _read_or_remove(self, name: str) -> Copy | None:
+    def _read_or_remove(self, name: str) -> BackupManifest | None:
+        """Read a manifest. If it is damaged, remove it and return None."""
         try:
             return self.read(name)
-        except Damaged as error:
-            print_line(f"{error.message}, and is removed")
-            self._place.remove(f"copies/{name}.json")
-            self._dropped.append(name)
+        except DamagedManifest as error:
+            logger.warning("%s, and is removed", error.message)
+            self._target.remove(f"copies/{name}.json")
+            self._removed_as_damaged.append(name)
             return None
 
-    def _read_all(self) -> list[Copy]:
-        """All readable copies, oldest first."""
-        return [copy for copy in _in_threads("reading manifests", self._read_or_remove, self.names()) if copy]
+    def _read_all(self) -> list[BackupManifest]:
+        """Return all readable manifests, oldest first."""
+        manifests = _map_in_threads("reading manifests", self._read_or_remove, self.names())
+        return [manifest for manifest in manifests if manifest]
 
     # --- Pruning
 
-    def _tidy(self, root: Path, keep: timedelta, now: datetime) -> bool:
-        """Remove expired copies and withdrawn data, then record the store's withdrawals in every copy.
+    def _prune(self, root: Path, keep: timedelta, now: datetime) -> bool:
+        """Remove expired backups and withdrawn data, then add the store's withdrawals to every backup.
 
-        Everything is removed before anything is written, so this works on a full target.
+        All removals come before any write, so this works on a full target.
 
         Returns:
-            True if a content was removed.
+            True if a blob was removed.
         """
-        self._place.remove_unfinished()
-        copies, withdrawals = self._read_all(), _withdrawals(root)
-        retained = _retained([copy.name for copy in copies], keep, now)
-        for copy in copies:
-            if copy.name not in retained:
-                self._place.remove(f"copies/{copy.name}.json")
-        copies = [copy for copy in copies if copy.name in retained]
-        purged = [self._without(copy, root, withdrawals) for copy in copies]
+        self._target.remove_unfinished()
+        manifests = self._read_all()
+        withdrawal_paths = _withdrawal_paths(root)
+        retained_names = _select_retained([manifest.name for manifest in manifests], keep, now)
+        for manifest in manifests:
+            if manifest.name not in retained_names:
+                self._target.remove(f"copies/{manifest.name}.json")
+        manifests = [manifest for manifest in manifests if manifest.name in retained_names]
+        purged = [self._without_withdrawn(manifest, root, withdrawal_paths) for manifest in manifests]
 
-        unused = content_sizes(self._place).keys() - digests(purged)
-        # What an interrupted backup has uploaded stays, or a backup over a slow link might never finish.
-        resumable = _current_digests(root, copies[-1].files if copies else {}) & unused if unused else set()
-        self._remove_contents(unused - resumable)
+        unreferenced = list_blob_sizes(self._target).keys() - referenced_digests(purged)
+        # Keep the blobs of an interrupted run, or a backup over a slow link might never finish.
+        resumable: set[str] = set()
+        if unreferenced:
+            newest_files = manifests[-1].files if manifests else {}
+            resumable = _changed_file_digests(root, newest_files) & unreferenced
+        garbage = unreferenced - resumable
+        self._remove_blobs(garbage)
         try:
-            self._record_withdrawals(root, withdrawals, copies, purged)
+            self._rewrite_manifests(root, withdrawal_paths, manifests, purged)
         except TargetError:
-            self._remove_contents(resumable)
-            self._record_withdrawals(root, withdrawals, copies, purged)
-        return bool(unused - resumable)
+            self._remove_blobs(resumable)
+            self._rewrite_manifests(root, withdrawal_paths, manifests, purged)
+        return bool(garbage)
 
-    def _without(self, copy: Copy, root: Path, withdrawals: Collection[str]) -> Copy:
-        """A copy without the data that was withdrawn after it was made."""
-        if copy.withdrawn.keys() >= set(withdrawals):
-            return copy
-        views = [_content(root / VIEW)]
-        with suppress(Gone, KeyError):
-            views.append(b"".join(self._place.blocks(f"files/{copy.files[VIEW].sha256}")))
-        is_withdrawn = withdrawn_paths(views, {Path(path).stem for path in withdrawals})
-        return replace(copy, files={path: file for path, file in copy.files.items() if not is_withdrawn(path)})
+    def _without_withdrawn(
+        self, manifest: BackupManifest, root: Path, withdrawal_paths: Collection[str]
+    ) -> BackupManifest:
+        """Return the manifest without the data that was withdrawn after the backup was made."""
+        if manifest.withdrawals.keys() >= set(withdrawal_paths):
+            return manifest
+        views = [_read_bytes_or_empty(root / VIEW)]
+        with suppress(MissingAtTarget, KeyError):
+            views.append(b"".join(self._target.read_blocks(f"files/{manifest.files[VIEW].sha256}")))
+        is_withdrawn = build_withdrawn_filter(views, {Path(path).stem for path in withdrawal_paths})
+        files = {path: entry for path, entry in manifest.files.items() if not is_withdrawn(path)}
+        return replace(manifest, files=files)
 
-    def _record_withdrawals(self, root: Path, withdrawals: list[str], copies: list[Copy], purged: list[Copy]) -> None:
-        """Replace the manifests of `copies` by those of `purged` with the withdrawals' records, newest first."""
-        if not copies:
+    def _rewrite_manifests(
+        self, root: Path, withdrawal_paths: list[str], originals: list[BackupManifest], purged: list[BackupManifest]
+    ) -> None:
+        """Replace each original manifest, newest first, by its purged one plus the store's withdrawal records."""
+        if not originals:
             return
-        records = self._upload(root, withdrawals, copies[-1].files, content_sizes(self._place))
-        for before, after in reversed([*zip(copies, purged, strict=True)]):
-            files = {**after.files, **records}
-            if files != before.files:
-                replace(after, files=files).write(self._place)
+        withdrawal_files = self._upload(root, withdrawal_paths, originals[-1].files, list_blob_sizes(self._target))
+        for original, replacement in zip(reversed(originals), reversed(purged), strict=True):
+            files = {**replacement.files, **withdrawal_files}
+            if files != original.files:
+                replace(replacement, files=files).write(self._target)
 
-    def _remove_contents(self, contents: Collection[str]) -> None:
-        _in_threads("pruning", lambda sha256: self._place.remove(f"files/{sha256}"), sorted(contents))
+    def _remove_blobs(self, digests: Collection[str]) -> None:
+        _map_in_threads("pruning", lambda sha256: self._target.remove(f"files/{sha256}"), sorted(digests))
 
     # --- Verification
 
-    def _remove_damaged(self) -> None:
-        """Read every content back, and remove those that do not match their digest."""
+    def _remove_damaged_blobs(self) -> None:
+        """Read every blob back, and remove those that do not match their digest."""
 
-        def check(sha256: str) -> None:
+        def verify_blob(sha256: str) -> None:
             digest = hashlib.sha256()
-            with suppress(Gone):
-                for block in self._place.blocks(f"files/{sha256}"):
+            with suppress(MissingAtTarget):
+                for block in self._target.read_blocks(f"files/{sha256}"):
                     digest.update(block)
             if digest.hexdigest() != sha256:
-                print_line(f"files/{sha256} at {self._place.name} is damaged, and is removed")
-                self._place.remove(f"files/{sha256}")
+                logger.warning("files/%s at %s is damaged, and is removed", sha256, self._target.name)
+                self._target.remove(f"files/{sha256}")
 
-        _in_threads("verifying", check, sorted(content_sizes(self._place)))
+        _map_in_threads("verifying", verify_blob, sorted(list_blob_sizes(self._target)))
 
     def _require_complete(self) -> None:
-        """Raise ArtifactError if a copy needs a content that the target lacks, or was removed as damaged."""
-        present = content_sizes(self._place)
-        lost = [
-            (copy.name, path)
-            for copy in self._read_all()
-            for path, file in copy.files.items()
-            if file.sha256 not in present
-        ]
-        if lost:
-            paths = format_list(sorted({path for _, path in lost}))
+        """Raise ArtifactError if a backup needs a blob that the target lacks, or was removed as damaged."""
+        blob_sizes = list_blob_sizes(self._target)
+        affected_backups = []
+        lost_paths = set()
+        for manifest in self._read_all():
+            missing = {path for path, entry in manifest.files.items() if entry.sha256 not in blob_sizes}
+            if missing:
+                affected_backups.append(format_backup_time(manifest.name))
+                lost_paths |= missing
+        if lost_paths:
             raise ArtifactError(
-                f"the new copy is complete, but copies from {shown(lost[0][0])} to {shown(lost[-1][0])} (UTC) have "
-                f"lost files that the store no longer has: {paths}",
-                remedy=f"check the disk of {self._place.name}; this error ends when those copies expire",
+                f"the new backup is complete, but backups from {affected_backups[0]} to {affected_backups[-1]} (UTC) "
+                f"have lost files that the store no longer has: {format_list(sorted(lost_paths))}",
+                remedy=f"check the disk of {self._target.name}; this error stops when those backups expire",
             )
-        if self._dropped:
-            times = format_list([shown(name) for name in sorted(self._dropped)])
+        if self._removed_as_damaged:
+            times = format_list([format_backup_time(name) for name in sorted(self._removed_as_damaged)])
             raise ArtifactError(
-                f"copies with a damaged manifest are removed: {times} (UTC)",
-                remedy=f"check the disk of {self._place.name}, and verify again",
+                f"backups with a damaged manifest were removed: {times} (UTC)",
+                remedy=f"check the disk of {self._target.name}, and verify again",
             )
 
     # --- Restore
 
-    def restore(self, root: Path, *, at: datetime | None = None, unused: bool = False) -> tuple[Copy, list[str]]:
-        """Fill an empty folder. After an interruption, the next call continues.
+    def restore(
+        self, root: Path, *, at: datetime | None = None, replace_unused: bool = False
+    ) -> tuple[BackupManifest, list[str]]:
+        """Restore a backup into an empty folder. After an interruption, the next call resumes.
 
         Args:
-            at: restores the newest copy of that time or before; by default the newest of all.
-            unused: true if the folder holds a store for which `Store.is_unused` is true, and which no process uses.
+            at: Restore the newest backup up to this time. By default, the newest of all.
+            replace_unused: The folder holds an unused store (`Store.is_unused`) whose lock the caller holds.
+
         Returns:
-            The copy, and the paths of the files that it has lost.
+            The restored backup's manifest, and the paths of the files that the target has lost.
+
         Raises:
-            UsageError: the folder is not empty.
-            NotFound: there is no such copy, or it has lost the objects.
+            UsageError: The folder is not empty.
+            NotFound: There is no such backup, or it has lost `view.json` or the store marker.
         """
-        if not unused:
+        if not replace_unused:
             _require_empty(root)
-        chosen, newest = self._choose(at)
-        files = {path: file for path, file in chosen.files.items() if not is_below(path, LASTING)}
-        files |= {path: file for path, file in newest.files.items() if is_below(path, LASTING)}
-        root.mkdir(parents=True, exist_ok=True)  # only now: an aggregator takes no folder with strange files
-        with locked(root / "copying", TryAgain(f"{root} is just being restored", remedy="wait until that has ended")):
-            if unused:
-                (root / RESTORING).touch()
-                for path in (root / MARK, *root.glob(f"{REGISTRY}*")):
+        chosen, newest = self._select_backups(at)
+        files = {path: entry for path, entry in chosen.files.items() if not is_under(path, NO_ROLLBACK_PATHS)}
+        files |= {path: entry for path, entry in newest.files.items() if is_under(path, NO_ROLLBACK_PATHS)}
+        # Nothing is written before a backup is found: an aggregator rejects a new folder with unknown files.
+        root.mkdir(parents=True, exist_ok=True)
+        busy = TryAgain(f"a restore of {root} is already running", remedy="wait until it has finished")
+        with locked(root / BACKUP_LOCK_FILE, busy):
+            if replace_unused:
+                (root / RESTORING_MARKER).touch()
+                for path in (root / STORE_MARKER, *root.glob(f"{REGISTRY_FILE}*")):
                     path.unlink()
-            _require_empty(root)  # another restore may have ended meanwhile
-            lost = self._fill(root, files)
-            self._note_copy(root, newest, tidied=None)
-            (root / CAME_BACK).touch()
-            (root / RESTORED).touch()
-            # The mark comes last: without it there is no store yet.
-            if VIEW in lost or not self._fetch(root, MARK, files[MARK]):
+            _require_empty(root)  # another restore may have finished in the meantime
+            lost_paths = self._download_all(root, files)
+            self._write_state(root, newest, prune_key=None)
+            (root / RECOVERED_MARKER).touch()
+            (root / RESTORED_MARKER).touch()
+            # The store marker comes last: without it, the folder is not a store yet.
+            if VIEW in lost_paths or not self._download(root, STORE_MARKER, files[STORE_MARKER]):
                 raise NotFound(
-                    f"the copy of {shown(chosen.name)} has lost {VIEW} or {MARK}, and is of no use",
-                    remedy="name an earlier time with --at",
+                    f"the backup of {format_backup_time(chosen.name)} has lost {VIEW} or {STORE_MARKER}, "
+                    "and cannot be restored",
+                    remedy="choose an earlier time with --at",
                 )
-            (root / RESTORING).unlink()
-        return chosen, lost
+            (root / RESTORING_MARKER).unlink()
+        return chosen, lost_paths
 
-    def _choose(self, at: datetime | None) -> tuple[Copy, Copy]:
-        """The newest readable copy up to a time, and the newest readable one of all."""
+    def _select_backups(self, at: datetime | None) -> tuple[BackupManifest, BackupManifest]:
+        """Return the newest readable backup up to a time, and the newest readable one of all."""
         names = self.names()
+        message = f"{self._target.name} has no such backup"
         if not names:
-            raise NoCopies(f"{self._place.name} has no such copy", remedy="it has none; name another place")
-        early_enough = [name for name in names if at is None or time_of(name) <= at]
-        if not early_enough:
-            remedy = f"it has those of {shown(names[0])} to {shown(names[-1])} (UTC); name another time or place"
-            raise NotFound(f"{self._place.name} has no such copy", remedy=remedy)
-        chosen = self._newest_readable(early_enough)
-        return chosen, chosen if early_enough == names else self._newest_readable(names)
+            raise NoBackups(message, remedy="it has none; choose another target")
+        eligible_names = [name for name in names if at is None or parse_backup_time(name) <= at]
+        if not eligible_names:
+            period = f"{format_backup_time(names[0])} to {format_backup_time(names[-1])}"
+            raise NotFound(message, remedy=f"it has backups from {period} (UTC); choose another time or target")
+        chosen = self._newest_readable(eligible_names)
+        newest = chosen if eligible_names == names else self._newest_readable(names)
+        return chosen, newest
 
-    def _newest_readable(self, names: list[str]) -> Copy:
+    def _newest_readable(self, names: list[str]) -> BackupManifest:
         for name in reversed(names[1:]):
             try:
                 return self.read(name)
-            except Damaged as error:
-                print_line(f"warning: {error.message}, and is skipped")
+            except DamagedManifest as error:
+                logger.warning("%s, and is skipped", error.message)
         return self.read(names[0])
 
-    def _fill(self, root: Path, files: Mapping[str, File]) -> list[str]:
-        """Fetch all files but the mark, and remove those of an earlier attempt. Return what the copy has lost."""
-        for folder in (*SHARED, *PRIVATE):
-            (root / folder).mkdir(0o755 if folder in SHARED else 0o700, parents=True, exist_ok=True)
+    def _download_all(self, root: Path, files: Mapping[str, FileEntry]) -> list[str]:
+        """Download all files but the store marker, and remove an earlier attempt's extra files. Return lost paths."""
+        for folder in (*PUBLIC_FOLDERS, *PRIVATE_FOLDERS):
+            (root / folder).mkdir(0o755 if folder in PUBLIC_FOLDERS else 0o700, parents=True, exist_ok=True)
             if not os.access(root / folder, os.W_OK):
                 raise UsageError(
                     f"{root / folder} belongs to another user, as when a Pod mounts it before the store exists",
                     remedy="stop what mounts it, remove the empty folder, and restore again",
                 )
-        (root / RESTORING).touch()
-        for path in set(store_paths(root)) - files.keys():
-            if not is_below(path, LASTING):
+        (root / RESTORING_MARKER).touch()
+        for path in set(walk_store(root)) - files.keys():
+            if not is_under(path, NO_ROLLBACK_PATHS):
                 (root / path).unlink()
-        paths = [path for path in files if path != MARK]
-        fetched = _in_threads("restoring", lambda path: self._fetch(root, path, files[path]), paths)
-        lost = [path for path, intact in zip(paths, fetched, strict=True) if not intact]
-        for path in lost:
-            if is_below(path, ("withdrawn",)):
-                (root / path).touch(0o600)  # the name alone keeps the vector withdrawn
-        return lost
+        paths = [path for path in files if path != STORE_MARKER]
+        results = _map_in_threads("restoring", lambda path: self._download(root, path, files[path]), paths)
+        lost_paths = [path for path, is_intact in zip(paths, results, strict=True) if not is_intact]
+        for path in lost_paths:
+            if is_under(path, ("withdrawn",)):
+                (root / path).touch(0o600)  # the file name alone keeps the vector withdrawn
+        return lost_paths
 
-    def _fetch(self, root: Path, path: str, file: File) -> bool:
-        """Download a file, unless the store has it. Return False if the target has lost or damaged it."""
-        target, digest = root / path, hashlib.sha256()
-        if not (target.is_file() and sha256_file(target) == file.sha256):
+    def _download(self, root: Path, path: str, entry: FileEntry) -> bool:
+        """Download a file, unless the store has it. Return False if its blob is missing or damaged."""
+        destination = root / path
+        if not (destination.is_file() and sha256_file(destination) == entry.sha256):
+            digest = hashlib.sha256()
             try:
-                with atomic_write(target, mode=file.mode) as content:
-                    for block in self._place.blocks(f"files/{file.sha256}"):
+                with atomic_write(destination, mode=entry.mode) as file:
+                    for block in self._target.read_blocks(f"files/{entry.sha256}"):
                         digest.update(block)
-                        content.write(block)
-                    if digest.hexdigest() != file.sha256:
-                        raise Gone
-            except Gone:
+                        file.write(block)
+                    if digest.hexdigest() != entry.sha256:
+                        raise MissingAtTarget
+            except MissingAtTarget:
                 return False
-        os.utime(target, ns=(file.changed_ns, file.changed_ns))
+        os.utime(destination, ns=(entry.mtime_ns, entry.mtime_ns))
         return True
 
 
-def _in_threads(label: str, work: Callable[[Item], Result], items: list[Item]) -> list[Result]:
-    """Map `work` over `items` in threads, and show the progress. After an error no further item is begun."""
+def _map_in_threads(label: str, function: Callable[[Item], Result], items: list[Item]) -> list[Result]:
+    """Map `function` over `items` in threads, with a progress bar. After an error, no further item is started."""
     results = []
-    with progress(label) as show, ThreadPoolExecutor(THREADS) as pool:
-        for result in pool.map(work, items):
+    with progress(label) as report_progress, ThreadPoolExecutor(TRANSFER_THREADS) as pool:
+        for result in pool.map(function, items):
             results.append(result)
-            show(len(results), len(items))
+            report_progress(len(results), len(items))
     return results
 
 
-def _retained(names: list[str], keep: timedelta, now: datetime) -> set[str]:
-    """The copies that have not expired: all of the last day, the last of each day before, and the newest."""
-    last_of_day = {name[:8]: name for name in names}.values()
-    recent = (name for name in names if time_of(name) >= now - keep)
-    return {name for name in recent if time_of(name) >= now - DAY or name in last_of_day} | set(names[-1:])
+def _select_retained(names: list[str], keep: timedelta, now: datetime) -> set[str]:
+    """Return the newest backup and, within `keep`, all of the last 24 hours and the last of each earlier day."""
+    last_by_date = {parse_backup_time(name).date(): name for name in names}
+    retained = set(names[-1:])
+    for name in names:
+        created_at = parse_backup_time(name)
+        if created_at >= now - keep and (created_at >= now - DAY or name == last_by_date[created_at.date()]):
+            retained.add(name)
+    return retained
 
 
-def _withdrawals(root: Path) -> list[str]:
-    """The paths of a store's withdrawal records."""
+def _withdrawal_paths(root: Path) -> list[str]:
+    """Return the relative paths of a store's withdrawal records."""
     with suppress(FileNotFoundError):
-        return sorted(f"withdrawn/{path.name}" for path in (root / "withdrawn").iterdir() if path.name[0] != ".")
+        names = [path.name for path in (root / "withdrawn").iterdir() if not path.name.startswith(".")]
+        return sorted(f"withdrawn/{name}" for name in names)
     return []
 
 
 def _consented_paths(root: Path) -> list[str]:
-    """The files of a store for a copy, without withdrawn data that is not erased yet."""
-    paths = list(store_paths(root))
-    withdrawn = {Path(path).stem for path in paths if is_below(path, ("withdrawn",))}
-    is_withdrawn = withdrawn_paths([_content(root / VIEW)], withdrawn)
+    """Return the files to back up, without withdrawn data that the store has not erased yet."""
+    paths = list(walk_store(root))
+    withdrawn_digests = {Path(path).stem for path in paths if is_under(path, ("withdrawn",))}
+    is_withdrawn = build_withdrawn_filter([_read_bytes_or_empty(root / VIEW)], withdrawn_digests)
     return [path for path in paths if not is_withdrawn(path)]
 
 
-def _current_digests(root: Path, known: Mapping[str, File]) -> set[str]:
-    """The digests of the store's files that `known` lacks or has in another state. Unreadable files are left out."""
-    current = set()
+def _changed_file_digests(root: Path, backed_up: Mapping[str, FileEntry]) -> set[str]:
+    """Return the digests of the store's files that are new or modified since `backed_up`. Skips unreadable files."""
+    digests = set()
     with suppress(OSError):
         for path in _consented_paths(root):
             with suppress(OSError):
-                if path not in known or known[path].changed_ns != (root / path).stat().st_mtime_ns:
-                    current.add(sha256_file(root / path))
-    return current
+                if path not in backed_up or backed_up[path].mtime_ns != (root / path).stat().st_mtime_ns:
+                    digests.add(sha256_file(root / path))
+    return digests
 
 
 def copied_at(root: Path) -> float:
-    """The time of a store's last copy, in Unix time; before there is one, when the store began. NaN without a store."""
+    """Return the Unix time of a store's last backup, or of its creation if it has none. NaN if there is no store."""
     with suppress(KeyError, UsageError):
-        return time_of(_note(root)["copied"]).timestamp()
+        return parse_backup_time(_read_state(root)["copied"]).timestamp()
     with suppress(FileNotFoundError):
-        return (root / MARK).stat().st_mtime
+        return (root / STORE_MARKER).stat().st_mtime
     return math.nan
 
 
-def _note(root: Path) -> dict[str, Any]:
-    """What a store has recorded of its backups: see `Backup._note_copy`."""
-    path = root / NOTE
+def _read_state(root: Path) -> dict[str, Any]:
+    """Read a store's `backup.json`, or return an empty dict if there is none. Its keys are a stored format.
+
+    store:  the store's random ID
+    place:  the target of the last backup
+    copied: the name of the last backup
+    mounts: the mount point of each folder that was a target, for `require_mounted`
+    tidied: the inputs of the last pruning
+    """
+    path = root / BACKUP_STATE_FILE
     try:
-        note: dict[str, Any] = json.loads(path.read_bytes())
+        state: dict[str, Any] = json.loads(path.read_bytes())
     except FileNotFoundError:
         return {}
     except ValueError as error:
-        raise UsageError(f"{path} is damaged", remedy="remove it, and copy to another place") from error
-    return note
+        raise UsageError(f"{path} is damaged", remedy="remove it, and back up to another target") from error
+    return state
 
 
-def _known_folders(root: Path) -> dict[str, str]:
-    """The mount point of each folder that a store was copied to; "" where an older version did not record it."""
-    note = _note(root)
-    last_target = note.get("place", "")
-    return ({last_target: ""} if last_target.startswith("/") else {}) | dict(note.get("mounts", {}))
+def _recorded_mount_points(root: Path) -> dict[str, str]:
+    """Return the mount point of each folder that the store was backed up to; "" if an older version recorded none."""
+    state = _read_state(root)
+    mount_points = {}
+    last_target = state.get("place", "")
+    if last_target.startswith("/"):
+        mount_points[last_target] = ""
+    mount_points.update(state.get("mounts", {}))
+    return mount_points
 
 
-def _identity(root: Path) -> str:
-    """The identity of a store. It is recorded before the first copy has it."""
-    if "store" not in (note := _note(root)):
-        note = {"store": uuid.uuid4().hex}
-        write_json(root / NOTE, note, mode=0o600)
-    return str(note["store"])
+def _ensure_store_id(root: Path) -> str:
+    """Return the store's ID. A new one is saved in the store before any backup contains it."""
+    state = _read_state(root)
+    if "store" not in state:
+        state = {"store": uuid.uuid4().hex}
+        write_json(root / BACKUP_STATE_FILE, state, mode=0o600)
+    return str(state["store"])
 
 
 def _require_empty(root: Path) -> None:
-    """Raise UsageError unless a folder is empty or absent, or has only what an interrupted restore has left."""
-    names = [
-        path.name for path in root.glob("*") if path.name not in ("lost+found", "copying") and not is_empty_folder(path)
-    ]
-    if names and (RESTORING not in names or MARK in names):
+    """Raise UsageError unless a folder is empty or missing, or holds only an interrupted restore."""
+    ignored = ("lost+found", BACKUP_LOCK_FILE)
+    names = [path.name for path in root.glob("*") if path.name not in ignored and not is_empty_folder(path)]
+    is_interrupted_restore = RESTORING_MARKER in names and STORE_MARKER not in names
+    if names and not is_interrupted_restore:
         raise UsageError(f"{root} is not empty, and has {names[0]}", remedy="give an empty folder")
 
 
-def _content(path: Path) -> bytes:
+def _read_bytes_or_empty(path: Path) -> bytes:
     with suppress(FileNotFoundError):
         return path.read_bytes()
     return b""
 
 
-# --- The commands. Each returns a sentence that says what was done.
+# --- The commands `datavector backup` and `datavector restore`. Each returns the message to print.
 
 
-def save(place: str, root: Path, *, keep_days: float, verify: bool = False, new_target: bool = False) -> str:
-    """Copy a store.
+def save(location: str, root: Path, *, keep_days: float, verify: bool = False, new_target: bool = False) -> str:
+    """Back up the store at `root` to a folder or URL.
 
     Args:
-        new_target: true to write to a folder although its disk seems not to be mounted.
+        new_target: Write to a folder even if its disk seems not to be mounted.
     """
     Store(root, read_only=True).check()
-    target = open_place(place)
-    if isinstance(target, Folder) and not new_target:
-        require_mounted(target, _known_folders(root).get(target.name))
-    copy = Backup(place, made=True).save(root, keep=timedelta(days=keep_days), verify=verify)
-    size = sum(file.size for file in copy.files.values())
-    saved = f"{root} is saved as of {shown(copy.name)} (UTC): {format_count(len(copy.files), 'file')} of {size:,} bytes"
-    return f"{saved}; all copies are verified" if verify else saved
+    target = open_target(location)
+    if isinstance(target, FolderTarget) and not new_target:
+        require_mounted(target, _recorded_mount_points(root).get(target.name))
+    manifest = BackupRepository(location, create=True).save(root, keep=timedelta(days=keep_days), verify=verify)
+    size = sum(entry.size for entry in manifest.files.values())
+    file_count = format_count(len(manifest.files), "file")
+    message = f"{root} is saved as of {format_backup_time(manifest.name)} (UTC): {file_count} of {size:,} bytes"
+    return f"{message}; all backups are verified" if verify else message
 
 
-def restore(place: str, root: Path, *, at: datetime | None, if_empty: bool) -> str:
-    """Fill an empty folder with a copy.
+def restore(location: str, root: Path, *, at: datetime | None, if_empty: bool) -> str:
+    """Restore a backup from a folder or URL into the empty folder `root`.
 
     Args:
-        if_empty: true to succeed without a restore if the folder holds a store that is in use, or the target no copy.
+        at: Restore the newest backup up to this time. None means the newest of all.
+        if_empty: Succeed without restoring if the folder holds a store with data, or the target has no backup.
     """
-    if if_empty and (root / MARK).exists():
-        with _unused_store(root) as unused:
+    if if_empty and (root / STORE_MARKER).exists():
+        with _lock_if_unused(root) as is_unused:
             try:
-                if unused:
-                    return _restored(root, *Backup(place).restore(root, at=at, unused=True))
-            except NoCopies:
+                if is_unused:
+                    return _report_restore(root, *BackupRepository(location).restore(root, at=at, replace_unused=True))
+            except NoBackups:
                 pass
             except TargetError as error:
-                if not (root / MARK).exists():
+                if not (root / STORE_MARKER).exists():
                     raise
-                print_line(f"warning: {error.message}")
+                logger.warning("%s", error.message)
         return f"{root} has a store already, and nothing is restored"
     try:
-        return _restored(root, *Backup(place).restore(root, at=at))
-    except NoCopies:
-        if not if_empty or at or (root / RESTORING).exists():
+        return _report_restore(root, *BackupRepository(location).restore(root, at=at))
+    except NoBackups:
+        if not if_empty or at or (root / RESTORING_MARKER).exists():
             raise
-    if isinstance(target := open_place(place), Folder):
+    target = open_target(location)
+    if isinstance(target, FolderTarget):
         require_mounted(target, None)
-    return f"{place} has no copy, so nothing is restored: {root} starts as a new store"
+    return f"{location} has no backup, so nothing is restored: {root} starts as a new store"
 
 
 @contextmanager
-def _unused_store(root: Path) -> Iterator[bool]:
-    """Yield whether a restore may replace a store, as after a start on an empty volume. If so, hold its lock."""
+def _lock_if_unused(root: Path) -> Iterator[bool]:
+    """Yield whether a restore may replace the store, as after a start on an empty volume. If so, hold its lock."""
     with ExitStack() as stack:
-        unused = Store(root, read_only=True).is_unused() and "copied" not in _note(root)
-        if unused:
+        is_unused = Store(root, read_only=True).is_unused() and "copied" not in _read_state(root)
+        if is_unused:
             try:
-                stack.enter_context(alone(root))
+                stack.enter_context(lock_store(root))
             except UsageError:
-                unused = False
-        yield unused
+                is_unused = False
+        yield is_unused
 
 
-def _restored(root: Path, copy: Copy, lost: list[str]) -> str:
-    for path in lost:
+def _report_restore(root: Path, manifest: BackupManifest, lost_paths: list[str]) -> str:
+    """Print the lost files, and return the summary of a restore."""
+    for path in lost_paths:
         print_line(f"lost: {path}")
-    losses = f", but for {format_count(len(lost), 'file')} that the copy has lost" if lost else ""
+    losses = f", except for {format_count(len(lost_paths), 'file')} that the backup has lost" if lost_paths else ""
     return (
-        f"{root} is as it was at {shown(copy.name)} (UTC){losses}. It has the withdrawals up to the last backup; "
-        "hospitals' agents repeat later ones when they connect"
+        f"{root} is as it was at {format_backup_time(manifest.name)} (UTC){losses}. It has the withdrawals up to the "
+        "last backup; hospitals' agents repeat later ones when they connect"
     )

@@ -1,10 +1,10 @@
-"""The copies at a backup target, and which files of a store belong in one.
+"""The layout of a backup target, and which files of a store are backed up.
 
-    files/<sha256>        each content once, however many copies have it
-    copies/<time>.json    the manifest of a copy: each file's path, with its digest, size, mode and time;
-                          and, since 0.14.0, a digest of the manifest itself
+    files/<sha256>        content-addressed blobs, shared by all backups
+    copies/<time>.json    a backup's manifest: the path, digest, size, mode and mtime of each file;
+                          since 0.14.0 also a digest of the manifest itself
 
-Transient files are in no copy, nor is the registry of an embedded aggregator: `view.json` has all of its objects.
+Transient files are not backed up. Nor is the embedded aggregator's registry: `view.json` has all of its objects.
 """
 
 from __future__ import annotations
@@ -21,106 +21,122 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from aggregator.store.backup_target import Place
-from aggregator.store.files import CAME_BACK, MARK, RESTORED, RESTORING, UNCONFIRMED
+from aggregator.store.backup_target import BackupTarget
+from aggregator.store.files import RECOVERED_MARKER, RESTORED_MARKER, RESTORING_MARKER, STORE_MARKER, UNCONFIRMED_FOLDER
 from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import refuse_newer
 
-FORMAT = "datavector-backup/1"
-NOTE = "backup.json"  # in the store: its identity, its targets, and when it was copied last
-LASTING = ("withdrawn", "released", "looks", "denials", "denied")  # of the newest copy, whichever is restored
-PASSING = (
-    "uploads", "orphans", "lock", "copying", "reserve", "lost+found", NOTE, CAME_BACK, RESTORED, RESTORING, UNCONFIRMED,
+MANIFEST_FORMAT = "datavector-backup/1"
+BACKUP_NAME_FORMAT = "%Y%m%dT%H%M%SZ"
+
+BACKUP_STATE_FILE = "backup.json"  # in the store: its ID, its targets, and its last backup
+BACKUP_LOCK_FILE = "copying"
+REGISTRY_FILE = "registry.sqlite"
+
+# These always come from the newest backup, so that restoring an older one does not roll them back.
+NO_ROLLBACK_PATHS = ("withdrawn", "released", "looks", "denials", "denied")
+TRANSIENT_PATHS = (
+    "uploads", "orphans", "lock", "reserve", "lost+found", BACKUP_LOCK_FILE, BACKUP_STATE_FILE, RECOVERED_MARKER,
+    RESTORED_MARKER, RESTORING_MARKER, UNCONFIRMED_FOLDER,
 )  # fmt: skip
-REGISTRY = "registry.sqlite"
-NAME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 
-class File(NamedTuple):
-    """A file of a copy."""
+class FileEntry(NamedTuple):
+    """A file in a manifest. It is stored as a JSON array, so the order of the fields is a format."""
 
     sha256: str
     size: int
     mode: int
-    changed_ns: int
+    mtime_ns: int
 
 
-class Damaged(TryAgain):
-    """A copy cannot be read."""
+class DamagedManifest(TryAgain):
+    """A backup's manifest cannot be parsed, or does not match its digest."""
 
 
 @dataclass(frozen=True)
-class Copy:
-    """The manifest of a copy.
+class BackupManifest:
+    """The list of files in one backup.
 
     Attributes:
-        name: its time, so that names sort by age.
-        store: the identity of the store.
-        files: by their path in the store.
+        name: The backup's time in BACKUP_NAME_FORMAT, so that names sort by age.
+        store_id: The random ID of the store that was backed up.
+        files: By their path relative to the store.
     """
 
     name: str
-    store: str
-    files: Mapping[str, File]
+    store_id: str
+    files: Mapping[str, FileEntry]
 
     @property
-    def withdrawn(self) -> dict[str, File]:
-        """The records of withdrawals."""
-        return {path: file for path, file in self.files.items() if is_below(path, ("withdrawn",))}
+    def withdrawals(self) -> dict[str, FileEntry]:
+        """The files that record withdrawals."""
+        return {path: entry for path, entry in self.files.items() if is_under(path, ("withdrawn",))}
 
     @classmethod
-    def read(cls, place: Place, name: str) -> Copy:
+    def read(cls, target: BackupTarget, name: str) -> BackupManifest:
         try:
-            manifest = json.loads(b"".join(place.blocks(f"copies/{name}.json")))
-            refuse_newer(Path(place.name), manifest, FORMAT, UsageError)
-            copy = cls(name, manifest["store"], {path: File(*file) for path, file in manifest["files"].items()})
-            if "sha256" in manifest and manifest["sha256"] != copy.digest():
+            content = json.loads(b"".join(target.read_blocks(f"copies/{name}.json")))
+            refuse_newer(Path(target.name), content, MANIFEST_FORMAT, UsageError)
+            files = {path: FileEntry(*fields) for path, fields in content["files"].items()}
+            manifest = cls(name, content["store"], files)
+            if "sha256" in content and content["sha256"] != manifest.digest():
                 raise ValueError("the manifest does not match its digest")
-            return copy
+            return manifest
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise Damaged(f"copies/{name}.json at {place.name} is damaged", remedy="name another time") from error
+            raise DamagedManifest(
+                f"copies/{name}.json at {target.name} is damaged", remedy="choose another time with --at"
+            ) from error
 
     def digest(self) -> str:
-        """The SHA-256 of the manifest's content. Older versions neither write nor read it."""
-        return hashlib.sha256(json.dumps([self.store, self.files], sort_keys=True).encode()).hexdigest()
+        """Return the SHA-256 of the manifest's content. Versions before 0.14.0 neither write nor read it."""
+        return hashlib.sha256(json.dumps([self.store_id, self.files], sort_keys=True).encode()).hexdigest()
 
-    def write(self, place: Place) -> None:
-        content = {"format": FORMAT, "store": self.store, "files": self.files, "sha256": self.digest()}
-        manifest = json.dumps(content).encode()
-        place.put(f"copies/{self.name}.json", io.BytesIO(manifest), len(manifest))
-
-
-def copy_names(place: Place) -> list[str]:
-    """The names of all copies, oldest first."""
-    return sorted(name[:-5] for name in place.sizes("copies") if re.fullmatch(r"\d{8}T\d{6}Z\.json", name))
+    def write(self, target: BackupTarget) -> None:
+        content = {"format": MANIFEST_FORMAT, "store": self.store_id, "files": self.files, "sha256": self.digest()}
+        encoded = json.dumps(content).encode()
+        target.put(f"copies/{self.name}.json", io.BytesIO(encoded), len(encoded))
 
 
-def content_sizes(place: Place) -> dict[str, int]:
-    """The size of each content at a target, by digest. Files of other programs are left out."""
-    return {name: size for name, size in place.sizes("files").items() if re.fullmatch(r"[0-9a-f]{64}", name)}
+def list_backups(target: BackupTarget) -> list[str]:
+    """Return the names of all backups, oldest first."""
+    file_names = [name for name in target.list_sizes("copies") if re.fullmatch(r"\d{8}T\d{6}Z\.json", name)]
+    return sorted(name.removesuffix(".json") for name in file_names)
 
 
-def digests(copies: Iterable[Copy]) -> set[str]:
-    """The digests of all contents that these copies need."""
-    return {file.sha256 for copy in copies for file in copy.files.values()}
+def list_blob_sizes(target: BackupTarget) -> dict[str, int]:
+    """Return the size of each blob at a target, by digest. Other programs' files are ignored."""
+    return {name: size for name, size in target.list_sizes("files").items() if re.fullmatch(r"[0-9a-f]{64}", name)}
 
 
-def time_of(name: str) -> datetime:
-    return datetime.strptime(name, NAME_FORMAT).replace(tzinfo=UTC)
+def referenced_digests(manifests: Iterable[BackupManifest]) -> set[str]:
+    """Return the digests of all blobs that these backups need."""
+    return {entry.sha256 for manifest in manifests for entry in manifest.files.values()}
 
 
-def shown(name: str) -> str:
-    """The time of a copy, as `--at` takes it."""
-    return f"{time_of(name):%Y-%m-%dT%H:%M:%S}"
+def parse_backup_time(name: str) -> datetime:
+    return datetime.strptime(name, BACKUP_NAME_FORMAT).replace(tzinfo=UTC)
 
 
-def store_paths(root: Path) -> Iterator[str]:
-    """The files of a store that belong in a copy: no links, and nothing that is being written."""
-    for folder, folders, names in os.walk(root, onerror=_raise_unless_erased):
-        below = Path(folder).relative_to(root)
-        folders[:] = [name for name in folders if not (name.startswith(".") or is_below(f"{below / name}", PASSING))]
-        for path in (f"{below / name}" for name in names if name == MARK or not name.startswith(".")):
-            if not (is_below(path, PASSING) or path.startswith(REGISTRY) or (root / path).is_symlink()):
+def format_backup_time(name: str) -> str:
+    """Return a backup's time in ISO 8601, which the flag `--at` accepts."""
+    return f"{parse_backup_time(name):%Y-%m-%dT%H:%M:%S}"
+
+
+def walk_store(root: Path) -> Iterator[str]:
+    """Yield the relative paths of the files to back up, skipping symlinks and hidden or transient files."""
+    for folder, subfolders, file_names in os.walk(root, onerror=_raise_unless_erased):
+        relative_folder = Path(folder).relative_to(root)
+        subfolders[:] = [
+            name
+            for name in subfolders
+            if not name.startswith(".") and not is_under(str(relative_folder / name), TRANSIENT_PATHS)
+        ]
+        for name in file_names:
+            if name.startswith(".") and name != STORE_MARKER:
+                continue
+            path = str(relative_folder / name)
+            if not (is_under(path, TRANSIENT_PATHS) or path.startswith(REGISTRY_FILE) or (root / path).is_symlink()):
                 yield path
 
 
@@ -129,32 +145,34 @@ def _raise_unless_erased(error: OSError) -> None:
         raise error
 
 
-def is_below(path: str, names: tuple[str, ...]) -> bool:
-    """True if a path of the store is one of these, or below one."""
-    return path.partition("/")[0] in names
+def is_under(path: str, top_level_names: tuple[str, ...]) -> bool:
+    """Return True if the first component of a relative path is one of these names."""
+    return path.partition("/")[0] in top_level_names
 
 
-def withdrawn_paths(views: Iterable[bytes], withdrawn: Collection[str]) -> Callable[[str], bool]:
-    """Build a test of whether a path of the store holds withdrawn data.
+def build_withdrawn_filter(views: Iterable[bytes], withdrawn_digests: Collection[str]) -> Callable[[str], bool]:
+    """Build a predicate that is True for store paths that hold withdrawn data, or data derived from it.
 
     Args:
-        views: contents of `view.json`, which say what each version was made of.
-        withdrawn: SHA-256 of the withdrawn vectors and guests' reports.
+        views: Contents of `view.json`, which list the inputs of each version.
+        withdrawn_digests: The SHA-256 of the withdrawn vectors and guest reports.
     """
-    names = {*withdrawn}
+    tainted_names = {*withdrawn_digests}  # and the versions and backbones that were built from them
     for view in views:
         with suppress(ValueError, KeyError):
             for version in json.loads(view).get("versions", ()):
                 spec = version["spec"]
-                vectors = {source["digest"].removeprefix("sha256:") for source in spec.get("inputs", ())}
-                guests = {source["digest"].removeprefix("sha256:") for source in spec.get("guests", ())}
-                if not (vectors | guests).isdisjoint(withdrawn):
-                    names.add(version["metadata"]["name"])
-                if not vectors.isdisjoint(withdrawn):
-                    names.add(spec.get("body", ""))
+                vector_digests = {source["digest"].removeprefix("sha256:") for source in spec.get("inputs", ())}
+                guest_digests = {source["digest"].removeprefix("sha256:") for source in spec.get("guests", ())}
+                if not (vector_digests | guest_digests).isdisjoint(withdrawn_digests):
+                    tainted_names.add(version["metadata"]["name"])
+                if not vector_digests.isdisjoint(withdrawn_digests):
+                    tainted_names.add(spec.get("body", ""))
 
     def is_withdrawn(path: str) -> bool:
+        # As in versions/<version>/..., visits/<backbone>/..., blobs/<hospital>/<hex> and guests/<hospital>.<hex>.json.
         guest_digest = Path(path).stem.rpartition(".")[2]
-        return not is_below(path, LASTING) and not names.isdisjoint((*path.split("/")[1:3], guest_digest))
+        names = (*path.split("/")[1:3], guest_digest)
+        return not is_under(path, NO_ROLLBACK_PATHS) and not tainted_names.isdisjoint(names)
 
     return is_withdrawn

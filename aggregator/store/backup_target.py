@@ -1,4 +1,4 @@
-"""The interface of a backup target, and its implementation for a folder. `bucket.py` has that for object stores."""
+"""The interface of a backup target, and its implementation for a folder. Object stores are in `backup_bucket.py`."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ from typing import IO, Protocol
 from datavector.errors import TryAgain
 from datavector.utils.fs import BLOCK, fsync
 
-FOLDERS = ("files", "copies")
+TARGET_FOLDERS = ("files", "copies")
 
 
-class Gone(Exception):
-    """A file is not at the target."""
+class MissingAtTarget(Exception):
+    """The requested file does not exist at the target."""
 
 
 class TargetError(TryAgain):
     """The backup target cannot be reached, is full, or refuses a request."""
 
 
-class Place(Protocol):
-    """A backup target: files in `FOLDERS`. Threads may share it. Every method may raise TargetError."""
+class BackupTarget(Protocol):
+    """A backup target: a flat file store with the `TARGET_FOLDERS`. Thread-safe. Any method may raise TargetError."""
 
     name: str
 
     def put(self, path: str, content: IO[bytes], size: int) -> None:
         """Write a file of `size` bytes atomically and durably."""
 
-    def blocks(self, path: str) -> Iterator[bytes]:
-        """Read a file. Raises Gone if there is none."""
+    def read_blocks(self, path: str) -> Iterator[bytes]:
+        """Stream a file. Raises MissingAtTarget if it does not exist."""
 
-    def sizes(self, folder: str) -> dict[str, int]:
-        """List a folder: the size of each file, by name."""
+    def list_sizes(self, folder: str) -> dict[str, int]:
+        """Return the size of each file in a folder, by name."""
 
     def remove(self, path: str) -> None:
         """Remove a file, if it exists."""
 
     def remove_unfinished(self) -> None:
-        """Remove the partial files of killed backups. No backup may be writing."""
+        """Remove the partial files of killed backup runs. Must not be called during an upload."""
 
 
-class Folder:
+class FolderTarget:
     """A backup target in the file system. Only its owner can read it."""
 
     def __init__(self, path: Path) -> None:
@@ -55,41 +55,41 @@ class Folder:
 
     def create(self) -> None:
         with self._translate_errors():
-            for folder in FOLDERS:
+            for folder in TARGET_FOLDERS:
                 (self.path / folder).mkdir(0o700, parents=True, exist_ok=True)
             _sync_folder(self.path)
 
     def mount_point(self) -> Path:
-        """The mount point of the file system that holds the folder, or would hold it."""
+        """Return the mount point of the file system that holds the folder, or would hold it."""
         return next(path for path in (self.path, *self.path.parents) if os.path.ismount(path))
 
     def put(self, path: str, content: IO[bytes], size: int) -> None:
-        # Not `atomic_write`: that creates missing folders, as it would in the mount point of a disk that has just gone.
-        target = self.path / path
-        partial = target.with_name(f"{target.name}#{secrets.randbits(32)}")
-        with self._translate_errors(needed=size):
+        # Not `atomic_write`: it creates missing folders, even in the mount point of a disk that was just unmounted.
+        destination = self.path / path
+        partial = destination.with_name(f"{destination.name}#{secrets.randbits(32)}")
+        with self._translate_errors(needed_bytes=size):
             try:
                 with partial.open("xb") as file:
                     shutil.copyfileobj(content, file, BLOCK)
                     file.flush()
                     os.fsync(file.fileno())
-                partial.replace(target)
+                partial.replace(destination)
             finally:
                 with suppress(OSError):
                     partial.unlink()
-            _sync_folder(target.parent)
+            _sync_folder(destination.parent)
 
-    def blocks(self, path: str) -> Iterator[bytes]:
+    def read_blocks(self, path: str) -> Iterator[bytes]:
         with self._translate_errors():
             try:
                 with (self.path / path).open("rb") as file:
                     while block := file.read(BLOCK):
                         yield block
             except FileNotFoundError as error:
-                (self.path / path).parent.stat()  # if the whole disk has gone, the file is not lost
-                raise Gone(path) from error
+                (self.path / path).parent.stat()  # raises if the whole disk is gone: then the file is not lost
+                raise MissingAtTarget(path) from error
 
-    def sizes(self, folder: str) -> dict[str, int]:
+    def list_sizes(self, folder: str) -> dict[str, int]:
         with self._translate_errors():
             if folder not in os.listdir(self.path):  # noqa: PTH208  raises if the target is missing or unreadable
                 return {}
@@ -110,19 +110,21 @@ class Folder:
                 path.unlink(missing_ok=True)
 
     @contextmanager
-    def _translate_errors(self, needed: int = 0) -> Iterator[None]:
+    def _translate_errors(self, needed_bytes: int = 0) -> Iterator[None]:
         try:
             yield
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                problem = f"has no space left for a file of {needed:,} bytes" if needed else "has no space left"
+                problem = (
+                    f"has no space left for a file of {needed_bytes:,} bytes" if needed_bytes else "has no space left"
+                )
                 raise TargetError(f"{self.name} {problem}", remedy="enlarge it, or lower --keep-days") from error
-            remedy = "check its path, that its disk is mounted, and who may read and write there"
+            remedy = "check its path, that its disk is mounted, and its permissions"
             raise TargetError(f"{self.name} cannot be used ({error})", remedy=remedy) from error
 
 
 def _sync_folder(path: Path) -> None:
-    """Sync a folder's entries, unless its file system cannot do that, as some SMB and FUSE mounts."""
+    """Sync a folder's entries, unless its file system does not support that, like some SMB and FUSE mounts."""
     try:
         fsync(path)
     except OSError as error:

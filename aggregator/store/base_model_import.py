@@ -1,4 +1,4 @@
-"""Imports a base model into the store of an aggregator, which may be running, and makes its object for a cluster."""
+"""Imports a base model into an aggregator's store, which may be in use, and builds its Kubernetes object."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from datavector.artifacts.base_model import DESCRIPTION, FILES, GRAPH, REFERENCE
 from datavector.errors import BaseModelError, DiskFull, StoreMissing, UsageError
 from datavector.utils.fs import BLOCK, disk_full_at, locked
 
-MAX_MEMBERS = 10_000  # of an archive
-MAX_HEADER = 1 << 20  # bytes of an extended header, which tarfile holds in memory
-MAX_DESCRIPTION = 16 << 20  # bytes of base.json, likewise
+MAX_ARCHIVE_MEMBERS = 10_000
+MAX_HEADER_BYTES = 1 << 20  # tarfile reads an extended header into memory
+MAX_DESCRIPTION_BYTES = 16 << 20  # base.json is read into memory too
 _TAR_REMEDY = "pipe in the folder that `datavector base create` wrote: tar -cf - base | datavector base import -"
 
 
 def import_base(source: Path, store: Path) -> str:
-    """Copies a base model artifact into a store.
+    """Copy a base model's folder into a store.
 
     Returns:
         The BaseModel object for it, as YAML.
@@ -37,7 +37,7 @@ def import_base(source: Path, store: Path) -> str:
     if not (base.path / GRAPH).is_file():
         raise BaseModelError(
             f"{source} has no {GRAPH}, without which nothing can be released",
-            remedy=f"run `datavector base graph {source}` where the package torch is, and import it again",
+            remedy=f"run `datavector base graph {source}` on a machine with torch, and import it again",
         )
     spec = BaseModelSpec(
         architecture=base.architecture,
@@ -74,17 +74,19 @@ def import_archive(stream: IO[bytes], store: Path) -> str:
                 _unpack(stream, Path(folder))
             except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, RecursionError) as error:
                 raise BaseModelError(
-                    f"standard input is no complete tar archive of one base model ({error})",
+                    f"standard input is not a complete tar archive of one base model ({error})",
                     remedy=f"{_TAR_REMEDY}; `kubectl exec` needs -i, and no -t",
                 ) from error
             try:
                 return import_base(Path(folder), store)
             except BaseModelError as error:
-                message, remedy = error.message.replace(folder, "the archive"), error.remedy.replace(folder, "FOLDER")
+                # The temporary folder means nothing to the user.
+                message = error.message.replace(folder, "the archive")
+                remedy = error.remedy.replace(folder, "FOLDER")
                 raise BaseModelError(message, remedy=remedy) from error
 
 
-class _StrictMember(tarfile.TarInfo):
+class _StrictTarInfo(tarfile.TarInfo):
     """A tar header that refuses what tarfile tolerates: a missing end marker, and extended headers of any size."""
 
     @classmethod
@@ -95,31 +97,31 @@ class _StrictMember(tarfile.TarInfo):
             if buf == bytes(tarfile.BLOCKSIZE):  # the end marker
                 raise
             raise tarfile.ReadError(str(error)) from error
-        if member.size < 0 or (member.size > MAX_HEADER and not member.isreg()):
+        if member.size < 0 or (member.size > MAX_HEADER_BYTES and not member.isreg()):
             raise tarfile.ReadError(f"a header announces {member.size:,} bytes")
         return member
 
 
 def _unpack(stream: IO[bytes], folder: Path) -> None:
-    """Write the base model's files of a tar stream into `folder`. Raises ValueError or tarfile's and gzip's errors."""
+    """Extract a base model's files from a tar stream into `folder`. Raises ValueError, or a tarfile or gzip error."""
     buffered = io.BufferedReader(stream)  # type: ignore[type-var]
     content = gzip.GzipFile(fileobj=buffered) if buffered.peek(2).startswith(b"\x1f\x8b") else buffered
-    parents = set[PurePosixPath]()
-    with tarfile.open(fileobj=content, mode="r|", tarinfo=_StrictMember) as archive:
-        for number, member in enumerate(archive):
+    parents: set[PurePosixPath] = set()
+    with tarfile.open(fileobj=content, mode="r|", tarinfo=_StrictTarInfo) as archive:
+        for index, member in enumerate(archive):
             path = PurePosixPath(member.name)
-            if number >= MAX_MEMBERS:
-                raise ValueError(f"it has more than {MAX_MEMBERS:,} entries")
+            if index >= MAX_ARCHIVE_MEMBERS:
+                raise ValueError(f"it has more than {MAX_ARCHIVE_MEMBERS:,} entries")
             if path.name not in (*FILES, GRAPH, REFERENCE):
                 continue
             if not member.isreg():
-                raise ValueError(f"{member.name!r} is no regular file; tar -h follows links")
+                raise ValueError(f"{member.name!r} is not a regular file; tar -h follows links")
             parents.add(path.parent)
             if len(parents) > 1 or (folder / path.name).exists():
-                raise ValueError(f"{member.name!r} belongs to a second one")
-            if path.name == DESCRIPTION and member.size > MAX_DESCRIPTION:
+                raise ValueError(f"{member.name!r} belongs to a second base model")
+            if path.name == DESCRIPTION and member.size > MAX_DESCRIPTION_BYTES:
                 raise ValueError(f"{member.name!r} has {member.size:,} bytes")
-            if shutil.disk_usage(folder).free < 2 * member.size:  # here, and in its final place
+            if shutil.disk_usage(folder).free < 2 * member.size:  # the staged file and its final copy
                 raise DiskFull(folder.parents[2], needed=2 * member.size)
             with (folder / path.name).open("xb") as file:
                 shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file, BLOCK)
@@ -135,6 +137,6 @@ def _require_store(store: Path) -> None:
         Store(store, read_only=True).check()
     except StoreMissing as error:
         raise UsageError(
-            f"{store} is no aggregator's store",
-            remedy="give the folder that `datavector aggregator` or `datavector receiver` made for it when it started",
+            f"{store} is not an aggregator's store",
+            remedy="give the folder that `datavector aggregator` or `datavector receiver` created at its first start",
         ) from error

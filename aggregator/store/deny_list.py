@@ -1,7 +1,9 @@
-"""The deny list of an aggregation site: reads it, and remembers its entries in the store of a cluster.
+"""The aggregator's deny list: a lenient parser, and the persistent denials in a cluster's store.
 
-denied            the list that the receiver reads: the entries of the ConfigMap, then those that were on it before
-denials/<entry>   a denial. It stays until a person lifts it by name: no rollback and no restored object lifts it
+    denied            the file that the receiver reads: the ConfigMap's entries, then entries since removed from it
+    denials/<entry>   one empty file per denial
+
+A denial stays until an administrator lifts it by name, so neither a rollback nor a restored ConfigMap readmits anyone.
 """
 
 from __future__ import annotations
@@ -16,205 +18,231 @@ from datavector.errors import UsageError
 from datavector.pki.certificate import HOSPITAL_NAME
 from datavector.utils.fs import atomic_write, fsync, read_text
 
-DENIED, DENIALS = "denied", "denials"
-NAME, SERIAL, PRINT, NUMBER = "name=", "serial=", "print=", "number="  # marks of what an entry is
-MOST_BYTES = 4 << 20  # of a list; a ConfigMap has 1 MiB, and those remembered may come on top
-NOT_LISTED = "# not on the list any more, and not lifted:"
-MOST_SHOWN, SHOWN = 5, 80  # lines in a message, and characters of each
+DENIED = "denied"
+DENIALS_FOLDER = "denials"
+# Separates the two sections of the file `denied`. It is a stored format: do not reword it.
+UNLISTED_HEADER = "# not on the list any more, and not lifted:"
 
-_COMMENT = re.compile(r"(?<!serial )#.*")
-# The texts that openssl, browsers and Windows write before the number of a certificate, and texts before a name.
-_MARKS = {
-    SERIAL: re.compile(r"(?:certificate )?serial ?(?:number|no\.?|#)?\s*[=:]\s*"),
-    PRINT: re.compile(r"(?:sha-?(?:1|256) ?)?(?:finger|thumb)print\s*[=:]\s*|sha-?(?:1|256)\s*[=:]\s*"),
-    NAME: re.compile(r"(?<![^\s,;])(?:uri:)?(?:spiffe://[^/\s]+/|/)?(?:hospital|reader)\s*[/:=]\s*"),
+MAX_LIST_BYTES = 4 << 20  # a ConfigMap holds 1 MiB, and removed entries come on top
+MAX_QUOTED_LINES = 5  # in an error message
+MAX_QUOTED_CHARS = 80  # per line
+
+# Normalization puts one of these tags before an entry whose kind is evident.
+NAME_TAG = "name="
+SERIAL_TAG = "serial="
+FINGERPRINT_TAG = "print="
+NUMBER_TAG = "number="  # a serial number or a fingerprint
+
+# The labels that openssl, browsers and Windows put before a value, by the tag that replaces them.
+_LABEL_PATTERNS = {
+    SERIAL_TAG: re.compile(r"(?:certificate )?serial ?(?:number|no\.?|#)?\s*[=:]\s*"),
+    FINGERPRINT_TAG: re.compile(r"(?:sha-?(?:1|256) ?)?(?:finger|thumb)print\s*[=:]\s*|sha-?(?:1|256)\s*[=:]\s*"),
+    NAME_TAG: re.compile(r"(?<![^\s,;])(?:uri:)?(?:spiffe://[^/\s]+/|/)?(?:hospital|reader)\s*[/:=]\s*"),
 }
+_COMMENT = re.compile(r"(?<!serial )#.*")
 _BULLET = re.compile(r"^\s*[-*]\s+(?=\S)")
-_TWICE = re.compile(rf"{SERIAL}\d+ +(0x[0-9a-f]+)")  # openssl shows a small number in both ways
-_GROUPS = re.compile(
+_SEPARATORS = re.compile(r"[\s,;]+")
+# openssl prints a small serial number twice: "4660 (0x1234)".
+_DECIMAL_AND_HEX_SERIAL = re.compile(rf"{SERIAL_TAG}\d+ +(0x[0-9a-f]+)")
+# Hexadecimal digits in groups of 2, 4 or 8, such as "4f:2a:9c".
+_GROUPED_HEX = re.compile(
     r"(?<![^\s,;=])(?:(?:0x)?[0-9a-f]{2}(?:[ :-][0-9a-f]{2})+|[0-9a-f]{4}(?:[ :-][0-9a-f]{4})+|"
     r"[0-9a-f]{8}(?:[ :-][0-9a-f]{8})+)(?![^\s,;])"
 )
-_BETWEEN = re.compile(r"[\s,;]+")
-_AROUND = str.maketrans(dict.fromkeys("\"'<>", " "))
-_BY_KIND = {"Cf": "", "Pd": "-"} | dict.fromkeys(("Pi", "Pf", "Ps", "Pe", "Sk"), " ")  # marks, dashes, quotes, brackets
-_PRINTS = (40, 64)  # digits of a certificate's SHA-1 and SHA-256
-_HALVES = re.compile(rf"(?:{PRINT}|{NUMBER})?([0-9a-f]{{32}})(?!\S)")  # of a SHA-256, where it is shown on two lines
-_LONG, _LONGEST = 16, 80  # digits of a serial number that may be decimal: a short one would be another certificate's
+# Half of a SHA-256 fingerprint that is wrapped over two lines.
+_HALF_FINGERPRINT = re.compile(rf"(?:{FINGERPRINT_TAG}|{NUMBER_TAG})?([0-9a-f]{{32}})(?!\S)")
+
+_QUOTES_TO_SPACES = str.maketrans(dict.fromkeys("\"'<>", " "))
+# By Unicode category: drop invisible characters, unify dashes, and blank out quotes, brackets and accents.
+_CATEGORY_REPLACEMENTS = {"Cf": "", "Pd": "-"} | dict.fromkeys(("Pi", "Pf", "Ps", "Pe", "Sk"), " ")
+
+_FINGERPRINT_LENGTHS = (40, 64)  # hexadecimal digits of SHA-1 and SHA-256
+# Only a long number is also read as a decimal serial: a short one could match another certificate.
+_MIN_DECIMAL_SERIAL_DIGITS = 16
+_MAX_DECIMAL_SERIAL_DIGITS = 80
 
 
 @dataclass(frozen=True)
-class Denials:
+class ParsedDenyList:
     """The content of a deny list.
 
     Attributes:
-        entries: names of hospitals and readers, `serial=<hex>`, and fingerprints. One entry of the list may stand for
-            several: `4f2a9c1b77` is a name and a serial number.
-        unclear: the lines with an entry that is not understood, each with its number.
+        entries: Names of hospitals and readers, `serial=<hex>`, and fingerprints. An ambiguous token yields several
+            entries: `4f2a9c1b77` is both a name and a serial number.
+        unclear: The lines with a token that could not be parsed, each with its line number.
     """
 
     entries: frozenset[str] = frozenset()
     unclear: tuple[str, ...] = ()
 
 
-def read_list(path: Path) -> Denials:
-    """Reads a deny list.
+def read_deny_list(path: Path) -> ParsedDenyList:
+    """Read and parse a deny list.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: the file is too large, or no text.
+        OSError: The file cannot be read.
+        ValueError: The file is too large, is not text, or is an empty file in a cluster's store.
     """
-    if (size := path.stat().st_size) > MOST_BYTES:
-        raise ValueError(f"it has {size} bytes, and a list has at most {MOST_BYTES}")
-    if not size and (path.parent / DENIALS).is_dir():
+    size = path.stat().st_size
+    if size > MAX_LIST_BYTES:
+        raise ValueError(f"it has {size} bytes, and a list has at most {MAX_LIST_BYTES}")
+    if not size and (path.parent / DENIALS_FOLDER).is_dir():
         raise ValueError("it is empty, and the operator never writes an empty one")
     return parse_list(read_text(path))
 
 
-def parse_list(text: str) -> Denials:
-    """Reads names, serial numbers and fingerprints in every form in which programs and people write them.
+def parse_list(text: str) -> ParsedDenyList:
+    """Parse names, serial numbers and fingerprints in the forms in which tools print them and people paste them.
 
     `#` begins a comment. Entries are separated by newlines, commas, semicolons or spaces.
     """
-    entries, unclear, lines = set[str](), list[str](), text.splitlines()
-    marked = [*(_marked(line) if line.strip() else "" for line in lines), ""]
-    for number, line in enumerate(marked[:-1]):
-        following = marked[number + 1].strip()
-        if line.strip() == SERIAL:  # openssl writes a long number on the next line
-            marked[number + 1] = SERIAL + following.removeprefix(NUMBER)
+    entries: set[str] = set()
+    invalid_lines: list[str] = []
+    raw_lines = text.splitlines()
+    lines = [_normalize_line(line) if line.strip() else "" for line in raw_lines]
+    lines.append("")  # so that every line has a next one
+    for index, line in enumerate(lines[:-1]):
+        next_line = lines[index + 1].strip()
+        if line.strip() == SERIAL_TAG:  # openssl prints a long serial number on the next line
+            lines[index + 1] = SERIAL_TAG + next_line.removeprefix(NUMBER_TAG)
             continue
-        halves = [_HALVES.match(each) for each in (line.strip(), following)]
-        if all(halves):  # the lines may be two serial numbers as well
-            entries.add("".join(each[1] for each in halves if each))
-            if line.strip().startswith(PRINT):
-                marked[number + 1] = ""
+        first_half = _HALF_FINGERPRINT.match(line.strip())
+        second_half = _HALF_FINGERPRINT.match(next_line)
+        if first_half and second_half:
+            entries.add(first_half[1] + second_half[1])
+            if line.strip().startswith(FINGERPRINT_TAG):  # otherwise the lines could also be two serial numbers
+                lines[index + 1] = ""
                 continue
-        found = [set(_meanings(entry)) for entry in _BETWEEN.split(line) if entry]
-        entries.update(*found)
-        if not all(found):
-            unclear.append(f"line {number + 1}: {lines[number][:SHOWN]!r}")
-    return Denials(frozenset(entries), tuple(unclear))
+        entries_per_token = [set(_interpret_token(token)) for token in _SEPARATORS.split(line) if token]
+        entries.update(*entries_per_token)
+        if not all(entries_per_token):
+            invalid_lines.append(f"line {index + 1}: {raw_lines[index][:MAX_QUOTED_CHARS]!r}")
+    return ParsedDenyList(frozenset(entries), tuple(invalid_lines))
 
 
-def _marked(line: str) -> str:
-    """A line in lower case, without comment, quotes and invisible characters.
-
-    Marks such as `name=` and `serial=` say what follows them.
-    """
+def _normalize_line(line: str) -> str:
+    """Lower-case a line, strip comments, quotes and invisible characters, and replace labels by tags."""
     line = unicodedata.normalize("NFKC", line)
-    line = "".join(_BY_KIND.get(unicodedata.category(each), each) for each in line).translate(_AROUND).lower()
-    line = _BULLET.sub("", _COMMENT.sub("", line))
-    for mark, forms in _MARKS.items():
-        line = forms.sub(mark, line)
-    return _GROUPS.sub(_joined, _TWICE.sub(rf"{SERIAL}\1", line))
+    line = "".join(_CATEGORY_REPLACEMENTS.get(unicodedata.category(character), character) for character in line)
+    line = line.translate(_QUOTES_TO_SPACES).lower()
+    line = _COMMENT.sub("", line)
+    line = _BULLET.sub("", line)
+    for tag, pattern in _LABEL_PATTERNS.items():
+        line = pattern.sub(tag, line)
+    line = _DECIMAL_AND_HEX_SERIAL.sub(rf"{SERIAL_TAG}\1", line)
+    return _GROUPED_HEX.sub(_join_hex_groups, line)
 
 
-def _joined(groups: re.Match[str]) -> str:
-    """Groups of digits as one number. Without a mark they may be names as well."""
-    digits = re.sub("[ :-]", "", groups[0])
-    if groups.string[: groups.start()].endswith("="):
+def _join_hex_groups(match: re.Match[str]) -> str:
+    """Join groups of digits into one number. Without a tag or colons, the groups are also kept as names."""
+    digits = re.sub("[ :-]", "", match[0])
+    is_tagged = match.string[: match.start()].endswith("=")
+    if is_tagged:
         return digits
-    names = "" if ":" in groups[0] else " ".join(f"{NAME}{each}" for each in groups[0].split())
-    return f"{NUMBER}{digits} {names}".strip()
+    names = "" if ":" in match[0] else " ".join(f"{NAME_TAG}{group}" for group in match[0].split())
+    return f"{NUMBER_TAG}{digits} {names}".strip()
 
 
-def _meanings(entry: str) -> Iterator[str]:
-    """The names and numbers that an entry may mean; none if it is not understood."""
-    mark = next((each for each in (NAME, SERIAL, PRINT, NUMBER) if entry.startswith(each)), "")
-    entry = entry.removeprefix(mark)
-    if mark in ("", NAME) and HOSPITAL_NAME.fullmatch(entry):
-        yield entry
-    if mark == NAME or not (found := re.fullmatch(r"(?:0x)?([0-9a-f]+)", entry)):
+def _interpret_token(token: str) -> Iterator[str]:
+    """Yield every entry that a normalized token may stand for, or nothing if it is invalid."""
+    tag = next((tag for tag in (NAME_TAG, SERIAL_TAG, FINGERPRINT_TAG, NUMBER_TAG) if token.startswith(tag)), "")
+    value = token.removeprefix(tag)
+    if tag in ("", NAME_TAG) and HOSPITAL_NAME.fullmatch(value):
+        yield value
+    hex_match = re.fullmatch(r"(?:0x)?([0-9a-f]+)", value)
+    if tag == NAME_TAG or not hex_match:
         return
-    digits = found[1]
-    if mark != SERIAL and len(digits) in _PRINTS:
+    digits = hex_match[1]
+    if tag != SERIAL_TAG and len(digits) in _FINGERPRINT_LENGTHS:
         yield digits
-    if mark != PRINT and len(digits) <= max(_PRINTS):
-        yield f"{SERIAL}{digits.lstrip('0') or '0'}"
-    if mark != PRINT and digits.isdecimal() and _LONG <= len(digits) <= _LONGEST:
-        yield f"{SERIAL}{int(digits):x}"
+    if tag == FINGERPRINT_TAG:
+        return
+    if len(digits) <= max(_FINGERPRINT_LENGTHS):
+        yield f"{SERIAL_TAG}{digits.lstrip('0') or '0'}"
+    if digits.isdecimal() and _MIN_DECIMAL_SERIAL_DIGITS <= len(digits) <= _MAX_DECIMAL_SERIAL_DIGITS:
+        yield f"{SERIAL_TAG}{int(digits):x}"
 
 
 def unknown_names(entries: Collection[str], hospitals: Collection[str]) -> list[str]:
-    """The entries that can only be names, and of none of these hospitals; sorted."""
+    """Return the entries that can only be names but match none of these hospitals, such as typos. Sorted."""
 
-    def is_number(entry: str) -> bool:
-        return "=" in entry or len(entry) in _PRINTS or f"{SERIAL}{entry.lstrip('0')}" in entries
+    def may_be_number(entry: str) -> bool:
+        return "=" in entry or len(entry) in _FINGERPRINT_LENGTHS or f"{SERIAL_TAG}{entry.lstrip('0')}" in entries
 
-    return sorted(entry for entry in entries if entry not in hospitals and not is_number(entry))
-
-
-# --- What the store of a cluster remembers --------------------------------------------------------------------
+    return sorted(entry for entry in entries if entry not in hospitals and not may_be_number(entry))
 
 
-def follow_list(store: Path, listed: Denials) -> frozenset[str]:
-    """Takes over a new state of the list. Entries that were on it before stay denied.
+def explain_unclear(invalid_lines: Sequence[str]) -> str:
+    """Return an error message that quotes the first invalid lines."""
+    quoted = "; ".join(invalid_lines[:MAX_QUOTED_LINES])
+    if len(invalid_lines) > MAX_QUOTED_LINES:
+        quoted += f"; and {len(invalid_lines) - MAX_QUOTED_LINES} more"
+    return f"the deny list has entries that are not a name, serial number or fingerprint: {quoted}"
+
+
+# --- Persistent denials in a cluster's store
+
+
+def follow_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
+    """Apply the ConfigMap's current list to the store. Entries that were removed from it stay denied.
 
     Returns:
-        The entries that are denied without being on the list.
+        The entries that are denied although they are no longer listed.
+
     Raises:
-        UsageError: a line is unclear, and there was no list before.
+        UsageError: The very first list has an invalid line.
     """
-    path, folder = store / DENIED, store / DENIALS
-    before = parse_list(path.read_text(encoding="utf-8")).entries if path.is_file() else None
-    if listed.unclear and before is None and not any(folder.iterdir()):
-        raise UsageError(explain_unclear(listed.unclear), remedy="correct the list")
-    there = {each.name for each in folder.iterdir()}
-    if new := (listed.entries | (before or frozenset())) - there:
-        for entry in new:
+    path = store / DENIED
+    folder = store / DENIALS_FOLDER
+    previous_entries = parse_list(path.read_text(encoding="utf-8")).entries if path.is_file() else None
+    if deny_list.unclear and previous_entries is None and not any(folder.iterdir()):
+        raise UsageError(explain_unclear(deny_list.unclear), remedy="correct the list")
+    persisted = {denial.name for denial in folder.iterdir()}
+    new_entries = (deny_list.entries | (previous_entries or frozenset())) - persisted
+    if new_entries:
+        for entry in new_entries:
             (folder / entry).touch()
         fsync(folder)
-    return _write(store, listed.entries)
+    return _write_deny_file(store, deny_list.entries)
 
 
 def lift(store: Path, entry: str) -> str:
-    """Lifts a denial that is not on the list any more.
-
-    Returns:
-        The result, as a sentence.
-    """
-    meant = parse_list(entry).entries
-    there = {path.name for path in (store / DENIALS).glob("*")} & meant
-    listed = _listed(store)
-    if not there:
+    """Lift a denial whose entry has been removed from the list, and return a message for the user."""
+    denials = {path.name for path in (store / DENIALS_FOLDER).glob("*")} & parse_list(entry).entries
+    listed_entries = _read_listed_entries(store)
+    if not denials:
         raise UsageError(
-            f"{store} denies nobody as {entry!r}",
-            remedy=f"read {store / DENIED}; without a cluster take the entry out of the file of tls.deny_list",
+            f"{store} has no denial of {entry!r}",
+            remedy=f"see {store / DENIED}; without a cluster, remove the entry from the file that tls.deny_list names",
         )
-    if there & listed:
+    if denials & listed_entries:
         raise UsageError(
             f"{entry!r} is still on the list",
-            remedy="take it off first: the value `denied` of the chart, and the ConfigMap",
+            remedy="first remove it from the chart value `denied` and from the ConfigMap",
         )
-    for each in there:
-        (store / DENIALS / each).unlink(missing_ok=True)
+    for denial in denials:
+        (store / DENIALS_FOLDER / denial).unlink(missing_ok=True)
     if not (store / DENIED).is_file():
-        return f"{entry} is lifted, but EVERYBODY is denied while there is no list: see the condition Guarded"
-    _write(store, listed)
+        return f"{entry} is lifted, but ALL callers are denied while there is no list: see the condition Guarded"
+    _write_deny_file(store, listed_entries)
     return f"{entry} is not denied any more"
 
 
-def explain_unclear(unclear: Sequence[str]) -> str:
-    more = f"; and {len(unclear) - MOST_SHOWN} more" if len(unclear) > MOST_SHOWN else ""
-    return (
-        "the deny list has what is neither a name, nor a serial number or fingerprint: "
-        f"{'; '.join(unclear[:MOST_SHOWN])}{more}"
-    )
-
-
-def _listed(store: Path) -> frozenset[str]:
-    """The entries on the ConfigMap's list, as it was last seen."""
+def _read_listed_entries(store: Path) -> frozenset[str]:
+    """Return the ConfigMap's entries as of the last sync."""
     try:
-        return parse_list((store / DENIED).read_text(encoding="utf-8").partition(NOT_LISTED)[0]).entries
+        text = (store / DENIED).read_text(encoding="utf-8")
     except FileNotFoundError:
         return frozenset()
+    return parse_list(text.partition(UNLISTED_HEADER)[0]).entries
 
 
-def _write(store: Path, listed: frozenset[str]) -> frozenset[str]:
-    kept = frozenset(path.name for path in (store / DENIALS).glob("*")) - listed
-    text = "\n".join([*sorted(listed), NOT_LISTED, *sorted(kept), ""])
+def _write_deny_file(store: Path, listed_entries: frozenset[str]) -> frozenset[str]:
+    """Write the file `denied` if its content changes. Return the entries that are denied but not listed."""
+    unlisted_entries = frozenset(path.name for path in (store / DENIALS_FOLDER).glob("*")) - listed_entries
+    text = "\n".join([*sorted(listed_entries), UNLISTED_HEADER, *sorted(unlisted_entries), ""])
     path = store / DENIED
     if not path.is_file() or path.read_text(encoding="utf-8") != text:
         with atomic_write(path, mode=0o600) as file:
             file.write(text.encode())
-    return kept
+    return unlisted_entries

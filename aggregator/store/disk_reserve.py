@@ -1,11 +1,12 @@
-"""Room for what must be taken while the disk is full: withdrawals and denials.
+"""Reserved disk space for the writes that must succeed on a full disk: withdrawals and denials.
 
-A file of no meaning is kept in the store, and removed when such a write finds no space.
+The store holds a ballast file, which is deleted when such a write runs out of space.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import shutil
 from collections.abc import Callable
@@ -15,30 +16,33 @@ from typing import TypeVar
 from datavector.errors import DiskFull
 from datavector.utils.fs import atomic_write, disk_full_at
 
-RESERVE = "reserve"
-SIZE = 1 << 20  # bytes
+logger = logging.getLogger(__name__)
+
+RESERVE_FILE = "reserve"
+RESERVE_BYTES = 1 << 20
 
 Result = TypeVar("Result")
 
 
 def keep_reserve(store: Path) -> None:
-    """Makes the reserve if it is not there, and there is room for it."""
-    if not (store / RESERVE).exists():
-        with contextlib.suppress(DiskFull), atomic_write(store / RESERVE, mode=0o600) as file:
-            file.write(os.urandom(SIZE))  # some disks keep no room for zeros
+    """Create the ballast file if it is missing and there is space for it."""
+    if not (store / RESERVE_FILE).exists():
+        with contextlib.suppress(DiskFull), atomic_write(store / RESERVE_FILE, mode=0o600) as file:
+            file.write(os.urandom(RESERVE_BYTES))  # some file systems allocate no space for zeros
 
 
-def use_reserve(store: Path) -> None:
-    """Removes the reserve if the disk has less room left than it takes, so that a site can start."""
-    if shutil.disk_usage(store).free < SIZE:
-        (store / RESERVE).unlink(missing_ok=True)
+def release_reserve_if_full(store: Path) -> None:
+    """Delete the ballast file if less than its size is free, so that the aggregator can start."""
+    if shutil.disk_usage(store).free < RESERVE_BYTES:
+        (store / RESERVE_FILE).unlink(missing_ok=True)
 
 
 def with_reserve(store: Path, write: Callable[[], Result]) -> Result:
-    """Returns what `write` returns. If no space is left, it removes the reserve and calls `write` again."""
+    """Call `write` and return its result. If the disk is full, delete the ballast file and retry once."""
     try:
         with disk_full_at(store):
             return write()
     except DiskFull:
-        (store / RESERVE).unlink(missing_ok=True)
+        logger.debug("the disk of %s is full; releasing the reserved space", store)
+        (store / RESERVE_FILE).unlink(missing_ok=True)
         return write()

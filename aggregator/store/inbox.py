@@ -1,13 +1,13 @@
-"""The messages between the receiver and the reconciliation, as files of the store that both share.
+"""The files through which the receiver and the reconciler communicate.
 
-    inbox/<vector>.json        a vector that has arrived, until the view has it
-    withdrawn/<sha256>.json    a vector that was taken back, for ever
-    view.json                  what the registry has: policies, vectors and versions
+    inbox/<vector>.json        an uploaded vector, until it is in view.json
+    withdrawn/<sha256>.json    a withdrawal; never deleted
+    view.json                  a snapshot of the registry: policies, vectors and versions
 
-The receiver writes the inbox, and the reconciliation the view. Both write withdrawals.
+The receiver writes the inbox, and the reconciler writes the view. Both write withdrawals.
 
-No object wins over a withdrawal: not one that was deleted and comes back, not one out of a backup, and not that of
-another hospital with the same bytes.
+A withdrawal overrides any object: one that was deleted and recreated, one restored from a backup, and that of another
+hospital which sent the same bytes.
 """
 
 from __future__ import annotations
@@ -26,19 +26,22 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 from aggregator.store.disk_reserve import with_reserve
-from aggregator.store.files import MARK
+from aggregator.store.files import STORE_MARKER
 from datavector.errors import UsageError
 from datavector.utils.fs import atomic_write, fsync, write_json
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 VIEW = "view.json"
 
-Message = TypeVar("Message")
+Parsed = TypeVar("Parsed")
 
 
 class View(Part):
-    """The objects that the receiver must know. A policy's baseModelRef is a digest or a name in the store."""
+    """The snapshot of the registry that the receiver reads.
+
+    A policy's baseModelRef here is a digest, or the name of a base model in the store.
+    """
 
     policies: tuple[MergePolicy, ...] = ()
     vectors: tuple[DataVector, ...] = ()
@@ -46,7 +49,7 @@ class View(Part):
 
     @classmethod
     def read(cls, store: Path) -> View:
-        """Reads the view of a store. Raises ValueError if it is damaged, or another version has written it."""
+        """Read a store's view. Raises ValueError if it is damaged, or written by an incompatible version."""
         return cls.model_validate_json((store / VIEW).read_bytes(), by_alias=True, by_name=False)
 
     def write(self, store: Path) -> None:
@@ -55,12 +58,13 @@ class View(Part):
 
 
 class Withdrawal(Part):
-    """A vector that was taken back.
+    """The permanent record that a vector was withdrawn. The field names are a stored format.
 
     Attributes:
-        vector: the vector's name.
-        digest: digest of the vector's file, as sha256:<hex>.
-        only_said: the site never saw the vector. Then the withdrawal counts for this hospital alone.
+        vector: The vector's name.
+        digest: The digest of the vector's file, as sha256:<hex>.
+        only_said: The withdrawal is *unverified*: the hospital named a digest that the aggregator never received. It
+            then applies only to this hospital.
     """
 
     vector: str
@@ -72,6 +76,7 @@ class Withdrawal(Part):
 
     @classmethod
     def of(cls, vector: DataVector, now: datetime) -> Withdrawal:
+        """Build a vector's withdrawal, dated `now` unless the vector's status has a time."""
         spec = vector.spec
         return cls(
             vector=vector.name,
@@ -83,110 +88,120 @@ class Withdrawal(Part):
 
 
 def in_force(
-    withdrawn: Mapping[str, Withdrawal], vectors: Iterable[DataVector], versions: Iterable[ModelVersion]
+    withdrawals: Mapping[str, Withdrawal], vectors: Iterable[DataVector], versions: Iterable[ModelVersion]
 ) -> dict[str, Withdrawal]:
-    """The withdrawals that count, by digest.
-
-    One that is `only_said` does not count for a vector that another hospital has sent.
-    """
-    said = {digest for digest, each in withdrawn.items() if each.only_said}
-    if not said:
-        return dict(withdrawn)
-    sent = {(vector.spec.artifact.digest, vector.spec.hospital) for vector in vectors}
-    sent |= {(source.digest, source.hospital) for version in versions for source in version.sources}
-    others = {digest for digest, hospital in sent if digest in said and hospital != withdrawn[digest].hospital}
-    return {digest: each for digest, each in withdrawn.items() if digest not in others}
+    """Return the withdrawals that apply, by digest: all but unverified ones of a vector that another hospital sent."""
+    unverified = {digest for digest, withdrawal in withdrawals.items() if withdrawal.only_said}
+    if not unverified:
+        return dict(withdrawals)
+    uploads = {(vector.spec.artifact.digest, vector.spec.hospital) for vector in vectors}
+    uploads |= {(source.digest, source.hospital) for version in versions for source in version.sources}
+    void = {digest for digest, sender in uploads if digest in unverified and sender != withdrawals[digest].hospital}
+    return {digest: withdrawal for digest, withdrawal in withdrawals.items() if digest not in void}
 
 
 class Inbox:
-    """The vectors that have arrived, and those that were taken back."""
+    """A store's uploaded vectors that wait for the reconciler, and its withdrawals."""
 
     def __init__(self, store: Path) -> None:
-        self._arrived = store / "inbox"
-        self._taken_back = store / "withdrawn"
-        self._withdrawn: dict[str, Withdrawal] = {}  # by digest; a file changes only if it is `only_said`
+        self._store = store
+        self._inbox_folder = store / "inbox"
+        self._withdrawals_folder = store / "withdrawn"
+        self._withdrawn: dict[str, Withdrawal] = {}  # a cache by digest; only unverified withdrawals ever change
 
     def files(self) -> set[Path]:
-        """The files of arrivals and withdrawals, and the store's mark. Without the mark there is no store."""
-        return {*self._arrived.glob("*.json"), *self._taken_back.glob("*.json"), *self._arrived.parent.glob(MARK)}
+        """Return the files to poll for changes: vectors, withdrawals, and the marker of a mounted store."""
+        return {
+            *self._inbox_folder.glob("*.json"),
+            *self._withdrawals_folder.glob("*.json"),
+            *self._store.glob(STORE_MARKER),
+        }
 
     def names(self) -> set[str]:
-        """The names of the vectors that have arrived."""
-        return {path.stem for path in self._arrived.glob("*.json")}
+        """Return the names of the vectors in the inbox."""
+        return {path.stem for path in self._inbox_folder.glob("*.json")}
 
     def read(self, name: str) -> DataVector:
-        return _read(self._arrived / f"{name}.json", DataVector.parse)
+        return _parse_file(self._inbox_folder / f"{name}.json", DataVector.parse)
 
     def add(self, vector: DataVector) -> None:
-        write_json(self._arrived / f"{vector.name}.json", vector.dump(), mode=0o600)
+        write_json(self._inbox_folder / f"{vector.name}.json", vector.dump(), mode=0o600)
 
     def remove(self, name: str) -> None:
-        (self._arrived / f"{name}.json").unlink(missing_ok=True)
-        fsync(self._arrived)
+        (self._inbox_folder / f"{name}.json").unlink(missing_ok=True)
+        fsync(self._inbox_folder)
 
     def take_over_outbox(self, now: datetime) -> None:
-        """Takes over what a receiver of 609bb02 had not told the Kubernetes API yet: withdrawals, then vectors.
+        """Import `outbox/`, where the first release (commit 609bb02) queued changes for the Kubernetes API.
 
-        A file that cannot be read is an error, which is raised after all others are taken over.
+        Withdrawals are imported before vectors.
+
+        Raises:
+            UsageError: A file is unreadable. All other files have been imported.
         """
-        found: list[tuple[Path, DataVector]] = []
-        unreadable: UsageError | None = None
-        for path in sorted((self._arrived.parent / "outbox").glob("*.json")):
+        queued: dict[Path, DataVector] = {}
+        read_error: UsageError | None = None
+        for path in sorted((self._store / "outbox").glob("*.json")):
             try:
-                found.append((path, _read(path, DataVector.parse)))
+                queued[path] = _parse_file(path, DataVector.parse)
             except UsageError as error:
-                unreadable = error
-        for path, vector in sorted(found, key=lambda each: each[1].granted):
+                read_error = error
+        for path in sorted(queued, key=lambda path: queued[path].granted):
+            vector = queued[path]
             if vector.granted:
                 self.add(vector)
             else:
                 self.withdraw(Withdrawal.of(vector, now))
             path.unlink(missing_ok=True)
-        if unreadable:
-            raise unreadable
+        if read_error:
+            raise read_error
 
     def withdrawn(self) -> Mapping[str, Withdrawal]:
-        """All withdrawals that were ever made, by digest. One whose file is damaged counts, whoever made it."""
-        for path in self._taken_back.glob("*.json"):
-            known = self._withdrawn.get(digest := f"sha256:{path.stem}")
-            if known is None or known.only_said:
-                try:
-                    self._withdrawn[digest] = _read(path, Withdrawal.model_validate)
-                except UsageError as error:
-                    log.error("%s; the vector stays withdrawn", error)
-                    self._withdrawn[digest] = Withdrawal(
-                        vector=path.stem,
-                        hospital="unknown",
-                        base_model_ref=digest,
-                        digest=digest,
-                        withdrawn_at=datetime.fromtimestamp(path.stat().st_mtime, UTC),
-                    )
+        """Return all withdrawals ever made, by digest. A damaged file still counts, and applies to every hospital."""
+        for path in self._withdrawals_folder.glob("*.json"):
+            digest = f"sha256:{path.stem}"
+            cached = self._withdrawn.get(digest)
+            if cached is not None and not cached.only_said:
+                continue
+            try:
+                self._withdrawn[digest] = _parse_file(path, Withdrawal.model_validate)
+            except UsageError as error:
+                logger.error("%s; the vector stays withdrawn", error)
+                self._withdrawn[digest] = Withdrawal(
+                    vector=path.stem,
+                    hospital="unknown",
+                    base_model_ref=digest,
+                    digest=digest,
+                    withdrawn_at=datetime.fromtimestamp(path.stat().st_mtime, UTC),
+                )
         return self._withdrawn
 
     def withdrawal(self, hospital: str, digest: str) -> Withdrawal | None:
-        """The withdrawal that keeps a hospital from sending a file: its own, or another's of a vector that was here."""
-        found = self.withdrawn().get(digest)
-        return found if found and (found.hospital == hospital or not found.only_said) else None
+        """Return the withdrawal that forbids a hospital to send a file: its own, or a verified one of any hospital."""
+        withdrawal = self.withdrawn().get(digest)
+        if withdrawal and (withdrawal.hospital == hospital or not withdrawal.only_said):
+            return withdrawal
+        return None
 
-    def changed_at(self) -> int:
-        """A time that changes when anybody has written a withdrawal."""
-        return self._taken_back.stat().st_mtime_ns if self._taken_back.is_dir() else 0
+    def withdrawals_mtime_ns(self) -> int:
+        """Return a timestamp that changes whenever any process writes a withdrawal."""
+        return self._withdrawals_folder.stat().st_mtime_ns if self._withdrawals_folder.is_dir() else 0
 
     def withdraw(self, withdrawal: Withdrawal) -> None:
-        """Writes a withdrawal down. The first one of a vector stands, unless only that one was `only_said`."""
-        path = self._taken_back / f"{withdrawal.digest.removeprefix('sha256:')}.json"
-        before = self._withdrawn.get(withdrawal.digest)
-        if before is None or (before.only_said and not withdrawal.only_said):
+        """Persist a withdrawal. A vector's first withdrawal wins, except that a verified one replaces an unverified."""
+        path = self._withdrawals_folder / f"{withdrawal.digest.removeprefix('sha256:')}.json"
+        existing = self._withdrawn.get(withdrawal.digest)
+        if existing is None or (existing.only_said and not withdrawal.only_said):
             content = withdrawal.model_dump(mode="json", by_alias=True)
-            with_reserve(self._arrived.parent, lambda: write_json(path, content, mode=0o600))
+            with_reserve(self._store, lambda: write_json(path, content, mode=0o600))
             self._withdrawn[withdrawal.digest] = withdrawal
 
 
-def _read(path: Path, parse: Callable[[dict[str, Any]], Message]) -> Message:
+def _parse_file(path: Path, parse: Callable[[dict[str, Any]], Parsed]) -> Parsed:
     try:
         return parse(json.loads(path.read_bytes()))
     except (ValueError, ValidationError) as error:
         raise UsageError(
             f"{path} cannot be read ({error})",
-            remedy="restore it from a backup, or start the version of this program that wrote it",
+            remedy="restore it from a backup, or run the version of DataVector that wrote it",
         ) from error

@@ -1,9 +1,11 @@
-"""The guest book: what guests have left in the store, and every look that they have had.
+"""The files of guests (DP-only participants): their noisy feature statistics, and the log of their DP queries.
 
-visits/<body>/                the files of a merged network:
-    frame.npy                       the frame in which guests sum its features: length, then centre
-    guests/<hospital>.<hex>.json    the sums of a guest, and the SHA-256 of its report
-looks/<hospital>.json         the looks of a guest, for ever: its guarantee must hold for all of them together
+    visits/<backbone>/
+        frame.npy                       how guests clip this backbone's projected features: radius, then centre
+        guests/<hospital>.<hex>.json    a guest's statistics; <hex> is the SHA-256 of its report
+    looks/<hospital>.json               all of a guest's queries; never deleted, as its privacy budget spans them all
+
+A backbone is identified by its digest, a version's `spec.body`.
 """
 
 from __future__ import annotations
@@ -22,7 +24,13 @@ from datavector.utils.fs import atomic_write, fsync, write_json
 
 
 class Look(NamedTuple):
-    """A guest's look: digest of the base model, SHA-256 of the report, and the noise in its sums."""
+    """One DP query that a guest has answered. The field names are those of the protobuf message.
+
+    Attributes:
+        base_digest: The digest of the base model.
+        sha256: The SHA-256 of the guest's report.
+        noise: The scale of the noise in its statistics.
+    """
 
     base_digest: str
     sha256: str
@@ -30,82 +38,90 @@ class Look(NamedTuple):
 
 
 class GuestBook:
-    """The files of guests in a store, whose folder is `root`."""
+    """Reads and writes guests' files in the store at `root`."""
 
     def __init__(self, root: Path) -> None:
-        self._visits = root / "visits"
-        self._looks = root / "looks"
+        self._visits_folder = root / "visits"
+        self._queries_folder = root / "looks"
 
     def frame(self, body: str) -> Frame | None:
-        """The frame of a merged network; None if it has none yet, or the file is damaged."""
+        """Load a backbone's clipping centre and radius. Return None if the file is missing or damaged."""
         try:
-            length, *centre = np.load(self._visits / body / "frame.npy", allow_pickle=False)
+            radius, *centre = np.load(self._visits_folder / body / "frame.npy", allow_pickle=False)
         except (FileNotFoundError, ValueError, EOFError):
             return None
-        return Frame(np.array(centre), float(length))
+        return Frame(np.array(centre), float(radius))
 
-    def save_frame(self, body: str, frame: Frame) -> None:
-        with atomic_write(self._visits / body / "frame.npy") as file:
-            np.save(file, np.insert(frame.centre, 0, frame.length))
+    def save_frame(self, body: str, clipping: Frame) -> None:
+        with atomic_write(self._visits_folder / body / "frame.npy") as file:
+            np.save(file, np.insert(clipping.centre, 0, clipping.length))
 
-    def add(self, body: str, hospital: str, look: Look, sums: GuestSums) -> None:
-        """Keeps the sums of a look at a merged network. The look comes first: what was sent counts in any case."""
-        if look not in (known := self.looks(hospital)):
-            self._looks.mkdir(mode=0o700, exist_ok=True)
-            write_json(self._looks / f"{hospital}.json", [*known, look], mode=0o600)
-        folder = self._visits / body / "guests"
+    def add(self, body: str, hospital: str, query: Look, statistics: GuestSums) -> None:
+        """Store a guest's statistics for a backbone. The query is logged first: its budget is spent in any case."""
+        past_queries = self.queries(hospital)
+        if query not in past_queries:
+            self._queries_folder.mkdir(mode=0o700, exist_ok=True)
+            write_json(self._queries_folder / f"{hospital}.json", [*past_queries, query], mode=0o600)
+        folder = self._visits_folder / body / "guests"
         folder.mkdir(exist_ok=True)
-        content = {"counts": sums.counts.tolist(), "sums": sums.sums.tolist(), "noise": sums.noise}
-        write_json(folder / f"{hospital}.{look.sha256}.json", content, mode=0o600)
+        content = {"counts": statistics.counts.tolist(), "sums": statistics.sums.tolist(), "noise": statistics.noise}
+        write_json(folder / f"{hospital}.{query.sha256}.json", content, mode=0o600)
 
     def guests(self, body: str, withdrawn: Container[str] = ()) -> dict[str, Visit]:
-        """The looks at a merged network whose sums are here, by hospital.
+        """Return the report digest and arrival time of each guest's statistics for a backbone.
 
         Args:
-            withdrawn: digests of reports that do not count.
+            withdrawn: Digests of reports to skip.
         """
-        found = {}
-        for path in (self._visits / body / "guests").glob("*.json"):
+        visits = {}
+        for path in (self._visits_folder / body / "guests").glob("*.json"):
             hospital, _, sha256 = path.stem.rpartition(".")
-            if (digest := f"sha256:{sha256}") not in withdrawn:
-                found[hospital] = Visit(digest, datetime.fromtimestamp(path.stat().st_mtime, UTC))
-        return found
+            digest = f"sha256:{sha256}"
+            if digest not in withdrawn:
+                visits[hospital] = Visit(digest, datetime.fromtimestamp(path.stat().st_mtime, UTC))
+        return visits
 
     def read(self, body: str, digests: dict[str, str]) -> Guests:
-        """The frame of a merged network, and guests' sums of its features.
+        """Load guests' statistics for a backbone, together with its clipping parameters.
 
         Args:
-            digests: of their reports, by hospital.
-        Raises:
-            FileNotFoundError: sums are gone.
-        """
-        found = {}
-        for hospital, digest in digests.items():
-            path = self._visits / body / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
-            if not (content := _read(path)):
-                path.unlink(missing_ok=True)
-                raise FileNotFoundError(f"the sums of the guest {hospital!r} are lost; it may send them again")
-            found[hospital] = GuestSums(np.array(content["counts"]), np.array(content["sums"]), content["noise"])
-        return Guests(self.frame(body), found)
+            digests: The digest of each guest's report, by hospital.
 
-    def looks(self, hospital: str) -> tuple[Look, ...]:
-        """All looks that a guest has ever had, also those whose sums are gone."""
-        return tuple(Look(*each) for each in _read(self._looks / f"{hospital}.json") or ())
+        Raises:
+            FileNotFoundError: A guest's statistics are missing or damaged.
+        """
+        statistics = {}
+        for hospital, digest in digests.items():
+            path = self._visits_folder / body / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
+            content = _read_json_or_none(path)
+            if not content:
+                path.unlink(missing_ok=True)
+                raise FileNotFoundError(
+                    f"the feature statistics of the guest {hospital!r} are lost; it may send them again"
+                )
+            statistics[hospital] = GuestSums(np.array(content["counts"]), np.array(content["sums"]), content["noise"])
+        return Guests(self.frame(body), statistics)
+
+    def queries(self, hospital: str) -> tuple[Look, ...]:
+        """Return all of a guest's DP queries, including those whose statistics were erased."""
+        rows = _read_json_or_none(self._queries_folder / f"{hospital}.json") or ()
+        return tuple(Look(*row) for row in rows)
 
     def names(self) -> frozenset[str]:
-        """All guests there ever were."""
-        return frozenset(path.stem for path in self._looks.glob("*.json"))
+        """Return every hospital that has ever taken part as a guest."""
+        return frozenset(path.stem for path in self._queries_folder.glob("*.json"))
 
     def erase(self, hospital: str, digests: Container[str]) -> None:
-        """Removes sums that a guest has left, by the digests of its reports. Its looks stay noted."""
-        for path in self._visits.glob(f"*/guests/{hospital}.*.json"):
-            if f"sha256:{path.stem.rpartition('.')[2]}" in digests:
+        """Remove the statistics from a guest's reports with these digests. Its query log stays."""
+        for path in self._visits_folder.glob(f"*/guests/{hospital}.*.json"):
+            sha256 = path.stem.rpartition(".")[2]
+            if f"sha256:{sha256}" in digests:
                 path.unlink(missing_ok=True)
                 fsync(path.parent)
 
 
-def _read(path: Path) -> Any:
-    """The content of a JSON file; None if it is absent or damaged."""
+def _read_json_or_none(path: Path) -> Any:
+    """Read a JSON file. Return None if it is missing or damaged."""
     try:
         return json.loads(path.read_bytes())
     except (FileNotFoundError, ValueError):

@@ -1,10 +1,10 @@
-"""The state of a store after a restore, when it may lack the withdrawals that came after the last backup.
+"""The hold after a restore. A restored store may lack withdrawals that came after the last backup.
 
-    restored                  an empty file; while it exists, no model is served, handed out or made
-    unconfirmed/<hospital>    an empty file for each hospital whose agent has not connected since
+    restored                  an empty file; while it exists, no model is served, downloaded or built
+    unconfirmed/<hospital>    an empty file for each hospital whose agent has not connected since the restore
 
-`datavector restore` creates `restored`, and so does a person who restores by hand. The receiver lists the hospitals,
-and ends the hold once it has listened for `HEARING`.
+`datavector restore` creates `restored`; after a manual restore, the administrator does. The receiver lists the
+hospitals, and ends the hold after listening for `HOLD_DURATION`.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
-from aggregator.store.files import RESTORED, UNCONFIRMED, Store
+from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER, Store
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-HEARING = timedelta(minutes=3)  # an agent that stands by asks once a minute, and tries again after another one
+HEARING = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
 POLL_SECONDS = 2
 
 
 @dataclass(frozen=True)
 class RestoreState:
-    """What is left to do after a restore.
+    """What is outstanding after a restore.
 
     Attributes:
-        on_hold: true while hospitals get time to repeat their withdrawals.
-        unconfirmed: the hospitals whose agents have not connected since the restore.
+        on_hold: True while hospitals get time to repeat their withdrawals.
+        unconfirmed: The hospitals whose agents have not connected since the restore.
     """
 
     on_hold: bool = False
@@ -38,55 +38,58 @@ class RestoreState:
 
     @classmethod
     def read(cls, store: Store) -> RestoreState:
-        return cls(store.is_on_hold(), frozenset(path.name for path in (store.root / UNCONFIRMED).glob("*")))
+        return cls(store.is_on_hold(), frozenset(path.name for path in (store.root / UNCONFIRMED_FOLDER).glob("*")))
 
 
 class RestoreHold:
-    """The receiver's part after a restore.
+    """The receiver's side of the hold: tracks which hospitals have connected, and ends the hold.
 
     Args:
-        wake: called when the hold has ended, or a hospital has connected.
+        wake: Wakes the reconciler. Called when the hold ends, and when an unconfirmed hospital connects.
     """
 
     def __init__(self, store: Store, wake: Callable[[], None]) -> None:
         self._store = store
         self._wake = wake
-        self._listed = False
+        self._has_marked_hospitals = False
 
     def confirm(self, hospital: str, written_at: int | None) -> None:
-        """Note that a hospital's agent has connected, and so repeats any withdrawal that the store lacks.
+        """Record that a hospital's agent has connected, and thus repeats any withdrawal that the store lacks.
 
         Args:
-            written_at: the Unix time of a call in a letter. One from before the hospital was listed confirms nothing,
-                since a withdrawal may have followed it.
+            written_at: The Unix time of a call in an offline bundle, or None for a live call. A call written before
+                the hold began confirms nothing, since a withdrawal may have followed it.
         """
-        with suppress(OSError):  # usually there is no such file
-            self._list_hospitals()
-            marker = self._store.root / UNCONFIRMED / hospital
+        with suppress(OSError):  # usually there is no marker
+            self._mark_hospitals_unconfirmed()
+            marker = self._store.root / UNCONFIRMED_FOLDER / hospital
             if written_at is None or written_at > marker.stat().st_mtime:
                 marker.unlink()
+                logger.debug("%s has connected since the restore", hospital)
                 self._wake()
 
     async def watch(self) -> None:
-        """End each hold after `HEARING`. Time during which the receiver does not listen does not count."""
+        """End each hold after `HOLD_DURATION` of listening. Runs until cancelled."""
         while True:
             try:
                 if self._store.is_on_hold():
-                    self._list_hospitals()
-                    log.warning("the store was restored: serving waits %d s for withdrawals", HEARING.total_seconds())
-                    await asyncio.sleep(HEARING.total_seconds())
-                    (self._store.root / RESTORED).unlink(missing_ok=True)
-                    self._listed = False
+                    self._mark_hospitals_unconfirmed()
+                    seconds = HEARING.total_seconds()
+                    logger.warning("the store was restored: serving waits %d s for withdrawals", seconds)
+                    await asyncio.sleep(seconds)
+                    (self._store.root / RESTORED_MARKER).unlink(missing_ok=True)
+                    self._has_marked_hospitals = False
                     self._wake()
             except OSError as error:
-                log.error("the hold after the restore cannot end yet: %s", error)
+                logger.error("the hold after the restore cannot end yet: %s", error)
             await asyncio.sleep(POLL_SECONDS)
 
-    def _list_hospitals(self) -> None:
-        if self._listed or not self._store.is_on_hold():
+    def _mark_hospitals_unconfirmed(self) -> None:
+        """Create a marker for every hospital, once per hold."""
+        if self._has_marked_hospitals or not self._store.is_on_hold():
             return
-        folder = self._store.root / UNCONFIRMED
+        folder = self._store.root / UNCONFIRMED_FOLDER
         folder.mkdir(0o700, exist_ok=True)
         for hospital in self._store.hospitals():
             (folder / hospital).touch()
-        self._listed = True
+        self._has_marked_hospitals = True

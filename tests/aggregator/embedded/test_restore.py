@@ -16,7 +16,7 @@ import pytest
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.receiver.resource_view import Records
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.settings import AggregatorSettings, load_aggregator_settings
 from aggregator.store.backup import restore, save
@@ -113,7 +113,7 @@ def test_objects_that_outlive_the_volume_do_not_erase_the_restored_release(
 
 def test_a_withdrawal_that_only_the_objects_know_erases_the_restored_files_at_once(store, tmp_path):
     with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
-        Records(store.root).withdraw("north", WithdrawRequest())
+        ResourceView(store.root).withdraw("north", WithdrawRequest())
         reconcile(store, cluster)
         lose_and_restore(store)
         reconcile(store, cluster)
@@ -158,7 +158,7 @@ def test_the_hold_does_not_pass_while_the_aggregator_is_stopped(store, small_bas
 
 @pytest.mark.parametrize("reconciled", [True, False], ids=["revoked", "stopped before the revocation"])
 def test_the_documented_rollback_keeps_a_withdrawal(store, small_base, tmp_path, reconciled):
-    Records(store.root).withdraw("north", WithdrawRequest())
+    ResourceView(store.root).withdraw("north", WithdrawRequest())
     if reconciled:
         start(store, small_base)
     follow("upgrading.md", "store-before", tmp_path)

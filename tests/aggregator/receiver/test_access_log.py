@@ -13,7 +13,7 @@ import pytest
 from agent.transport.upload import upload
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady, Unreachable
 from datavector.release import MODEL
-from datavector.utils.log import LogFields, LogLines
+from datavector.utils.log import LogFields, LogFormatter
 from datavector.wire.upload_chunks import CHUNK
 from tests.integration.processes import Process, serving, until
 from tests.serving import announce, write_tau
@@ -80,13 +80,13 @@ def test_an_upload_that_was_cut_has_a_line_too(start_receiver, large_base, conne
 
 
 def test_a_line_is_text_for_people_or_an_object_for_programs():
-    form, facts = LogLines(), LogFields(hospital="north", outcome="TryAgain", error="wait a minute", bytes=7)
+    form, facts = LogFormatter(), LogFields(hospital="north", outcome="TryAgain", error="wait a minute", bytes=7)
     record = logging.makeLogRecord({"msg": facts, "levelname": "INFO", "created": 0.5})
     assert form.format(record) == ('1970-01-01T00:00:00Z hospital=north outcome=TryAgain error="wait a minute" bytes=7')
-    form.form = "json"
+    form.log_format = "json"
     named = {"timestamp": "1970-01-01T00:00:00.500+00:00", "severity": "info"}
     assert json.loads(form.format(record)) == {**named, **facts}
-    assert json.loads(form.line("50 % done"))["message"] == "50 % done"
+    assert json.loads(form.format_text("50 % done"))["message"] == "50 % done"
 
 
 def test_a_process_that_is_told_to_writes_nothing_but_objects(authority, tmp_path):
@@ -95,7 +95,7 @@ def test_a_process_that_is_told_to_writes_nothing_but_objects(authority, tmp_pat
     receiver.wait_for("waiting for ")
     assert receiver.terminate() == 0
     said = [json.loads(line)["message"] for line in receiver.output.splitlines()]
-    assert said[-1] == "stopped; starting again goes on from here"
+    assert said[-1] == "stopped; the next start resumes from here"
 
 
 def test_a_restart_forgets_no_hospital_and_one_that_has_left_is_not_missed(
@@ -113,7 +113,7 @@ def test_a_restart_forgets_no_hospital_and_one_that_has_left_is_not_missed(
     receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
 
     def seen() -> dict[str, float]:
-        receiver.receiver.count()
+        receiver.receiver.refresh()
         names = ("north", "south", "west")
         found = {name: receiver.metric("hospital_last_seen_timestamp_seconds", hospital=name) for name in names}
         return {name: value for name, value in found.items() if value}

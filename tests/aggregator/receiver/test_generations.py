@@ -181,7 +181,7 @@ def test_a_vector_for_a_network_that_was_revoked_meanwhile_is_not_taken(start):
     site.receiver.release()
     path, info = site.vector("north", site.network("north"))
     site.clients["west"].withdraw()
-    with pytest.raises(Replaced, match="is revoked or gone; nothing is to be done: the agent trains on"):
+    with pytest.raises(Replaced, match="is revoked or deleted; no action is needed"):
         upload(site.clients["north"], path, info)
     site.receiver.release()
     assert site.teach("north").spec.generation == 1

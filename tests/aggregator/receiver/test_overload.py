@@ -102,7 +102,7 @@ def test_a_hospital_that_keeps_calling_is_put_off_and_fills_no_log(
     client = connect(receiver.address)
     for _ in range(10):
         client.describe()
-    with pytest.raises(TryAgain, match="has begun 10 calls in this minute"):
+    with pytest.raises(TryAgain, match="limit of 10 calls per minute"):
         client.describe()
     assert connect(receiver.address, "south").describe().hospital == "south"
     (tmp_path / "denied").write_text("north")
@@ -110,7 +110,7 @@ def test_a_hospital_that_keeps_calling_is_put_off_and_fills_no_log(
         with pytest.raises(Denied):
             client.describe()
     assert 60 <= caplog.text.count("outcome=") <= 120, "60 in a minute, of which the test may see two"
-    assert 'more="left out for up to a minute"' in caplog.text
+    assert 'more="suppressed for up to a minute"' in caplog.text
 
 
 def test_a_name_of_a_megabyte_is_no_line_of_a_megabyte(receiver, connect, caplog):

@@ -182,7 +182,7 @@ def test_another_trust_domain_is_not_taken(receiver, mount, old, tmp_path, caplo
     before = der(old / "aggregator.crt")
     mount.update(other)
     assert shown(receiver, old) == before
-    assert "is of the trust domain 'other.example'" in caplog.text
+    assert "belongs to the trust domain 'other.example'" in caplog.text
 
 
 def test_files_that_are_gone_change_nothing_for_those_who_connect(receiver, mount, old, caplog):

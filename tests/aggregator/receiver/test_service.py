@@ -20,7 +20,7 @@ from agent.transport.client import Client, inside
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger, read_ledger
 from agent.transport.upload import upload
-from aggregator.receiver.service import GONE
+from aggregator.receiver.service import REMOVED_METHODS
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import FILES
@@ -147,7 +147,7 @@ def test_an_expired_certificate_of_the_aggregator_is_told_with_this_machines_tim
 
 def test_a_certificate_that_expires_on_an_open_connection_is_told_with_the_sites_time(receiver, connect, monkeypatch):
     monkeypatch.setattr("aggregator.receiver.auth.utc_now", lambda: datetime(2100, 1, 2, tzinfo=UTC))
-    with pytest.raises(CertificateError, match=r"expired on .* and the site's clock says 2100-01-02 00:00Z"):
+    with pytest.raises(CertificateError, match=r"expired on .* and the aggregator's clock says 2100-01-02 00:00Z"):
         connect(receiver.address).describe()
 
 
@@ -327,7 +327,7 @@ def test_an_old_agent_that_asks_for_tasks_finds_none_and_asks_again_later(receiv
     assert reply.poll_seconds == receiver.receiver.settings.limits.poll_seconds
 
 
-@pytest.mark.parametrize("method", GONE)
+@pytest.mark.parametrize("method", REMOVED_METHODS)
 def test_an_old_agent_that_serves_a_task_is_told_why_there_is_none(receiver, authority, method):
     channel = grpc.secure_channel(receiver.address, channel_credentials(authority, "north"))
     with channel, pytest.raises(grpc.RpcError) as caught:
@@ -404,7 +404,7 @@ def replace(path: Path, text: str) -> None:
 
 def test_a_deny_list_that_is_gone_lets_nobody_in(start_receiver, small_base, connect, tmp_path):
     receiver = start_receiver(small_base, deny_list=tmp_path / "absent")
-    with pytest.raises(Denied, match="cannot tell whom to deny"):
+    with pytest.raises(Denied, match="cannot read its deny list"):
         connect(receiver.address).describe()
 
 
@@ -498,7 +498,7 @@ def test_an_offset_behind_the_end_is_refused(receiver, connect, small_base):
 
 def test_only_a_ready_release_is_handed_out_and_the_newest_is_named(receiver, connect, small_base, tmp_path):
     client = connect(receiver.address)
-    with pytest.raises(NotReady, match="no Ready version"):
+    with pytest.raises(NotReady, match="not a Ready version"):
         client.describe_release("small")
     for number, phase in enumerate(["Ready", "Ready", "Pending"]):
         name = f"small-{number}"
@@ -621,7 +621,7 @@ def test_a_mistake_of_the_receiver_is_told_without_its_text(receiver, connect, c
 def test_a_taken_address_says_so(receiver, authority, tmp_path, small_base):
     settings = make_settings(authority, listen=f"127.0.0.1:{receiver.address.rpartition(':')[2]}")
     with (
-        pytest.raises(UsageError, match="cannot be listened on"),
+        pytest.raises(UsageError, match="cannot listen on"),
         serve(make_store(tmp_path / "2", small_base), settings),
     ):
         pass

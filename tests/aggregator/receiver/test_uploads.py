@@ -15,8 +15,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.resource_view import Records
-from aggregator.receiver.uploads import Uploads, announced
+from aggregator.receiver.resource_view import ResourceView
+from aggregator.receiver.uploads import Uploads, parse_announcement
 from aggregator.resources.common import utc_now
 from aggregator.settings import Limits
 from datavector.errors import (
@@ -341,7 +341,7 @@ def test_a_hospital_may_have_only_so_many_vectors(start_receiver, small_base, co
 def test_vectors_that_came_while_the_clock_was_ahead_do_not_count_as_of_today(
     receiver, connect, small_base, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("aggregator.receiver.uploads.MOST_A_DAY", 1)
+    monkeypatch.setattr("aggregator.receiver.uploads.MAX_VECTORS_PER_DAY", 1)
     client = connect(receiver.address)
 
     def send(seed):
@@ -542,7 +542,7 @@ def test_a_vector_that_a_crash_left_counts_for_the_quota(start_receiver, small_b
 def uploads(small_base, tmp_path):
     """The uploads of a store, without a server: for what hangs on the order of single steps."""
     store = make_store(tmp_path / "steps", small_base)
-    records, woken = Records(store.root), []
+    records, woken = ResourceView(store.root), []
     uploads = Uploads(store, records, Metrics(), lambda: woken.append(len(records.vectors())), Limits())
     return uploads, store, records, woken
 
@@ -561,7 +561,7 @@ def test_a_commit_whose_hospital_no_longer_listens_is_told_to_whoever_merges(upl
         return message
 
     async def cut_after_final():
-        vector = announced("north", small_base, info)
+        vector = parse_announcement("north", small_base, info)
         call = asyncio.create_task(uploads.receive(vector, small_base.vector_layout, 0, read))
         await all_read.wait()
         call.cancel()
@@ -575,7 +575,7 @@ def test_a_commit_whose_hospital_no_longer_listens_is_told_to_whoever_merges(upl
 def test_a_withdrawal_while_a_file_left_by_a_crash_is_read_finds_it(uploads, small_base, vector):
     uploads, store, records, _ = uploads
     data, info = vector
-    arriving = announced("north", small_base, info)
+    arriving = parse_announcement("north", small_base, info)
 
     async def withdraw_meanwhile():
         await uploads.begin(arriving)

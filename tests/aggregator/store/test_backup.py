@@ -16,10 +16,10 @@ import pytest
 from aggregator.embedded.main import open_registry
 from aggregator.resources.common import LONG_AGO
 from aggregator.resources.version import Phase
-from aggregator.store.backup import Backup, copied_at, restore, save
-from aggregator.store.backup_layout import shown
+from aggregator.store.backup import BackupRepository, copied_at, restore, save
+from aggregator.store.backup_layout import format_backup_time
 from aggregator.store.backup_target import TargetError
-from aggregator.store.files import MARK, Store, alone
+from aggregator.store.files import STORE_MARKER, Store, lock_store
 from aggregator.store.inbox import Inbox, View, Withdrawal
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
 from tests.aggregator.samples import at, policy, vector, version
@@ -84,8 +84,8 @@ def forget_tidying(store: Store) -> None:
 
 
 def test_a_store_comes_back_as_it_was(store, place, tmp_path):
-    Backup(place, made=True).save(store.root, keep=MONTH)
-    Backup(place, made=True).restore(tmp_path / "again")
+    BackupRepository(place, create=True).save(store.root, keep=MONTH)
+    BackupRepository(place, create=True).restore(tmp_path / "again")
     assert contents(tmp_path / "again") == contents(store.root)
     assert (tmp_path / "again" / "blobs").stat().st_mode & 0o777 == 0o700
     restored = Store(tmp_path / "again", read_only=True)
@@ -93,22 +93,22 @@ def test_a_store_comes_back_as_it_was(store, place, tmp_path):
     registry = open_registry(restored.root)
     assert [each.name for each in registry.vectors()] == [each.name for each in View.read(store.root).vectors]
     registry.close()
-    Backup(place, made=True).save(restored.root, keep=MONTH)  # it is the same store
+    BackupRepository(place, create=True).save(restored.root, keep=MONTH)  # it is the same store
 
 
 def test_only_what_is_new_travels(store, place):
-    Backup(place, made=True).save(store.root, keep=MONTH)
+    BackupRepository(place, create=True).save(store.root, keep=MONTH)
     before = {path: path.stat().st_mtime_ns for path in Path(place, "files").iterdir()}
     store.blob("east", "e" * 64).parent.mkdir()
     store.blob("east", "e" * 64).write_text("new")
-    Backup(place, made=True).save(store.root, keep=MONTH)
+    BackupRepository(place, create=True).save(store.root, keep=MONTH)
     after = {path: path.stat().st_mtime_ns for path in Path(place, "files").iterdir()}
     assert before.items() < after.items()
     assert [path.read_text() for path in after.keys() - before.keys()] == ["new"]
 
 
 def test_what_was_withdrawn_leaves_the_older_copies_at_once_and_never_comes_back(store, place, tmp_path):
-    backup = Backup(place, made=True)
+    backup = BackupRepository(place, create=True)
     first = backup.save(store.root, keep=MONTH)
     (copy,) = Path(place, "copies").iterdir()
     copy.rename(copy.with_name("20200101T000000Z.json"))
@@ -125,13 +125,13 @@ def test_what_was_withdrawn_leaves_the_older_copies_at_once_and_never_comes_back
 
 
 def test_a_copy_killed_before_it_tidied_leaves_that_to_the_next(store, place):
-    backup = Backup(place, made=True)
+    backup = BackupRepository(place, create=True)
     backup.save(store.root, keep=MONTH)
     (copy,) = Path(place, "copies").iterdir()
     copy.rename(copy.with_name("20200101T000000Z.json"))
     withdraw(store, "north", forgotten=False)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(Backup, "_tidy", lambda *_: 1 / 0)
+        patched.setattr(BackupRepository, "_prune", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             backup.save(store.root, keep=timedelta(days=36_500))
     backup.save(store.root, keep=timedelta(days=36_500))
@@ -141,31 +141,31 @@ def test_a_copy_killed_before_it_tidied_leaves_that_to_the_next(store, place):
 def test_what_only_waits_to_be_erased_is_in_no_copy(store, place):
     taken = next(each for each in View.read(store.root).vectors if each.spec.hospital == "north")
     Inbox(store.root).withdraw(Withdrawal.of(taken, at(9)))
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     assert not [path for path in copy.files if path.startswith(("blobs/north", "versions"))]
     assert [path for path in copy.files if path.startswith("blobs/south")]
 
 
 def test_a_withdrawal_holds_though_the_copy_has_lost_its_record(store, place, tmp_path):
     withdraw(store, "north", forgotten=False)
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
-    (record,) = copy.withdrawn.values()
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
+    (record,) = copy.withdrawals.values()
     Path(place, "files", record.sha256).unlink()
-    _, lost = Backup(place).restore(tmp_path / "again")
-    assert lost == [*copy.withdrawn]
+    _, lost = BackupRepository(place).restore(tmp_path / "again")
+    assert lost == [*copy.withdrawals]
     assert len(Inbox(tmp_path / "again").withdrawn()) == 1
 
 
 def test_a_disk_that_is_not_mounted_gets_no_copy(store, place):
     save(place, store.root, keep_days=30)
     Path(place).rename(f"{place}-away")
-    with pytest.raises(UsageError, match="is gone, where copies were; mount its disk"):
+    with pytest.raises(UsageError, match="is gone, but had backups; mount its disk"):
         save(place, store.root, keep_days=30)
     assert not Path(place).exists()
 
 
 def test_a_copy_that_would_lack_something_is_none(store, place, monkeypatch, tmp_path):
-    backup = Backup(place, made=True)
+    backup = BackupRepository(place, create=True)
     backup.save(store.root, keep=MONTH)
     listed = os.walk
 
@@ -174,27 +174,27 @@ def test_a_copy_that_would_lack_something_is_none(store, place, monkeypatch, tmp
         yield from listed(root)
 
     monkeypatch.setattr("os.walk", walk)
-    with pytest.raises(TryAgain, match="blobs cannot be read; copy as the aggregator's user"):
+    with pytest.raises(TryAgain, match="blobs cannot be read; run the backup as the aggregator's user"):
         backup.save(store.root, keep=MONTH)
     monkeypatch.setattr("os.walk", lambda root, onerror: iter(()))  # the volume has just gone
     with pytest.raises(StoreMissing):
         backup.save(store.root, keep=MONTH)
     assert len(backup.names()) == 1
-    with pytest.raises(UsageError, match="is in the store itself"):
-        Backup(str(store.root / "copies"), made=True).save(store.root, keep=MONTH)
+    with pytest.raises(UsageError, match="is inside the store"):
+        BackupRepository(str(store.root / "copies"), create=True).save(store.root, keep=MONTH)
 
 
 def test_a_file_that_was_damaged_there_is_sent_again(store, place, tmp_path):
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     Path(place, "files", copy.files["view.json"].sha256).write_text("")
     with pytest.raises(NotFound, match=r"has lost view\.json"):
-        Backup(place).restore(tmp_path / "again")
-    Backup(place).save(store.root, keep=MONTH)
-    assert Backup(place).restore(tmp_path / "again")[1] == []
+        BackupRepository(place).restore(tmp_path / "again")
+    BackupRepository(place).save(store.root, keep=MONTH)
+    assert BackupRepository(place).restore(tmp_path / "again")[1] == []
 
 
 def test_of_the_days_before_one_copy_stays_and_always_the_newest(store, place):
-    backup = Backup(place, made=True)
+    backup = BackupRepository(place, create=True)
     backup.save(store.root, keep=MONTH)
     (copy,) = Path(place, "copies").iterdir()
     now = datetime.now(UTC).replace(hour=12)
@@ -209,7 +209,7 @@ def test_of_the_days_before_one_copy_stays_and_always_the_newest(store, place):
 
 
 def test_a_restore_that_was_interrupted_goes_on_and_names_what_is_lost(store, place, tmp_path):
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     damaged, lost = (path for path in copy.files if path.startswith("blobs"))
     Path(place, "files", copy.files[damaged].sha256).write_text("damaged")
     Path(place, "files", copy.files[lost].sha256).unlink()
@@ -217,44 +217,46 @@ def test_a_restore_that_was_interrupted_goes_on_and_names_what_is_lost(store, pl
     (again / "versions").mkdir(parents=True)
     (again / "view.json").write_text("half")
     with pytest.raises(UsageError, match=r"is not empty, and has view\.json"):
-        Backup(place).restore(again)
+        BackupRepository(place).restore(again)
     (again / "restoring").touch()
     (again / "blobs").mkdir()
     (again / "blobs" / "of-an-earlier-try").touch()
-    with pytest.raises(UsageError, match="is half restored; run the same"):
+    with pytest.raises(UsageError, match="is only partly restored; run the same"):
         Store(again)
-    assert Backup(place).restore(again) == (copy, [damaged, lost])
+    assert BackupRepository(place).restore(again) == (copy, [damaged, lost])
     assert contents(again).keys() == contents(store.root).keys() - {damaged, lost}
 
 
 def test_a_new_store_does_not_take_the_place_of_the_lost_one(store, place, tmp_path):
-    Backup(place, made=True).save(store.root, keep=MONTH)
+    BackupRepository(place, create=True).save(store.root, keep=MONTH)
     new = Store(tmp_path / "new")
-    with pytest.raises(UsageError, match=r"has copies of another store .*restore them with `datavector restore`"):
-        Backup(place, made=True).save(new.root, keep=MONTH)
-    assert copied_at(new.root) == (new.root / MARK).stat().st_mtime, "it was never copied"
+    with pytest.raises(UsageError, match=r"has backups of a store other than .*restore them with `datavector restore`"):
+        BackupRepository(place, create=True).save(new.root, keep=MONTH)
+    assert copied_at(new.root) == (new.root / STORE_MARKER).stat().st_mtime, "it was never copied"
     assert copied_at(store.root) == pytest.approx(time.time(), abs=60)
     with pytest.raises(UsageError, match="is not empty"):
-        Backup(place, made=True).restore(new.root)
+        BackupRepository(place, create=True).restore(new.root)
 
 
 def test_what_cannot_be_restored_says_why(store, place, tmp_path):
     (tmp_path / "again").mkdir()
     with pytest.raises(NotFound, match="it has none"):
-        Backup(place, made=True).restore(tmp_path / "again")
+        BackupRepository(place, create=True).restore(tmp_path / "again")
     assert not [*(tmp_path / "again").iterdir()], "an aggregator may begin there"
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
-    with pytest.raises(NotFound, match=f"those of {shown(copy.name)} to {shown(copy.name)}"):
-        Backup(place, made=True).restore(tmp_path / "again", at=datetime(2020, 1, 1, tzinfo=UTC))
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
+    with pytest.raises(
+        NotFound, match=f"backups from {format_backup_time(copy.name)} to {format_backup_time(copy.name)}"
+    ):
+        BackupRepository(place, create=True).restore(tmp_path / "again", at=datetime(2020, 1, 1, tzinfo=UTC))
     path = Path(place, "copies", f"{copy.name}.json")
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": "datavector-backup/2"}))
     with pytest.raises(UsageError, match="has the format datavector-backup/2"):
-        Backup(place, made=True).restore(tmp_path / "again")
-    assert not (tmp_path / "again" / MARK).exists()
+        BackupRepository(place, create=True).restore(tmp_path / "again")
+    assert not (tmp_path / "again" / STORE_MARKER).exists()
 
 
 def test_a_store_comes_back_from_an_object_store(store, object_store, tmp_path):
-    backup = Backup(object_store)
+    backup = BackupRepository(object_store)
     store.blob("east", "e" * 64).parent.mkdir()
     store.blob("east", "e" * 64).write_bytes(os.urandom(12_000_000))  # in several parts
     backup.save(store.root, keep=MONTH)
@@ -268,7 +270,7 @@ def test_an_object_store_that_does_not_answer_is_named(store, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "b")
     with pytest.raises(TryAgain, match="s3://copies/site cannot be used"):
-        Backup("s3://copies/site").save(store.root, keep=MONTH)
+        BackupRepository("s3://copies/site").save(store.root, keep=MONTH)
 
 
 # --- restore --if-empty
@@ -286,16 +288,16 @@ def test_a_first_installation_starts_with_an_empty_target(tmp_path):
 def test_a_missing_or_damaged_target_is_not_an_empty_one(store, place, tmp_path):
     with pytest.raises(TargetError):
         restore(place, tmp_path / "new", at=None, if_empty=True)
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     Path(place, "copies", f"{copy.name}.json").write_bytes(bytes(100))
     with pytest.raises(TryAgain, match="is damaged"):
         restore(place, tmp_path / "new", at=None, if_empty=True)
 
 
 def test_a_damaged_newest_manifest_leaves_the_copy_before(store, place, tmp_path):
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     Path(place, "copies", "29990101T000000Z.json").write_text("[]")
-    assert Backup(place).restore(tmp_path / "again") == (copy, [])
+    assert BackupRepository(place).restore(tmp_path / "again") == (copy, [])
 
 
 def test_a_store_that_was_started_by_accident_is_restored_and_keeps_its_withdrawals(store, place, tmp_path):
@@ -303,7 +305,7 @@ def test_a_store_that_was_started_by_accident_is_restored_and_keeps_its_withdraw
     new = Store(tmp_path / "new")
     open_registry(new.root).close()
     Inbox(new.root).withdraw(Withdrawal.of(vector("north"), at(9)))
-    with alone(new.root):
+    with lock_store(new.root):
         restore(place, new.root, at=None, if_empty=True)
         assert not new.blobs(), "an aggregator runs on it"
     restore(place, new.root, at=None, if_empty=True)
@@ -355,7 +357,7 @@ def test_a_full_target_loses_a_withdrawn_vector_and_records_the_withdrawal(store
     with pytest.raises(TargetError, match="no space left"):
         save(place, store.root, keep_days=30)
     assert target_contents(place).isdisjoint({north, b"weights of both"})
-    assert Backup(place).restore(tmp_path / "again")[1] == []
+    assert BackupRepository(place).restore(tmp_path / "again")[1] == []
     assert [withdrawal.hospital for withdrawal in Inbox(tmp_path / "again").withdrawn().values()] == ["north"]
 
 
@@ -375,7 +377,7 @@ def test_a_full_target_recovers_when_copies_expire(store, place, small_disk, kee
 
 
 def test_an_interrupted_upload_is_resumed_unless_it_was_withdrawn(store, place):
-    Backup(place, made=True).save(store.root, keep=MONTH)
+    BackupRepository(place, create=True).save(store.root, keep=MONTH)
     withdrawn, kept = add_blob(store, "north", 100), add_blob(store, "east", 100)
     for content in (withdrawn, kept):
         Path(place, "files", hashlib.sha256(content).hexdigest()).write_bytes(content)
@@ -384,7 +386,7 @@ def test_an_interrupted_upload_is_resumed_unless_it_was_withdrawn(store, place):
     Path(place, "files", f"{'a' * 64}#1").write_bytes(withdrawn)
     Path(place, "files", "notes.txt").write_text("not ours")
     withdraw(store, "north", forgotten=True)
-    Backup(place).save(store.root, keep=MONTH)
+    BackupRepository(place).save(store.root, keep=MONTH)
     assert target_contents(place) & {withdrawn, kept, b"not ours"} == {kept, b"not ours"}
     assert uploaded.stat().st_mtime == 5
 
@@ -404,7 +406,7 @@ def test_a_store_that_was_rolled_back_gets_its_withdrawals_from_the_target(store
     snapshot = shutil.copytree(store.root, tmp_path / "snapshot", symlinks=True)
     withdraw(store, "north", forgotten=False)
     save(place, store.root, keep_days=30)
-    copy = Backup(place).save(snapshot, keep=MONTH)
+    copy = BackupRepository(place).save(snapshot, keep=MONTH)
     assert [withdrawal.hospital for withdrawal in Inbox(snapshot).withdrawn().values()] == ["north"]
     assert not [path for path in copy.files if path.startswith(("blobs/north", "versions"))]
 
@@ -416,11 +418,11 @@ def test_an_empty_mount_point_gets_no_copy_also_after_a_backup_elsewhere(store, 
     shutil.rmtree(place)
     for folder in ("", *leftovers):
         Path(place, folder).mkdir()
-    with pytest.raises(UsageError, match="is empty, where copies were"):
+    with pytest.raises(UsageError, match="is empty, but had backups"):
         save(place, store.root, keep_days=30)
     assert not [path for path in Path(place).rglob("*") if path.is_file()]
     save(place, store.root, keep_days=30, new_target=True)
-    assert len(Backup(place).names()) == 1
+    assert len(BackupRepository(place).names()) == 1
 
 
 def test_a_new_disk_is_used_and_copies_beneath_its_mount_point_are_not(store, place):
@@ -449,13 +451,13 @@ def test_a_disk_that_fstab_lists_must_be_mounted_from_the_start(store, place, tm
 def test_lost_and_found_is_in_no_copy(store, place):
     (store.root / "lost+found").mkdir()
     (store.root / "lost+found" / "#12").touch()
-    assert "lost+found/#12" not in Backup(place, made=True).save(store.root, keep=MONTH).files
+    assert "lost+found/#12" not in BackupRepository(place, create=True).save(store.root, keep=MONTH).files
 
 
 def test_contents_are_on_disk_before_the_manifest_names_them(store, place, monkeypatch):
     synced = []
     monkeypatch.setattr("os.fsync", lambda descriptor: synced.append(Path(f"/proc/self/fd/{descriptor}").readlink()))
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     names = [path.name.partition("#")[0] for path in synced if path.is_relative_to(place)]
     assert names[-3:] == ["files", f"{copy.name}.json", "copies"]
     assert {file.sha256 for file in copy.files.values()} <= set(names)
@@ -473,7 +475,7 @@ def test_verify_repairs_damage_that_keeps_the_size_and_reports_what_it_cannot_re
     Path(place, "files", hashlib.sha256(old).hexdigest()).write_bytes(bytes(100))
     with pytest.raises(ArtifactError, match="blobs/east"):
         save(place, store.root, keep_days=30, verify=True)
-    assert Backup(place).restore(tmp_path / "again")[1] == []
+    assert BackupRepository(place).restore(tmp_path / "again")[1] == []
 
 
 @pytest.mark.parametrize(("intact", "damaged"), [("view.json", "viex.json"), ("{", "X")])
@@ -486,13 +488,13 @@ def test_verify_fails_when_it_drops_a_damaged_manifest(store, place, intact, dam
     with pytest.raises(ArtifactError, match="damaged manifest"):
         save(place, store.root, keep_days=30, verify=True)
     assert not manifest.exists()
-    assert "all copies are verified" in save(place, store.root, keep_days=30, verify=True)
+    assert "all backups are verified" in save(place, store.root, keep_days=30, verify=True)
 
 
 def test_a_manifest_without_a_digest_is_read(store, place):
-    copy = Backup(place, made=True).save(store.root, keep=MONTH)
+    copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     path = Path(place, "copies", f"{copy.name}.json")
     manifest = json.loads(path.read_text())
     del manifest["sha256"]
     path.write_text(json.dumps(manifest))
-    assert Backup(place).read(copy.name) == copy
+    assert BackupRepository(place).read(copy.name) == copy

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from aggregator.store.backup import restore
-from aggregator.store.backup_bucket import Bucket, takes_ca_bundle
+from aggregator.store.backup_bucket import BucketTarget, supports_ca_bundle
 from aggregator.store.backup_target import TargetError
 from datavector.errors import ConfigError
 
@@ -55,7 +55,7 @@ def server(monkeypatch):
 def test_white_space_around_variables_is_ignored(server, monkeypatch):
     for name in ("AWS_ACCESS_KEY_ID", "AWS_ENDPOINT_URL", "AWS_REGION", "AWS_SESSION_TOKEN"):
         monkeypatch.setenv(name, f"\ufeff {os.environ.get(name, 'x')}\r\n")
-    assert Bucket("s3://copies/site").sizes("copies") == {}
+    assert BucketTarget("s3://copies/site").list_sizes("copies") == {}
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_white_space_around_variables_is_ignored(server, monkeypatch):
 def test_an_unusable_variable_is_named(server, monkeypatch, name, value):
     monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError, match=name):
-        Bucket("s3://copies/site")
+        BucketTarget("s3://copies/site")
 
 
 def test_an_empty_bucket_starts_a_new_store_and_a_missing_one_does_not(server, tmp_path):
@@ -82,15 +82,15 @@ def test_an_empty_bucket_starts_a_new_store_and_a_missing_one_does_not(server, t
         restore("s3://misspelt/site", tmp_path / "new", at=None, if_empty=True)
 
 
-def test_an_older_obstore_goes_on_without_the_ca_bundle(server, authority, monkeypatch, capsys):
-    if takes_ca_bundle():
+def test_an_older_obstore_goes_on_without_the_ca_bundle(server, authority, monkeypatch, caplog):
+    if supports_ca_bundle():
         monkeypatch.setattr("obstore.__version__", "0.11.0")
     monkeypatch.setenv("AWS_CA_BUNDLE", str(authority / "ca.crt"))
-    assert Bucket("s3://copies/site").sizes("copies") == {}
-    assert "needs obstore 0.11.1 or newer" in capsys.readouterr().out
+    assert BucketTarget("s3://copies/site").list_sizes("copies") == {}
+    assert "needs obstore 0.11.1 or newer" in caplog.text
 
 
-@pytest.mark.skipif(not takes_ca_bundle(), reason="needs obstore 0.11.1")
+@pytest.mark.skipif(not supports_ca_bundle(), reason="needs obstore 0.11.1")
 def test_a_private_ca_is_trusted_once_it_is_named(server, authority, monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority / "aggregator.crt", authority / "aggregator.key")
@@ -100,12 +100,12 @@ def test_a_private_ca_is_trusted_once_it_is_named(server, authority, monkeypatch
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{secure.server_port}")
         try:
             with pytest.raises(TargetError, match="UnknownIssuer"):
-                Bucket("s3://copies/site").sizes("copies")
+                BucketTarget("s3://copies/site").list_sizes("copies")
             monkeypatch.setenv("AWS_CA_BUNDLE", str(authority / "ca.crt"))
-            assert Bucket("s3://copies/site").sizes("copies") == {}
+            assert BucketTarget("s3://copies/site").list_sizes("copies") == {}
         finally:
             secure.shutdown()
 
 
 def test_a_download_that_keeps_breaking_is_resumed(server):
-    assert b"".join(Bucket("s3://copies/site").blocks("files/large")) == CONTENT
+    assert b"".join(BucketTarget("s3://copies/site").read_blocks("files/large")) == CONTENT

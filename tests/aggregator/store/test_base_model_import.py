@@ -33,7 +33,7 @@ def test_importing_again_changes_nothing(store, small_base):
 
 
 def test_a_mistyped_path_does_not_become_a_store(tmp_path, small_base):
-    with pytest.raises(UsageError, match="sotre is no aggregator's store"):
+    with pytest.raises(UsageError, match="sotre is not an aggregator's store"):
         import_base(small_base.path, tmp_path / "sotre")
     assert not (tmp_path / "sotre").exists()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.store.deny_list import DENIED, follow_list, lift, parse_list, read_list
+from aggregator.store.deny_list import DENIED, follow_list, lift, parse_list, read_deny_list
 from aggregator.store.files import Store
 from datavector.errors import UsageError
 
@@ -52,7 +52,7 @@ def test_every_form_of_an_entry_counts_whatever_stands_around_it(tmp_path):
         drawn.shuffle(lines)
         text = drawn.choice(["\n", "\r\n"]).join(lines)
         (tmp_path / "denied").write_bytes(text.encode(drawn.choice(ENCODINGS)))
-        found = read_list(tmp_path / "denied")
+        found = read_deny_list(tmp_path / "denied")
         assert {meant, "south", *(other for _, other in others)} <= found.entries, text
         assert not found.unclear, text
 
@@ -89,7 +89,7 @@ def test_a_list_of_a_gigabyte_is_refused_at_once(tmp_path):
     with (tmp_path / "denied").open("wb") as file:
         file.truncate(1 << 30)
     with pytest.raises(ValueError, match="a list has at most 4194304"):
-        read_list(tmp_path / "denied")
+        read_deny_list(tmp_path / "denied")
 
 
 # --- What a cluster's store remembers -------------------------------------------------------------------------
@@ -101,7 +101,7 @@ def store(tmp_path: Path) -> Path:
 
 
 def denied(store: Path) -> frozenset[str]:
-    return read_list(store / DENIED).entries
+    return read_deny_list(store / DENIED).entries
 
 
 def test_who_was_on_the_list_stays_denied_until_somebody_lifts_it(store):
@@ -110,7 +110,7 @@ def test_who_was_on_the_list_stays_denied_until_somebody_lifts_it(store):
     assert denied(store) == {"north", "south"}
     with pytest.raises(UsageError, match="'south' is still on the list"):
         lift(store, "south")
-    with pytest.raises(UsageError, match="denies nobody as 'west'"):
+    with pytest.raises(UsageError, match="has no denial of 'west'"):
         lift(store, "west")
     lift(store, "NORTH")
     assert denied(store) == {"south"}

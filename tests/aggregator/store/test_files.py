@@ -213,7 +213,7 @@ def test_a_hospital_is_asked_again_for_what_a_power_cut_has_damaged_of_it(store)
             if store.trials("brain-1") == {}:
                 assert store.evaluators("brain-1") == frozenset(), damage
             if file.parent.name == "b0dy" and file.suffix == ".json":
-                with pytest.raises(FileNotFoundError, match="it is asked for them again"):
+                with pytest.raises(FileNotFoundError, match="they will be requested again"):
                     store.sums("b0dy", "north")
                 assert store.visits("b0dy") == {}, damage
             if file.suffix == ".npy" and "half zeros" not in damage:

@@ -12,7 +12,7 @@ import pytest
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.jobs import ChildJobs
 from aggregator.embedded.registry import SqliteRegistry
-from aggregator.receiver.resource_view import Records
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal
@@ -45,7 +45,7 @@ def registry(store: Store) -> Iterator[Unreliable]:
         yield opened
 
 
-def consents(side: Records | SqliteRegistry) -> dict[str, str]:
+def consents(side: ResourceView | SqliteRegistry) -> dict[str, str]:
     return {each.name: each.spec.consent.value for each in side.vectors()}
 
 
@@ -58,7 +58,7 @@ def waiting(store: Store) -> set[str]:
 
 
 def test_a_vector_counts_at_once_and_gets_its_object(store, registry):
-    records = Records(store.root)
+    records = ResourceView(store.root)
     assert records.add(NORTH) == NORTH
     assert records.add(vector("north", at=99)) == NORTH, "the first wins"
     assert consents(records) == {"north-1": "Granted"}
@@ -74,9 +74,9 @@ def test_a_site_without_a_policy_has_a_view_which_its_receiver_waits_for(store, 
 
 def test_what_arrived_is_there_after_a_restart_whether_or_not_anybody_reconciles(store):
     for each in (NORTH, SOUTH):
-        Records(store.root).add(each)
-    Records(store.root).withdraw("north", WithdrawRequest())
-    assert consents(Records(store.root)) == {"north-1": "Withdrawn", "south-1": "Granted"}
+        ResourceView(store.root).add(each)
+    ResourceView(store.root).withdraw("north", WithdrawRequest())
+    assert consents(ResourceView(store.root)) == {"north-1": "Withdrawn", "south-1": "Granted"}
 
 
 def test_a_withdrawal_revokes_at_once_and_answers_the_same_again(store, registry):
@@ -85,7 +85,7 @@ def test_a_withdrawal_revokes_at_once_and_answers_the_same_again(store, registry
     registry.add(ready)
     store.write_version(ready.name, ready.dump())
     reconcile(store, registry)
-    records = Records(store.root)
+    records = ResourceView(store.root)
     assert records.withdraw("north", WithdrawRequest(base_digest=BASE.digest, preview=True)) == (
         ["north-1"],
         [ready.name],
@@ -110,7 +110,7 @@ def test_no_object_brings_a_withdrawn_vector_back(store, registry, way):
     registry.add(NORTH)
     reconcile(store, registry)
     if way == "by its hospital":
-        Records(store.root).withdraw("north", WithdrawRequest())
+        ResourceView(store.root).withdraw("north", WithdrawRequest())
     else:
         registry.withdraw(NORTH)
         reconcile(store, registry)
@@ -123,25 +123,25 @@ def test_no_object_brings_a_withdrawn_vector_back(store, registry, way):
 
 
 def test_a_backup_that_is_unpacked_beside_the_receiver_counts_bit_by_bit(store, registry):
-    records, ready = Records(store.root), version(policy(), NORTH, SOUTH, phase=Phase.READY)
+    records, ready = ResourceView(store.root), version(policy(), NORTH, SOUTH, phase=Phase.READY)
     said = Withdrawal.of(NORTH, at(0)).model_copy(update={"only_said": True})
     Inbox(store.root).withdraw(said)
-    assert records.revoked([ready.name]) == [], "a new site does not know better"
+    assert records.revoked_among([ready.name]) == [], "a new site does not know better"
     whole = View(vectors=(SOUTH,), versions=(ready,)).model_dump_json(by_alias=True, exclude_none=True)
     (store.root / VIEW).write_text(whole[:100])
     assert records.versions() == []
     (store.root / VIEW).write_text(whole)
-    assert records.revoked([ready.name]) == [ready.name]
+    assert records.revoked_among([ready.name]) == [ready.name]
     Inbox(store.root).withdraw(Withdrawal.of(SOUTH, at(0)))
     assert consents(records) == {"south-1": "Withdrawn"}
     View().write(store.root)
-    assert records.revoked([ready.name]) == [ready.name], "its object has ended, and the withdrawal has not"
+    assert records.revoked_among([ready.name]) == [ready.name], "its object has ended, and the withdrawal has not"
 
 
 def test_a_withdrawal_finds_versions_of_a_vector_whose_object_was_deleted(store, registry):
     ready = registry.add(version(policy(), NORTH, SOUTH, phase=Phase.READY))
     reconcile(store, registry)
-    assert Records(store.root).withdraw("north", WithdrawRequest()) == (["north-1"], [ready.name])
+    assert ResourceView(store.root).withdraw("north", WithdrawRequest()) == (["north-1"], [ready.name])
     reconcile(store, registry)
     assert [each.status.phase for each in registry.versions()] == [Phase.REVOKED]
 
@@ -149,7 +149,7 @@ def test_a_withdrawal_finds_versions_of_a_vector_whose_object_was_deleted(store,
 def test_what_a_hospital_says_to_have_sent_is_withdrawn_though_the_site_knows_nothing_of_it(store, registry):
     """As when all objects were deleted, and come back out of a backup after the withdrawal."""
     said = SentVector(base_digest=BASE.digest, sha256=NORTH.spec.artifact.digest.removeprefix("sha256:"))
-    assert len(Records(store.root).withdraw("north", WithdrawRequest(sent=[said]))[0]) == 1
+    assert len(ResourceView(store.root).withdraw("north", WithdrawRequest(sent=[said]))[0]) == 1
     registry.add(NORTH)
     registry.add(version(policy(), NORTH, SOUTH, phase=Phase.READY))
     reconcile(store, registry)
@@ -158,7 +158,7 @@ def test_what_a_hospital_says_to_have_sent_is_withdrawn_though_the_site_knows_no
 
 
 def test_a_withdrawal_that_is_said_again_leaves_what_came_later(store):
-    records, later = Records(store.root), vector("north", 2)
+    records, later = ResourceView(store.root), vector("north", 2)
     records.add(later)
     said = SentVector(base_digest=BASE.digest, sha256=NORTH.spec.artifact.digest.removeprefix("sha256:"))
     records.withdraw("north", WithdrawRequest(sent=[said], only_sent=True))
@@ -166,7 +166,7 @@ def test_a_withdrawal_that_is_said_again_leaves_what_came_later(store):
 
 
 def test_nobody_takes_back_what_only_another_hospital_has_sent(store):
-    records = Records(store.root)
+    records = ResourceView(store.root)
     records.add(SOUTH)
     said = SentVector(base_digest=BASE.digest, sha256=SOUTH.spec.artifact.digest.removeprefix("sha256:"))
     assert records.withdraw("north", WithdrawRequest(sent=[said])) == ([], [])
@@ -174,7 +174,7 @@ def test_nobody_takes_back_what_only_another_hospital_has_sent(store):
 
 
 def test_what_is_refused_stays_and_holds_up_nothing(store, registry, caplog):
-    records = Records(store.root)
+    records = ResourceView(store.root)
     for each in (NORTH, SOUTH):
         records.add(each)
     registry.fault = lambda name: ApiRejected(name, "no such field") if name == "north-1" else None
@@ -186,7 +186,7 @@ def test_what_is_refused_stays_and_holds_up_nothing(store, registry, caplog):
 
 
 def test_an_outage_keeps_everything_and_is_told_once(store, registry, caplog):
-    records = Records(store.root)
+    records = ResourceView(store.root)
     for each in (NORTH, SOUTH):
         records.add(each)
     registry.fault = lambda name: ApiUnavailable("here", "busy")
@@ -201,30 +201,32 @@ def test_an_outage_keeps_everything_and_is_told_once(store, registry, caplog):
 @pytest.mark.parametrize("folder", ["inbox", "withdrawn"])
 @pytest.mark.parametrize("content", ["", "\0" * 99, '{"kind": "DataVector"}'], ids=["empty", "zeros", "unknown"])
 def test_a_file_that_is_not_understood_is_named_and_stays_and_holds_up_nothing(store, folder, content, caplog):
-    records = Records(store.root)
+    records = ResourceView(store.root)
     records.add(NORTH)
     path = store.root / folder / f"{'a' * 64}.json"
     path.write_text(content)
-    records = Records(store.root)
+    records = ResourceView(store.root)
     assert consents(records) == {"north-1": "Granted"}
     assert f"{path} cannot be read" in caplog.text
     assert path.read_text() == content
-    assert bool(records.withdrawal("north", "a" * 64)) == (folder == "withdrawn"), "a withdrawal counts all the same"
+    assert bool(records.blocking_withdrawal("north", "a" * 64)) == (folder == "withdrawn"), (
+        "a withdrawal counts all the same"
+    )
 
 
 def test_a_hospital_cannot_take_back_in_advance_what_another_will_send(store, registry):
     said = SentVector(base_digest=BASE.digest, sha256=SOUTH.spec.artifact.digest.removeprefix("sha256:"))
-    records = Records(store.root)
+    records = ResourceView(store.root)
     records.withdraw("north", WithdrawRequest(sent=[said]))
-    assert records.withdrawal("north", said.sha256)
-    assert records.withdrawal("south", said.sha256) is None
+    assert records.blocking_withdrawal("north", said.sha256)
+    assert records.blocking_withdrawal("south", said.sha256) is None
     records.add(SOUTH)
     reconcile(store, registry)
     reconcile(store, registry)
     assert consents(registry) == {"south-1": "Granted"}
-    assert [each.granted for each in Records(store.root).vectors()] == [True]
+    assert [each.granted for each in ResourceView(store.root).vectors()] == [True]
     records.withdraw("south", WithdrawRequest())
-    assert records.withdrawal("west", said.sha256), "the site has seen it now"
+    assert records.blocking_withdrawal("west", said.sha256), "the site has seen it now"
 
 
 def test_what_an_older_receiver_had_not_told_the_cluster_is_taken_over(store):
