@@ -251,7 +251,8 @@ def test_a_network_without_a_linear_last_layer_keeps_the_merged_one(tmp_path):
         head_seed=0, pretrained="", tensors={"last.weight": np.ones((2, 5), dtype=np.float32)},
     )  # fmt: skip
     solved = solve(base, tmp_path / "weights", [], [], {})
-    assert (solved.head, solved.report.kind, solved.site, len(solved.directions)) == ({}, "merged", None, 0)
+    assert (solved.head, solved.report.kind, solved.held_out_results) == ({}, "merged", None)
+    assert len(solved.directions) == 0
 
 
 def test_the_same_inputs_give_the_same_bytes_in_any_order(tmp_path, prepare, taught_base):
