@@ -1,4 +1,4 @@
-"""`about.toml`: what only people know of a model or of a hospital's images. It is printed in each report and card."""
+"""Free-text fields of the model card and report, from a policy or from a hospital's `about.toml`."""
 
 from __future__ import annotations
 
@@ -9,47 +9,47 @@ from pydantic import Field
 
 from datavector.config import Section, load_settings
 
-LONGEST = 500  # characters of an answer
+LONGEST = 500
 Statement = Annotated[str, Field(max_length=LONGEST)]
 
 
 class About(Section):
-    """What people say of a model (in a policy) or of a hospital's images (in `about.toml`). "" is not stated."""
+    """The description of a model (in a policy) or of a hospital's images (in `about.toml`). "" means not stated."""
 
     purpose: Statement = Field(default="", description="What the model is for, and who uses it.")
     critical: Statement = Field(
         default="", description="The class that must not be overlooked, such as melanoma. Reports begin with it."
     )
-    care: Statement = Field(default="", description="The step of care in which it is used.")
+    care: Statement = Field(default="", description="The step of the care pathway in which the model is used.")
     users: Statement = Field(default="", description="Who may use it, and with which training.")
     patients: Statement = Field(
         default="", description="Who the patients are: where they were seen, and how they were chosen."
     )
     period: Statement = Field(default="", description="When the images were taken.")
     devices: Statement = Field(default="", description="The devices that took the images.")
-    labels: Statement = Field(default="", description="Who labelled the images, and by which standard.")
+    labels: Statement = Field(default="", description="Who labelled the images, and the reference standard.")
     blinding: Statement = Field(
-        default="", description="What those who labelled the images knew of other findings, and of a model's answers."
+        default="", description="What the labellers knew of other findings and of a model's predictions."
     )
     site: Statement = Field(
         default="",
-        description="Whose the aggregation site's own images are, and who labelled them: they teach the model, too.",
+        description="The source and the labellers of the aggregator's reference set, which is also training data.",
     )
     inequalities: Statement = Field(default="", description="Known inequalities in health between groups of patients.")
     protocol: Statement = Field(default="", description="Where the study's protocol and its registration are.")
     ethics: Statement = Field(default="", description="The ethics approval, or why none is needed.")
-    funding: Statement = Field(default="", description="Who paid for it, and conflicts of interest.")
-    contact: Statement = Field(default="", description="Whom to ask.")
+    funding: Statement = Field(default="", description="Funding sources and conflicts of interest.")
+    contact: Statement = Field(default="", description="The contact for questions.")
 
     def stated(self) -> dict[str, str]:
-        """The answers that are given, each on one line."""
+        """Return the non-empty fields, each collapsed to one line."""
         return {name: " ".join(text.split()) for name, text in self if text.strip()}
 
 
-# The questions about a hospital's images.
+# The fields that describe a hospital's images.
 OF_HOSPITAL = ("patients", "period", "devices", "labels", "blinding", "ethics", "contact")
 
 
 def read_about(path: Path) -> About:
-    """Reads an `about.toml`. The error for an unknown question names the nearest one."""
+    """Read an `about.toml`. The error for an unknown field suggests the closest one."""
     return load_settings(About, path, {}, prefix="", environment={})

@@ -1,4 +1,4 @@
-"""Clinical scores, computed from confusion matrices, which hospitals can add up without sharing images."""
+"""Classification metrics from confusion matrices, which can be summed across hospitals without sharing images."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from numpy.typing import ArrayLike, NDArray
 from datavector.evaluation.roc import coarse
 
 Confusion = NDArray[np.int64]
-Weighed = NDArray[np.int64] | NDArray[np.float64]  # a confusion matrix whose images may count in part
+Weighed = NDArray[np.int64] | NDArray[np.float64]  # a confusion matrix whose counts may be fractional
 
 
 @dataclass(frozen=True)
 class ClassMetrics:
-    """The scores of a model in telling one class from all others.
+    """One-vs-rest metrics of a class.
 
     Attributes:
-        sensitivity: share of the class's images that were recognised (recall); NaN if it has none.
-        specificity: share of the other classes' images that were not taken for this class; NaN if there are none.
-        support: number of the class's images.
+        sensitivity: the true positive rate (recall); NaN if the class has no images.
+        specificity: the true negative rate; NaN if the other classes have no images.
+        support: the number of images of the class.
     """
 
     sensitivity: float
@@ -30,25 +30,26 @@ class ClassMetrics:
 
 
 def capped(images: ArrayLike) -> NDArray[np.float64]:
-    """The number of images that count for each hospital: no more than all others have together, whatever it claims.
+    """Cap each hospital's claimed sample count at the sum of all other hospitals' counts.
 
     Args:
-        images: of each hospital; in columns if each is to be judged alone.
+        images: shape (hospitals,), or (hospitals, columns) to cap every column separately.
     """
     claimed = np.asarray(images, dtype=np.float64)
-    others = claimed.sum(axis=0) - claimed
-    return np.where(others > 0, np.minimum(claimed, others), claimed)
+    of_other_hospitals = claimed.sum(axis=0) - claimed
+    return np.where(of_other_hospitals > 0, np.minimum(claimed, of_other_hospitals), claimed)
 
 
 def confusion_matrix(labels: ArrayLike, predictions: ArrayLike, classes: int) -> Confusion:
-    """Counts images by class (row) and prediction (column).
+    """Count images by true class (row) and predicted class (column).
 
     Args:
         labels, predictions: integers in 0..classes-1, shape (images,).
     Returns:
         int64, shape (classes, classes).
     """
-    rows, columns = np.asarray(labels, dtype=np.int64), np.asarray(predictions, dtype=np.int64)
+    rows = np.asarray(labels, dtype=np.int64)
+    columns = np.asarray(predictions, dtype=np.int64)
     if rows.shape != columns.shape or rows.ndim != 1:
         raise ValueError(f"labels have shape {rows.shape}, predictions {columns.shape}")
     for values in (rows, columns):
@@ -58,7 +59,7 @@ def confusion_matrix(labels: ArrayLike, predictions: ArrayLike, classes: int) ->
 
 
 def accuracy(confusion: Weighed) -> float:
-    """Share of the images whose class was recognised; NaN without images."""
+    """Return the fraction of correct predictions; NaN without images."""
     return float(np.trace(confusion) / confusion.sum()) if confusion.any() else math.nan
 
 
@@ -70,90 +71,94 @@ def balanced_accuracy(confusion: Weighed) -> float:
 
 
 def per_class(confusion: Confusion) -> list[ClassMetrics]:
-    """The scores of each class, in the classes' order."""
-    support, hits = confusion.sum(axis=1), np.diag(confusion)
-    others = confusion.sum() - support
-    false_alarms = confusion.sum(axis=0) - hits
+    """Return the one-vs-rest metrics of each class, in class order."""
+    support = confusion.sum(axis=1)
+    true_positives = np.diag(confusion)
+    negatives = confusion.sum() - support
+    false_positives = confusion.sum(axis=0) - true_positives
     with np.errstate(invalid="ignore"):  # 0 / 0 is NaN
-        columns = hits / support, (others - false_alarms) / others, support
+        columns = true_positives / support, (negatives - false_positives) / negatives, support
     return [ClassMetrics(*scores) for scores in zip(*(column.tolist() for column in columns), strict=True)]
 
 
-LEVELS = 10  # of confidence
+LEVELS = 10  # confidence bins of the reliability diagram
 
 
 def reliability(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.float64]:
-    """The data of a reliability diagram (arXiv 1706.04599): how often a model was right, by how sure it was.
+    """Compute the bins of a reliability diagram (arXiv 1706.04599).
 
     Args:
         labels: integers, shape (images,).
         probabilities: shape (images, classes).
     Returns:
-        float64, shape (LEVELS, 3). Row i is for images whose confidence is between i / LEVELS and (i + 1) / LEVELS:
-        their number, how many were recognised, and the sum of the confidences as `coarse` has them.
+        float64, shape (CONFIDENCE_BINS, 3), for equally wide bins: the number of images, the number of correct
+            predictions, and the sum of the confidences after `quantize_scores`.
     """
-    truth, sure = np.asarray(labels, dtype=np.int64), np.asarray(probabilities, dtype=np.float64)
+    truth = np.asarray(labels, dtype=np.int64)
+    scores = np.asarray(probabilities, dtype=np.float64)
     bins = np.zeros((LEVELS, 3))
     if len(truth):
-        confidence, right = sure.max(axis=1), sure.argmax(axis=1) == truth
-        places = np.clip((confidence * LEVELS).astype(np.int64), 0, LEVELS - 1)
-        np.add.at(bins, places, np.stack([np.ones(len(truth)), right, coarse(confidence)], axis=1))
+        confidence = scores.max(axis=1)
+        is_correct = scores.argmax(axis=1) == truth
+        bin_indices = np.clip((confidence * LEVELS).astype(np.int64), 0, LEVELS - 1)
+        np.add.at(bins, bin_indices, np.stack([np.ones(len(truth)), is_correct, coarse(confidence)], axis=1))
     return bins
 
 
 def calibration_error(bins: NDArray[np.float64]) -> float:
-    """Expected calibration error: the mean difference between confidence and accuracy; NaN without images.
+    """Return the expected calibration error (ECE); NaN without images.
 
     Args:
-        bins: as `reliability` returns them.
+        bins: images, correct predictions and summed confidence per confidence bin, shape (bins, 3).
     """
     return float(np.abs(bins[:, 1] - bins[:, 2]).sum() / bins[:, 0].sum()) if bins[:, 0].any() else math.nan
 
 
 def margins(confusion: Weighed) -> tuple[float, float]:
-    """Half the widths of the 95 % intervals of accuracy and balanced accuracy.
+    """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy.
 
-    The intervals are binomial. Two right and two wrong answers are added to each class's share, not to its number: so
-    few images never give certainty, and over 200 small trainings 94 to 98 % of the intervals held the truth.
+    The intervals are binomial. Two correct and two wrong predictions are added to each proportion, but not to its
+    sample size, so a small sample never has zero variance. Coverage was 94 to 98% over 200 small training runs.
     """
-    support, right = confusion.sum(axis=1), np.diag(confusion)
+    support = confusion.sum(axis=1)
+    correct = np.diag(confusion)
     present = support > 0
-    errors = _variance(right[present], support[present])
-    balanced = math.sqrt(errors.sum()) / max(int(present.sum()), 1)
-    return margin_of(right.sum(), support.sum()), 1.96 * balanced
+    variances = _variance(correct[present], support[present])
+    balanced = math.sqrt(variances.sum()) / max(int(present.sum()), 1)
+    return margin_of(correct.sum(), support.sum()), 1.96 * balanced
 
 
-def margin_of(right: float, images: float) -> float:
-    """Half the width of the 95 % interval of the share of images that were recognised."""
-    return 1.96 * math.sqrt(float(_variance(np.asarray(right), np.asarray(images))))
+def margin_of(correct: float, images: float) -> float:
+    """Return the half-width of the 95% confidence interval of the proportion `correct / images`."""
+    return 1.96 * math.sqrt(float(_variance(np.asarray(correct), np.asarray(images))))
 
 
-def _variance(right: Weighed, images: Weighed) -> NDArray[np.float64]:
-    """Variance of the share of images that were recognised."""
-    shares = (right + 2) / (images + 4)
-    return np.asarray(shares * (1 - shares) / np.maximum(images, 1))
+def _variance(correct: Weighed, images: Weighed) -> NDArray[np.float64]:
+    """Return the binomial variance of `correct / images`, with add-two smoothing of the proportion."""
+    proportions = (correct + 2) / (images + 4)
+    return np.asarray(proportions * (1 - proportions) / np.maximum(images, 1))
 
 
 def by_rivals(confusion: Weighed, softmax_size: int) -> Weighed:
-    """The patients by class and answer, a table for each group of rivals: shape (groups, rivals, rivals)."""
+    """Split a confusion matrix into one block per softmax group: shape (groups, softmax_size, softmax_size)."""
     groups = np.arange(len(confusion)).reshape(-1, softmax_size)
     return confusion[groups[:, :, None], groups[:, None, :]]
 
 
 def spread(confusion: Weighed, softmax_size: int) -> tuple[float, float]:
-    """The intervals that `margins` returns. With several labels they are means over the findings.
+    """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy, for any task.
 
-    The same patients are behind every finding, so errors need not cancel.
+    For multi-label models they are averaged over the findings, whose errors are correlated: the patients are the same.
     """
-    tables = [each for each in by_rivals(confusion, softmax_size) if each.any()]
-    overall, balanced = np.mean([margins(each) for each in tables or [confusion]], axis=0).tolist()
+    blocks = [block for block in by_rivals(confusion, softmax_size) if block.any()]
+    overall, balanced = np.mean([margins(block) for block in blocks or [confusion]], axis=0).tolist()
     return overall, balanced
 
 
 def in_percent(value: float | None, margin: float | None) -> str:
-    """A share with both ends of its interval, in percent, such as "91.2 % (86 to 95)"."""
+    """Format a proportion and its confidence interval of half-width `margin`, such as "91.2 % (86 to 95)"."""
     if value is None or margin is None:
-        return "one class alone"
-    if value != value:
+        return "only one class"
+    if math.isnan(value):
         return "no images"
     return f"{100 * value:.1f} % ({100 * max(value - margin, 0):.0f} to {100 * min(value + margin, 1):.0f})"

@@ -1,9 +1,10 @@
-"""A trial: a hospital asks a model about its own patients, and tells how many it recognised, and how sure it was.
+"""Patient-level evaluation results, which a hospital computes on its held-out patients and sends to the aggregator.
 
-Patients are counted, not images. A patient counts once for each label of its images, with the mean of their
-probabilities. An image without a patient counts as a patient of its own.
+A patient counts once per distinct label, with the mean probabilities of the images that have this label. An image
+without a patient ID counts as a separate patient.
 
-A hospital does not tell of a class with few patients. Together such patients count as `Rest`, "another diagnosis".
+Classes with few patients are suppressed. Their patients are pooled in `RareClassCounts`, which the report calls
+"another diagnosis".
 """
 
 from __future__ import annotations
@@ -20,25 +21,24 @@ from datavector.evaluation.classification import Confusion, capped, confusion_ma
 from datavector.evaluation.roc import Scores, count_scores
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
-MOST_GROUPS = 16  # of which a hospital tells
-WHOLE = 200  # patients of a hospital that always count; else a small second hospital would take most of them away
-SMALLEST_CLASS = 5  # patients of a class that a hospital tells of: the sum over one patient is that patient's features
+MOST_GROUPS = 16  # subgroups that a hospital may report
+UNCAPPED_PATIENTS = 200  # a hospital's weight is never capped below this, or a small second hospital would erase it
+SMALLEST_CLASS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
 
 Group = tuple[str, str]
-"""A trait and its value, such as ("sex", "female")."""
+"""A subgroup: a patient attribute and its value, such as ("sex", "female")."""
 
 
 @dataclass(frozen=True, eq=False)
 class Rest:
-    """The patients of classes that have too few to tell of, together.
+    """The pooled results for patients of suppressed classes.
 
     Attributes:
-        answers: the patients by prediction, shape (classes,).
-        bins: as `reliability` returns them.
-        scores: the patients by their score for each class, shape (classes, BINS).
+        answers: patients by predicted class, shape (classes,).
+        bins: the bins of the reliability diagram, shape (CONFIDENCE_BINS, 3).
+        scores: the histogram of these patients' scores for each class, shape (classes, SCORE_BINS).
 
-    `answers` and `scores` are 0 for classes that the hospital does not tell of: where the model is right, its answers
-    are the patients' classes.
+    `answers` and `scores` are 0 for suppressed classes, because correct predictions would reveal the patients' classes.
     """
 
     answers: NDArray[np.int64]
@@ -47,23 +47,25 @@ class Rest:
 
     @property
     def right(self) -> NDArray[np.int64]:
-        """The numbers of those who were recognised, and of all."""
+        """The number of correctly classified patients and the number of all patients, shape (2,)."""
         return np.asarray(self.bins[:, [1, 0]].sum(axis=0), dtype=np.int64)
 
 
 @dataclass(frozen=True, eq=False)
 class Counts:
-    """The counts of a model's answers.
+    """A model's evaluation results on one dataset.
 
     Attributes:
-        confusion: patients by class and prediction, as `confusion_matrix` returns it, without those of `rest`.
-        bins: as `reliability` returns them.
-        scores: as `count_scores` returns them. None from older agents, which count images instead of patients.
-        several: True if classes come in pairs, so that a patient counts once for each pair that is known.
-        rest: None if there are too few such patients, or none. Those in it are in `bins`, too, and in `scores` without
-            each class that the hospital tells of.
-        refused: by class the patients who get no answer, as the model knows none of their images; they are in no other
-            number. None if nobody has looked for them.
+        confusion: the confusion matrix, without the patients of `rest`.
+        bins: the bins of the reliability diagram, shape (CONFIDENCE_BINS, 3).
+        scores: score histograms of negatives and positives, shape (classes, 2, SCORE_BINS). None from older agents,
+            which count images instead of patients.
+        several: True for a multi-label model. Classes are then (negative, positive) pairs, and a patient counts once
+            per labelled finding.
+        rest: the patients of suppressed classes; None if even together they are too few. They are included in `bins`,
+            and in `scores` as negatives of every reported class.
+        refused: per class, the patients whose images are all out-of-distribution. They are excluded from every other
+            count. None if OOD detection was not run.
     """
 
     confusion: Confusion
@@ -80,23 +82,23 @@ class Counts:
 
     @property
     def rivals(self) -> int:
-        """As in `datavector.labels`."""
+        """The number of classes that share one softmax: all of them, or 2 for a multi-label model."""
         return self.classes.softmax_size
 
     @property
     def patients(self) -> int:
-        """The number of patients; with several labels, of the finding that most are known to have or not to have."""
-        others = int(self.rest.right[1]) if self.rest else 0
-        return count_images(self.confusion.sum(axis=1), self.rivals) + others
+        """The number of patients; for a multi-label model, those labelled for the most often labelled finding."""
+        rare = int(self.rest.right[1]) if self.rest else 0
+        return count_images(self.confusion.sum(axis=1), self.rivals) + rare
 
 
 class Flow(NamedTuple):
-    """The patients that a hospital has, by their part in training and trial. Only who is counted is told exactly.
+    """A hospital's patient flow. The numbers are rounded up, except for the evaluated patients that they imply.
 
     Attributes:
-        taught: those who had a part in its training.
-        held_out: those who had none.
-        left_out: those of them who are in no count: too few have their class, or their images cannot be read.
+        taught: patients used for training or early stopping.
+        held_out: patients used for neither.
+        left_out: held-out patients excluded from the results, for a suppressed class or unreadable images.
     """
 
     taught: int
@@ -106,13 +108,13 @@ class Flow(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Trial:
-    """A hospital's trial of a model.
+    """One hospital's evaluation of a model.
 
     Attributes:
-        groups: the patients' scores by group.
-        about: what people say of the hospital's images, by the questions of `datavector.card_fields`.
-        untouched: False if those patients may have had a part in the hospital's training. Agents that count images, not
-            patients, never said.
+        groups: score histograms by subgroup.
+        about: the description of the hospital's images, by the fields of `datavector.card_fields`.
+        untouched: False if the evaluated patients may have been used in training. Agents that count images instead of
+            patients do not report this.
         flow: None from older agents.
     """
 
@@ -125,13 +127,13 @@ class Trial:
 
 @dataclass(frozen=True, eq=False)
 class People:
-    """The patients behind some images, each with one label. With several labels, a patient counts once for each pair.
+    """Maps labelled images to patient entries: one entry per (patient, label).
 
     Attributes:
-        images: the number of the image of each known label, shape (known,).
-        of_label: the number of each known label's person, shape (known,).
-        labels: of each person, shape (people,).
-        several: True if images have several labels.
+        images: the image index of every known label, shape (known labels,).
+        of_label: the entry index of every known label, shape (known labels,).
+        labels: the class of every entry, shape (entries,).
+        several: True for multi-label data, where a patient has an entry per labelled finding.
     """
 
     images: NDArray[np.int64]
@@ -141,73 +143,87 @@ class People:
 
     @classmethod
     def find(cls, labels: ArrayLike, patients: Sequence[str] = ()) -> People:
-        """Finds the people behind images.
+        """Group labelled images by patient and label.
 
         Args:
-            labels: as `datavector.labels.Labels`.
-            patients: of each image, "" for an unknown one; empty if none is known.
+            labels: class indices, shape (images,), or (images, findings) for multi-label data.
+            patients: the patient ID of each image, "" if unknown; empty if no IDs are known.
         """
         images, truth = known_labels(labels)
-        seen = dict[object, int]()
+        index_by_key = dict[object, int]()
         names = [patients[image] for image in images] if patients else [""] * len(truth)
-        keys = [(name, label) if name else place for place, (name, label) in enumerate(zip(names, truth, strict=True))]
-        of_label = np.array([seen.setdefault(key, len(seen)) for key in keys], dtype=np.int64)
-        found = np.zeros(len(seen), dtype=np.int64)
-        found[of_label] = truth
-        return cls(images, of_label, found, np.ndim(labels) == 2)
+        keys: list[object] = []
+        for position, (name, label) in enumerate(zip(names, truth, strict=True)):
+            keys.append((name, label) if name else position)
+        of_label = np.array([index_by_key.setdefault(key, len(index_by_key)) for key in keys], dtype=np.int64)
+        entry_labels = np.zeros(len(index_by_key), dtype=np.int64)
+        entry_labels[of_label] = truth
+        return cls(images, of_label, entry_labels, np.ndim(labels) == 2)
 
     def tellable(self, classes: int, fewest: int) -> NDArray[np.bool_]:
-        """True for each class with at least `fewest` patients: shape (classes,). Pairs are told as a whole."""
+        """Return a mask of the classes with enough patients to report, shape (classes,). A finding needs both sides."""
         return self.whole(np.bincount(self.labels, minlength=classes) >= fewest)
 
-    def whole(self, chosen: NDArray[np.bool_]) -> NDArray[np.bool_]:
-        """The chosen classes, without those whose pair is not chosen as a whole."""
-        return np.repeat(chosen.reshape(-1, 2).all(axis=1), 2) if self.several else chosen
+    def whole(self, class_mask: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Restrict a class mask to the findings whose negative and positive class are both in it, if multi-label."""
+        return np.repeat(class_mask.reshape(-1, 2).all(axis=1), 2) if self.several else class_mask
 
     def mean(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
-        """The mean over each person's images. `values` has the shape (images, columns)."""
+        """Average per-image `values`, shape (images, columns), over the images of each entry."""
         sums = np.zeros((len(self.labels), values.shape[1]))
         np.add.at(sums, self.of_label, values[self.images])
         return sums / np.bincount(self.of_label, minlength=len(self.labels))[:, None]
 
 
 def summable(
-    labels: Labels, patients: Sequence[str], told: NDArray[np.bool_], fewest: int
+    labels: Labels, patients: Sequence[str], is_reportable: NDArray[np.bool_], fewest: int
 ) -> tuple[NDArray[np.bool_], Labels]:
-    """Leaves out labels until the sums of features by class rest on at least `fewest` patients, and so tell of nobody.
+    """Drop labels until the per-class feature sums reveal no single patient.
 
-    With several labels an image is in several sums. If one finding is known of 21 patients and another of 20 of them,
-    the difference of both sums is the features of the last one. So patients are left out, too, who make up more than
-    one part in `fewest` of any combination of sums. By squares, that part is at most the sum of their leverages.
+    Every sum must cover a minimum number of patients, k. A multi-label image is in several sums: if one finding is
+    labelled for 21 patients and another for 20 of them, the difference of the sums is the last patient's features. So
+    patients are also dropped if they make up more than 1/k of any linear combination of sums. In squared weights, that
+    fraction is bounded by the sum of their images' leverages.
 
     Args:
-        told: for each class whether its images may be summed.
+        patients: the patient ID of each image, "" if unknown.
+        is_reportable: a mask of the classes that may be summed.
+        fewest: k.
     Returns:
-        As `forget`.
+        A mask of the images that still have a label, and the remaining labels of those images.
     """
-    seen, labels = dict[object, int](), labels.copy()
-    who = np.array([seen.setdefault(name or place, len(seen)) for place, name in enumerate(patients)], dtype=np.int64)
+    index_by_patient = dict[object, int]()
+    labels = labels.copy()
+    patient_indices = np.array(
+        [
+            index_by_patient.setdefault(name or position, len(index_by_patient))
+            for position, name in enumerate(patients)
+        ],
+        dtype=np.int64,
+    )
     while True:
-        there, left = drop_labels(labels, told & People.find(labels, patients).tellable(len(told), fewest))
+        is_labelled, remaining = drop_labels(
+            labels, is_reportable & People.find(labels, patients).tellable(len(is_reportable), fewest)
+        )
         if labels.ndim == 1:
-            return there, left
-        images, truth = known_labels(left)
-        member = np.zeros((len(told), len(left)))
-        member[truth, images] = 1
-        leverage = (np.linalg.pinv(member @ member.T) @ member * member).sum(axis=0)
-        parts = np.bincount(who[there], leverage, minlength=len(seen))
-        heavy = there & (parts[who] > 1 / fewest + 1e-9)
-        if not heavy.any():
-            return there, left
-        labels[heavy] = UNKNOWN
+            return is_labelled, remaining
+        images, truth = known_labels(remaining)
+        membership = np.zeros((len(is_reportable), len(remaining)))
+        membership[truth, images] = 1
+        leverage = (np.linalg.pinv(membership @ membership.T) @ membership * membership).sum(axis=0)
+        patient_leverage = np.bincount(patient_indices[is_labelled], leverage, minlength=len(index_by_patient))
+        is_exposed = is_labelled & (patient_leverage[patient_indices] > 1 / fewest + 1e-9)
+        if not is_exposed.any():
+            return is_labelled, remaining
+        labels[is_exposed] = UNKNOWN
 
 
 def softmax(logits: ArrayLike, softmax_size: int) -> NDArray[np.float64]:
-    """The probabilities of logits, both of shape (images, classes). Those of rivals add up to 1."""
-    given = np.asarray(logits, dtype=np.float64)
-    odds = given.reshape(-1, softmax_size)
+    """Apply softmax to each group of `softmax_size` consecutive columns of logits, shape (images, classes)."""
+    values = np.asarray(logits, dtype=np.float64)
+    odds = values.reshape(-1, softmax_size)
     odds = np.exp(odds - odds.max(axis=1, keepdims=True))
-    return np.asarray(odds / odds.sum(axis=1, keepdims=True)).reshape(given.shape)
+    return np.asarray(odds / odds.sum(axis=1, keepdims=True)).reshape(values.shape)
 
 
 def count_answers(
@@ -218,136 +234,151 @@ def count_answers(
     fewest: int = 1,
     unfamiliar: NDArray[np.bool_] | None = None,
 ) -> Counts:
-    """Counts a model's answers by patient.
+    """Compute patient-level evaluation results from per-image logits.
 
     Args:
-        labels, patients: as for `People.find`.
+        labels: class indices, shape (images,), or (images, findings) for multi-label data.
         logits: shape (images, classes).
-        fewest: classes with fewer patients are not told. Their patients are `rest` if there are as many together.
-        unfamiliar: for each image whether it is unlike all that the model knows. Clients must not use its answer, and
-            it counts as little here.
+        patients: the patient ID of each image, "" if unknown.
+        fewest: classes with fewer patients are suppressed. Their patients are pooled if they reach this number
+            together.
+        unfamiliar: a mask of out-of-distribution images. Clients must not use their predictions, so they are excluded.
     """
-    everybody, rivals = People.find(labels, patients), _rivals(labels, logits)
-    told = everybody.tellable(np.shape(logits)[1], fewest)
-    people = everybody if unfamiliar is None else People.find(without_answer(labels, unfamiliar), patients)
-    probabilities = people.mean(softmax(logits, rivals))
-    chosen = told[people.labels]
-    truth, given = people.labels[chosen], probabilities[chosen]
-    place = competing_classes(truth, rivals)
-    theirs, right = np.take_along_axis(given, place, axis=1), truth % rivals
-    answers = place[np.arange(len(truth)), theirs.argmax(axis=1)]
+    full_index = People.find(labels, patients)
+    softmax_size = _softmax_size(labels, logits)
+    is_reportable = full_index.tellable(np.shape(logits)[1], fewest)
+    index = full_index if unfamiliar is None else People.find(without_answer(labels, unfamiliar), patients)
+    probabilities = index.mean(softmax(logits, softmax_size))
+    is_reported = is_reportable[index.labels]
+    truth = index.labels[is_reported]
+    reported_probabilities = probabilities[is_reported]
+    group_classes = competing_classes(truth, softmax_size)
+    group_probabilities = np.take_along_axis(reported_probabilities, group_classes, axis=1)
+    group_labels = truth % softmax_size
+    predictions = group_classes[np.arange(len(truth)), group_probabilities.argmax(axis=1)]
     refused = None
     if unfamiliar is not None:
-        refused = told * (
-            np.bincount(everybody.labels, minlength=len(told)) - np.bincount(people.labels, minlength=len(told))
-        )
+        all_patients = np.bincount(full_index.labels, minlength=len(is_reportable))
+        in_distribution = np.bincount(index.labels, minlength=len(is_reportable))
+        refused = np.where(is_reportable, all_patients - in_distribution, 0)
     counts = Counts(
-        confusion_matrix(truth, answers, given.shape[1]),
-        reliability(right, theirs),
-        count_scores(truth, given, rivals),
-        people.several,
+        confusion_matrix(truth, predictions, reported_probabilities.shape[1]),
+        reliability(group_labels, group_probabilities),
+        count_scores(truth, reported_probabilities, softmax_size),
+        index.several,
         refused=refused,
     )
-    if people.several or (~chosen).sum() < max(fewest, 1):
+    if index.several or (~is_reported).sum() < max(fewest, 1):
         return counts
-    return with_rest(counts, _count_rest(people.labels[~chosen], probabilities[~chosen], told))
+    return with_rest(
+        counts, _count_rare_classes(index.labels[~is_reported], probabilities[~is_reported], is_reportable)
+    )
 
 
 def without_answer(labels: ArrayLike, unfamiliar: NDArray[np.bool_]) -> Labels:
-    """The labels of images, UNKNOWN for those whose answers clients must not use."""
-    known = np.asarray(labels, dtype=np.int64)
-    return np.where(unfamiliar if known.ndim == 1 else unfamiliar[:, None], UNKNOWN, known)
+    """Return the labels with those of out-of-distribution images set to UNKNOWN."""
+    indices = np.asarray(labels, dtype=np.int64)
+    return np.where(unfamiliar if indices.ndim == 1 else unfamiliar[:, None], UNKNOWN, indices)
 
 
-def _count_rest(labels: NDArray[np.int64], probabilities: NDArray[np.float64], told: NDArray[np.bool_]) -> Rest:
-    answers = np.bincount(probabilities.argmax(axis=1), minlength=len(told)) * told
-    scores = count_scores(labels, probabilities, len(told)).sum(axis=1) * told[:, None]
-    return Rest(answers, reliability(labels, probabilities), scores)
+def _count_rare_classes(
+    labels: NDArray[np.int64], probabilities: NDArray[np.float64], is_reportable: NDArray[np.bool_]
+) -> Rest:
+    predictions = np.bincount(probabilities.argmax(axis=1), minlength=len(is_reportable)) * is_reportable
+    scores = count_scores(labels, probabilities, len(is_reportable)).sum(axis=1) * is_reportable[:, None]
+    return Rest(predictions, reliability(labels, probabilities), scores)
 
 
 def with_rest(counts: Counts, rest: Rest) -> Counts:
-    """Adds the patients of the classes that `counts` leaves out."""
-    return replace(counts, bins=counts.bins + rest.bins, scores=_with_others(counts.scores, rest.scores), rest=rest)
+    """Add the pooled patients of suppressed classes to evaluation results."""
+    return replace(counts, bins=counts.bins + rest.bins, scores=_add_negatives(counts.scores, rest.scores), rest=rest)
 
 
 def without_rest(counts: Counts) -> Counts:
-    """Takes the patients of `counts.rest` out again."""
+    """Remove the pooled patients of suppressed classes from evaluation results."""
     if counts.rest is None:
         return counts
-    scores = _with_others(counts.scores, -counts.rest.scores)
+    scores = _add_negatives(counts.scores, -counts.rest.scores)
     return replace(counts, bins=counts.bins - counts.rest.bins, scores=scores, rest=None)
 
 
-def _with_others(scores: Scores | None, others: NDArray[np.int64]) -> Scores:
-    """Histograms with further patients without each class."""
-    assert scores is not None  # noqa: S101  only agents that count patients tell of others
-    return scores + np.stack([others, np.zeros_like(others)], axis=1)
+def _add_negatives(scores: Scores | None, negatives: NDArray[np.int64]) -> Scores:
+    """Add `negatives`, shape (classes, SCORE_BINS), to the negative side of each class's histogram."""
+    assert scores is not None  # noqa: S101  only agents that count patients report rare classes
+    return scores + np.stack([negatives, np.zeros_like(negatives)], axis=1)
 
 
 def count_patients(labels: ArrayLike, patients: Sequence[str] = ()) -> int:
-    """The number of patients with a known label. With one label an image, they count once for each, as in `Counts`."""
-    people = People.find(labels, patients)
-    if not people.several:
-        return len(people.labels)
-    return len({(patients[image] if patients else "") or image for image in people.images.tolist()})
+    """Count the patients with a known label. In multi-class data a patient counts once per distinct label."""
+    index = People.find(labels, patients)
+    if not index.several:
+        return len(index.labels)
+    return len({(patients[image] if patients else "") or image for image in index.images.tolist()})
 
 
-def _rivals(labels: ArrayLike, logits: ArrayLike) -> int:
-    """The number of classes that compete for each label of an image."""
+def _softmax_size(labels: ArrayLike, logits: ArrayLike) -> int:
+    """Return the number of classes that share one softmax, from the shapes of labels and logits."""
     return int(np.shape(logits)[1] // math.prod(np.shape(labels)[1:]))
 
 
 def count_groups(
     labels: ArrayLike, logits: ArrayLike, patients: Sequence[str], traits: Sequence[Mapping[str, str]], fewest: int
 ) -> dict[Group, Scores]:
-    """Counts a model's answers for each group of patients, as `count_answers` does for all.
+    """Compute patient-level score histograms for each subgroup.
 
-    If any group of a trait has fewer than `fewest` patients of a class, all groups of the trait leave that class out.
-    Otherwise the difference between all patients and the other groups would tell of those few.
+    If any subgroup of an attribute has too few patients of a class, that class is suppressed in all subgroups of the
+    attribute. Otherwise subtracting the other subgroups from the total would reveal those patients.
 
     Args:
-        traits: of each image, such as {"sex": "female"}.
+        traits: the patient attributes of each image, such as {"sex": "female"}.
+        fewest: the smallest number of patients that may be reported.
     """
-    people = People.find(labels, patients)
-    classes, rivals = np.shape(logits)[1], _rivals(labels, logits)
-    probabilities = people.mean(softmax(logits, rivals))
-    tellable = people.tellable(classes, fewest)
-    first = people.images[np.unique(people.of_label, return_index=True)[1]]
-    found = dict[Group, Scores]()
-    for trait in dict.fromkeys(name for each in traits for name in each):
-        values = np.array([traits[image].get(trait, "") for image in first])
-        own = {value: values == value for value in sorted(set(values.tolist()))}
-        tables = [np.bincount(people.labels[chosen], minlength=classes) for chosen in own.values()]
-        able = np.all([(table == 0) | (table >= fewest) for table in tables], axis=0)
-        told = (people.whole(able) & tellable)[people.labels]
-        for value, chosen in own.items():
-            if value and (chosen & told).any():
-                found[trait, value] = count_scores(people.labels[chosen & told], probabilities[chosen & told], rivals)
-    return found
+    index = People.find(labels, patients)
+    classes = np.shape(logits)[1]
+    softmax_size = _softmax_size(labels, logits)
+    probabilities = index.mean(softmax(logits, softmax_size))
+    is_reportable = index.tellable(classes, fewest)
+    first_images = index.images[np.unique(index.of_label, return_index=True)[1]]
+    histograms = dict[Group, Scores]()
+    for trait in dict.fromkeys(name for image_traits in traits for name in image_traits):
+        values = np.array([traits[image].get(trait, "") for image in first_images])
+        members_by_value = {value: values == value for value in sorted(set(values.tolist()))}
+        tables = [np.bincount(index.labels[is_member], minlength=classes) for is_member in members_by_value.values()]
+        is_large_enough = np.all([(table == 0) | (table >= fewest) for table in tables], axis=0)
+        is_reported = (index.whole(is_large_enough) & is_reportable)[index.labels]
+        for value, is_member in members_by_value.items():
+            if value and (is_member & is_reported).any():
+                histograms[trait, value] = count_scores(
+                    index.labels[is_member & is_reported], probabilities[is_member & is_reported], softmax_size
+                )
+    return histograms
 
 
 def total(counts: Sequence[Counts]) -> Counts:
-    """The sum of several hospitals' counts. Histograms and refused patients are of the hospitals that tell of them."""
-    scores = [each.scores for each in counts if each.scores is not None]
-    rests = [vars(each.rest) for each in counts if each.rest]
-    refused = [each.refused for each in counts if each.refused is not None]
+    """Sum the results of several hospitals. Optional parts are summed over the hospitals that report them."""
+    scores = [result.scores for result in counts if result.scores is not None]
+    rare_counts = [vars(result.rest) for result in counts if result.rest]
+    refused = [result.refused for result in counts if result.refused is not None]
+    rest = None
+    if rare_counts:
+        rest = Rest(**{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]})
     return Counts(
-        np.sum([each.confusion for each in counts], axis=0),
-        np.sum([each.bins for each in counts], axis=0),
+        np.sum([result.confusion for result in counts], axis=0),
+        np.sum([result.bins for result in counts], axis=0),
         np.sum(scores, axis=0) if scores else None,
         counts[0].several,
-        Rest(**{name: np.sum([each[name] for each in rests], axis=0) for name in rests[0]}) if rests else None,
+        rest,
         np.sum(refused, axis=0) if refused else None,
     )
 
 
 def capped_total(tables: Sequence[NDArray[np.int64] | Scores], patients: Sequence[int]) -> NDArray[np.float64]:
-    """The sum of several hospitals' tables. None weighs more than all others together, or than WHOLE patients.
+    """Sum hospitals' tables, capping each one's weight at the larger of all others' together and UNCAPPED_PATIENTS.
 
     Args:
         tables: confusion matrices or histograms, all of one shape.
-        patients: of each hospital.
+        patients: the number of patients of each hospital.
     """
-    weights = np.maximum(capped(patients), np.minimum(patients, WHOLE)) / np.maximum(patients, 1)
+    weights = np.maximum(capped(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
     summed: NDArray[np.float64] = np.tensordot(weights, np.array(tables), axes=1)
     return summed

@@ -1,8 +1,8 @@
-"""Histograms of a model's scores, and what follows from them: AUROC, thresholds, calibration, and how sure they are.
+"""AUROC, operating points and calibration, computed from score histograms.
 
-Hospitals can add histograms up without showing a patient. One class is told from all others: `having` are the patients
-with the class by their score, `without` the others, each of shape (..., BINS). After capping, counts may be fractions.
-All intervals are 95 % intervals.
+Histograms can be summed across hospitals without revealing a patient. All metrics are one-vs-rest: `positives` is the
+score histogram of the patients with the class, and `negatives` that of all others, each of shape (..., SCORE_BINS).
+Counts may be fractional after capping. All intervals are 95% intervals.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ Scores = NDArray[np.int64] | NDArray[np.float64]
 
 BINS = 100
 # Thresholds between the bins: finer near 0 and 1, and finest near 0, where rare classes have their scores. Over 125
-# models of `bench.accuracy` the AUROC of a class was off by .0004 in the median and .009 at most, with 50 bins by .033.
+# models of `bench.accuracy` the AUROC of a class was off by 0.0004 (median) and 0.009 at most; with 50 bins, by 0.033.
 EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, BINS - 1)))
 MIDDLES = np.convolve([0, *EDGES, 1], [0.5, 0.5], mode="valid")  # of the bins
 
-SENSITIVITY, SPECIFICITY, RULED_IN = 0.95, 0.90, 0.98  # that thresholds are chosen for
-FEWEST = 10  # patients with a class, and without it, for which a figure is given
-FEWEST_CHECKED = 3  # hospitals, to say whether a class is calibrated
-CALIBRATED = 0.05  # the gap below which it is
-FEWEST_TO_RULE_IN = 100  # patients without a class, for a specificity of RULED_IN
-_Z = 1.96
-_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at .975, for 3 to 10 degrees of freedom
+# The targets of the operating points.
+SENSITIVITY = 0.95
+SPECIFICITY = 0.90
+RULED_IN = 0.98
+FEWEST = 10  # positives, and negatives, that a metric needs
+MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
+CALIBRATED = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
+MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
+_Z_95 = 1.96
+_STUDENT_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at 0.975, for 3 to 10 degrees of freedom
 
 
 class Estimate(NamedTuple):
-    """A figure and its interval."""
+    """A point estimate with its confidence interval."""
 
     value: float
     low: float
@@ -42,7 +45,7 @@ class Estimate(NamedTuple):
 
 
 class Point(NamedTuple):
-    """A threshold: patients with this score or a higher one are taken to have the class."""
+    """An operating point: a score at or above `threshold` is a positive prediction."""
 
     threshold: float
     sensitivity: Estimate
@@ -50,131 +53,144 @@ class Point(NamedTuple):
 
 
 def count_scores(labels: ArrayLike, probabilities: ArrayLike, softmax_size: int) -> NDArray[np.int64]:
-    """The patients without and with each class, by score.
+    """Compute the score histograms of the negatives and positives of each class.
 
     Args:
         labels: integers, shape (patients,).
         probabilities: shape (patients, classes).
-        softmax_size: as in `datavector.labels`. Those without a class are those with one of its rivals.
+        softmax_size: the number of classes per softmax group. Negatives are the patients of the group's other classes.
     Returns:
-        int64, shape (classes, 2, BINS).
+        int64, shape (classes, 2, SCORE_BINS).
     """
-    truth, given = np.asarray(labels, dtype=np.int64), np.asarray(probabilities, dtype=np.float64)
-    found = np.zeros((given.shape[1], 2, BINS), dtype=np.int64)
-    place = competing_classes(truth, softmax_size)
-    scores = np.searchsorted(EDGES, np.take_along_axis(given, place, axis=1), "right")
-    np.add.at(found, (place, (truth[:, None] == place).astype(np.int64), scores), 1)
-    return found
+    truth = np.asarray(labels, dtype=np.int64)
+    values = np.asarray(probabilities, dtype=np.float64)
+    histograms = np.zeros((values.shape[1], 2, BINS), dtype=np.int64)
+    group_classes = competing_classes(truth, softmax_size)
+    bin_indices = np.searchsorted(EDGES, np.take_along_axis(values, group_classes, axis=1), "right")
+    np.add.at(histograms, (group_classes, (truth[:, None] == group_classes).astype(np.int64), bin_indices), 1)
+    return histograms
 
 
 def coarse(probabilities: ArrayLike) -> NDArray[np.float64]:
-    """The middles of the bins in which probabilities are. A sum of exact ones would tell that of a single patient."""
+    """Replace probabilities by their bin centres. A sum of exact probabilities could reveal a single patient's."""
     return np.asarray(MIDDLES[np.searchsorted(EDGES, probabilities, "right")])
 
 
-def auroc(without: Scores, having: Scores) -> Estimate | None:
-    """The area under the ROC curve; None for fewer than FEWEST patients with or without the class."""
-    if min(without.sum(), having.sum()) < FEWEST:
+def auroc(negatives: Scores, positives: Scores) -> Estimate | None:
+    """Return the area under the ROC curve; None with fewer than MIN_PATIENTS positives or negatives."""
+    if min(negatives.sum(), positives.sum()) < FEWEST:
         return None
-    logit, variance = _area(without, having)
-    below = np.cumsum(without) - without / 2
-    value = float(having @ below / (having.sum() * without.sum()))
-    low, high = _interval(logit, _Z * math.sqrt(variance))
+    logit, variance = _delong_logit_auroc(negatives, positives)
+    negatives_below = np.cumsum(negatives) - negatives / 2
+    value = float(positives @ negatives_below / (positives.sum() * negatives.sum()))
+    low, high = _logit_interval(logit, _Z_95 * math.sqrt(variance))
     return Estimate(value, min(low, value), max(high, value))
 
 
 def count_able(scores: Scores) -> int:
-    """The number of classes that have an `auroc`, and so are in `mean_auroc`."""
+    """Count the classes with enough positives and negatives for an AUROC."""
     return int((scores.sum(axis=2).min(axis=1) >= FEWEST).sum())
 
 
 def mean_auroc(scores: Scores) -> Estimate | None:
-    """The mean over the classes that have an `auroc`; None if there is none.
+    """Return the macro-averaged AUROC of the classes that have one; None if no class does.
 
-    The same patients are behind every class, so the intervals are averaged, too: errors need not cancel.
+    The interval bounds are averaged too: the classes share their patients, so their errors are correlated.
 
     Args:
-        scores: as `count_scores` returns them.
+        scores: histograms of negatives and positives, shape (classes, 2, SCORE_BINS).
     """
-    found = [each for each in (auroc(*of_class) for of_class in scores) if each]
-    return Estimate(*np.mean(found, axis=0).tolist()) if found else None
+    estimates = [estimate for estimate in (auroc(*histograms) for histograms in scores) if estimate]
+    return Estimate(*np.mean(estimates, axis=0).tolist()) if estimates else None
 
 
-def share(part: float, whole: float) -> Estimate:
-    """A share of patients, with Wilson's interval (doi 10.1080/01621459.1927.10502953)."""
-    value = part / whole
-    centre = (value + _Z**2 / whole / 2) / (1 + _Z**2 / whole)
-    spread = _Z / (1 + _Z**2 / whole) * math.sqrt(value * (1 - value) / whole + (_Z / whole / 2) ** 2)
-    low, high = max(min(centre - spread, value), 0), min(max(centre + spread, value), 1)  # rounding must not exclude 0
+def share(count: float, total: float) -> Estimate:
+    """Return a proportion with its Wilson score interval (doi 10.1080/01621459.1927.10502953)."""
+    value = count / total
+    centre = (value + _Z_95**2 / total / 2) / (1 + _Z_95**2 / total)
+    half_width = _Z_95 / (1 + _Z_95**2 / total) * math.sqrt(value * (1 - value) / total + (_Z_95 / total / 2) ** 2)
+    low = max(min(centre - half_width, value), 0)  # the interval must contain the value despite rounding
+    high = min(max(centre + half_width, value), 1)
     return Estimate(float(value), float(low), float(high))
 
 
 def above(scores: Scores, threshold: float) -> float:
-    """The patients that reach a threshold: one of EDGES, which may be rounded, or 0, which everybody reaches."""
-    begin = int(np.abs(EDGES - threshold).argmin()) + 1 if threshold else 0
-    return float(scores[begin:].sum())
+    """Count the patients at or above a threshold, which is 0 or a (possibly rounded) bin edge."""
+    first_bin = int(np.abs(EDGES - threshold).argmin()) + 1 if threshold else 0
+    return float(scores[first_bin:].sum())
 
 
-def at_threshold(without: Scores, having: Scores, threshold: float) -> Point:
-    """Sensitivity and specificity at a threshold, as `above` takes it."""
-    rejected = without.sum() - above(without, threshold)
-    return Point(float(threshold), share(above(having, threshold), having.sum()), share(float(rejected), without.sum()))
+def at_threshold(negatives: Scores, positives: Scores, threshold: float) -> Point:
+    """Return sensitivity and specificity at a threshold, which is 0 or a (possibly rounded) bin edge."""
+    true_negatives = negatives.sum() - above(negatives, threshold)
+    return Point(
+        float(threshold),
+        share(above(positives, threshold), positives.sum()),
+        share(float(true_negatives), negatives.sum()),
+    )
 
 
-def operating_points(without: Scores, having: Scores) -> dict[str, Point]:
-    """The thresholds of a class by name; none for fewer than FEWEST patients with or without the class.
+def operating_points(negatives: Scores, positives: Scores) -> dict[str, Point]:
+    """Choose a class's thresholds, by name; none with fewer than MIN_PATIENTS positives or negatives.
 
-    - `sensitivity95`: the highest one that finds SENSITIVITY of those with the class.
-    - `specificity90`: the lowest one that leaves SPECIFICITY of the others alone.
-    - `specificity98`: likewise RULED_IN, if there are FEWEST_TO_RULE_IN others, and anybody with the class reaches it.
-    - `screening`, `confirming`: the first two, which programs know by these names.
+    - `sensitivity95`: the highest threshold with a sensitivity of at least 95%.
+    - `specificity90`: the lowest threshold with a specificity of at least 90%.
+    - `specificity98`: the same for 98%; only with MIN_RULE_IN_NEGATIVES negatives, and if any positive reaches it.
+    - `screening`, `confirming`: older names of the first two, which clients still use.
 
-    Each is chosen on the patients on one side alone, so the figure of the other side is not flattered. A good model
-    would give the first the highest threshold. They are then given out anew from the lowest on: each still reaches what
-    it was chosen for, and a later one is always a surer yes.
+    Each threshold is chosen on the positives or on the negatives alone, so the other metric is not biased upwards. For
+    a good model the first would be the highest, so the thresholds are reassigned in ascending order. Each still meets
+    its target, and a later name is never less specific.
     """
-    if min(without.sum(), having.sum()) < FEWEST:
+    if min(negatives.sum(), positives.sum()) < FEWEST:
         return {}
     thresholds = np.array([0, *EDGES])
-    missed = np.concatenate([[0], np.cumsum(having)[:-1]]) / having.sum()
-    rejected = np.concatenate([[0], np.cumsum(without)[:-1]]) / without.sum()
-    found = {"sensitivity95": np.flatnonzero(missed <= 1 - SENSITIVITY + 1e-9)[-1]}
-    wanted = {"specificity90": SPECIFICITY}
-    if without.sum() >= FEWEST_TO_RULE_IN:
-        wanted["specificity98"] = RULED_IN
-    for name, least in wanted.items():
-        reaching = np.flatnonzero(rejected >= least - 1e-9)[:1]
-        if len(reaching) and (name == "specificity90" or missed[reaching[0]] < 1):
-            found[name] = reaching[0]
-    found = dict(zip(found, sorted(found.values()), strict=True))
-    older = {"screening": "sensitivity95", "confirming": "specificity90"}
-    found |= {name: found[newer] for name, newer in older.items() if newer in found}
-    return {name: at_threshold(without, having, thresholds[place]) for name, place in found.items()}
+    miss_rate = np.concatenate([[0], np.cumsum(positives)[:-1]]) / positives.sum()
+    specificity = np.concatenate([[0], np.cumsum(negatives)[:-1]]) / negatives.sum()
+    indices = {"sensitivity95": np.flatnonzero(miss_rate <= 1 - SENSITIVITY + 1e-9)[-1]}
+    targets = {"specificity90": SPECIFICITY}
+    if negatives.sum() >= MIN_RULE_IN_NEGATIVES:
+        targets["specificity98"] = RULED_IN
+    for name, target in targets.items():
+        reaching = np.flatnonzero(specificity >= target - 1e-9)[:1]
+        if len(reaching) and (name == "specificity90" or miss_rate[reaching[0]] < 1):
+            indices[name] = reaching[0]
+    indices = dict(zip(indices, sorted(indices.values()), strict=True))
+    aliases = {"screening": "sensitivity95", "confirming": "specificity90"}
+    indices |= {name: indices[current] for name, current in aliases.items() if current in indices}
+    return {name: at_threshold(negatives, positives, thresholds[index]) for name, index in indices.items()}
 
 
 def elsewhere(hospitals: Sequence[Scores]) -> tuple[float, float] | None:
-    """The interval in which the AUROC of a class lies at a hospital that has not tried the model.
+    """Return the prediction interval for a class's AUROC at a new hospital.
 
-    The prediction interval of Student's t for one more hospital, on the logit scale. The hospitals count alike. None
-    for fewer than four hospitals with an `auroc`: three would give an interval from 0 to 1.
+    This is Student's t interval on the logit scale, with hospitals weighted equally. None if fewer than four hospitals
+    have an AUROC: three would give an interval from 0 to 1.
 
     Args:
-        hospitals: patients without and with the class at each, shape (2, BINS).
+        hospitals: each hospital's histograms of negatives and positives, shape (2, SCORE_BINS).
     """
-    able = [each for each in hospitals if min(each.sum(axis=1)) >= FEWEST]
-    if len(able) < 4:
+    eligible = [histograms for histograms in hospitals if min(histograms.sum(axis=1)) >= FEWEST]
+    if len(eligible) < 4:
         return None
-    logits, freedom = [_area(*each)[0] for each in able], len(able) - 1
-    factor = _T[freedom - 3] if freedom - 3 < len(_T) else _Z + 2.65 / freedom
-    return _interval(float(np.mean(logits)), factor * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(able)))
+    logits = [_delong_logit_auroc(*histograms)[0] for histograms in eligible]
+    degrees_of_freedom = len(eligible) - 1
+    factor = (
+        _STUDENT_T[degrees_of_freedom - 3]
+        if degrees_of_freedom - 3 < len(_STUDENT_T)
+        else _Z_95 + 2.65 / degrees_of_freedom
+    )
+    return _logit_interval(
+        float(np.mean(logits)), factor * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(eligible))
+    )
 
 
 class Calibration(NamedTuple):
-    """The way from the scores of a class to probabilities, as `calibrated` takes it.
+    """The Platt scaling of a class. The field names are keys of `release.json`.
 
     Attributes:
-        gap: the mean difference between the probability that is said and the share that has the class, at hospitals
-            that had no part in the calibration. None for fewer than FEWEST_CHECKED hospitals.
+        gap: the leave-one-hospital-out calibration error: the mean difference between predicted and observed
+            probability. None with fewer than MIN_CALIBRATION_HOSPITALS hospitals.
     """
 
     intercept: float
@@ -183,103 +199,123 @@ class Calibration(NamedTuple):
 
 
 def calibrated(scores: ArrayLike, intercept: float, slope: float) -> NDArray[np.float64]:
-    """The probabilities that scores of a class mean: a logistic function of their logits."""
+    """Apply Platt scaling to the scores of a class: a logistic function of their logits."""
     return _logistic(intercept + slope * _logits(scores))
 
 
 def calibrate(hospitals: Sequence[Scores]) -> Calibration | None:
-    """The calibration of a class by all hospitals together; None for fewer than FEWEST patients with or without it.
+    """Fit a class's Platt scaling on all hospitals; None with fewer than MIN_PATIENTS positives or negatives.
 
-    For the gap each hospital in turn is left out, and tried with the calibration of the others. Patients with the class
-    weigh as much as those without: else a rare class would always seem to be calibrated.
+    The calibration error is cross-validated by leaving out one hospital at a time. Positives and negatives have equal
+    total weight in it; otherwise a rare class would always look calibrated.
 
     Args:
-        hospitals: patients without and with the class at each, shape (2, BINS).
+        hospitals: each hospital's histograms of negatives and positives, shape (2, SCORE_BINS).
     """
-    own, scores = np.array(hospitals, dtype=np.float64), _logits(MIDDLES)
-    together = own.sum(axis=0)
-    if together.sum(axis=1).min() < FEWEST:
+    per_hospital = np.array(hospitals, dtype=np.float64)
+    bin_logits = _logits(MIDDLES)
+    pooled = per_hospital.sum(axis=0)
+    if pooled.sum(axis=1).min() < FEWEST:
         return None
-    others = together - own
-    able = np.minimum(own.sum(axis=2), others.sum(axis=2)).min(axis=1) >= FEWEST
-    gap = float(gaps(own[able], _fit_logistic(scores, others[able])).mean()) if able.sum() >= FEWEST_CHECKED else None
-    intercept, slope = _fit_logistic(scores, together).tolist()
+    leave_one_out = pooled - per_hospital
+    is_eligible = np.minimum(per_hospital.sum(axis=2), leave_one_out.sum(axis=2)).min(axis=1) >= FEWEST
+    gap = None
+    if is_eligible.sum() >= MIN_CALIBRATION_HOSPITALS:
+        gap = float(gaps(per_hospital[is_eligible], _fit_logistic(bin_logits, leave_one_out[is_eligible])).mean())
+    intercept, slope = _fit_logistic(bin_logits, pooled).tolist()
     return Calibration(intercept, slope, gap)
 
 
 def gaps(hospitals: NDArray[np.float64], calibrations: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The gap of a class at each hospital. What is seen there follows a logistic curve, too (doi 10.1002/sim.8281).
+    """Return a class's calibration error at each hospital, against a logistic calibration curve (doi 10.1002/sim.8281).
 
     Args:
-        hospitals: patients without and with the class at each, shape (hospitals, 2, BINS).
-        calibrations: intercept and slope for each, shape (hospitals, 2).
+        hospitals: histograms of negatives and positives, shape (hospitals, 2, SCORE_BINS).
+        calibrations: the intercept and slope to test at each hospital, shape (hospitals, 2).
     """
-    said = calibrated(MIDDLES, *calibrations.T[..., None])
-    seen = calibrated(said, *_fit_logistic(_logits(said), hospitals).T[..., None])
+    predicted = calibrated(MIDDLES, *calibrations.T[..., None])
+    observed = calibrated(predicted, *_fit_logistic(_logits(predicted), hospitals).T[..., None])
     weights = (hospitals / hospitals.sum(axis=2, keepdims=True)).mean(axis=1)
-    return np.asarray((np.abs(said - seen) * weights).sum(axis=1))
+    return np.asarray((np.abs(predicted - observed) * weights).sum(axis=1))
 
 
 def _fit_logistic(logits: NDArray[np.float64], scores: Scores) -> NDArray[np.float64]:
-    """Intercept and slope of the share with a class over logits: a regression that few patients draw away from 0 and 1.
+    """Fit intercept and slope by logistic regression, with a Gaussian prior centred on intercept 0 and slope 1.
 
     Args:
-        logits: shape (BINS,), or (hospitals, BINS).
-        scores: patients without and with the class, shape (2, BINS), or (hospitals, 2, BINS).
+        logits: shape (SCORE_BINS,), or (hospitals, SCORE_BINS).
+        scores: histograms of negatives and positives, shape (2, SCORE_BINS), or (hospitals, 2, SCORE_BINS).
     Returns:
         Shape (2,), or (hospitals, 2).
     """
-    without, having = np.moveaxis(scores, -2, 0)
+    negatives, positives = np.moveaxis(scores, -2, 0)
     design = np.stack(np.broadcast_arrays(1.0, logits), axis=-1)
-    usual, doubt = np.array([0.0, 1.0]), np.diag([1 / 9, 1.0])
-    found = np.broadcast_to(usual, (*having.shape[:-1], 2))
+    prior_mean = np.array([0.0, 1.0])
+    prior_precision = np.diag([1 / 9, 1.0])
+    params = np.broadcast_to(prior_mean, (*positives.shape[:-1], 2))
     for _ in range(25):  # Newton's method, in bounded steps
-        shares = _logistic((design * found[..., None, :]).sum(axis=-1))
-        slope = ((having - (without + having) * shares)[..., None] * design).sum(axis=-2) - (found - usual) @ doubt
-        weights = (without + having) * shares * (1 - shares)
-        bend = np.einsum("...b,...bi,...bj->...ij", weights, design, design) + doubt
-        step = np.clip(np.linalg.solve(bend, slope[..., None])[..., 0], -2, 2)
-        found = found + step
+        predicted = _logistic((design * params[..., None, :]).sum(axis=-1))
+        gradient = ((positives - (negatives + positives) * predicted)[..., None] * design).sum(axis=-2) - (
+            params - prior_mean
+        ) @ prior_precision
+        weights = (negatives + positives) * predicted * (1 - predicted)
+        hessian = np.einsum("...b,...bi,...bj->...ij", weights, design, design) + prior_precision
+        step = np.clip(np.linalg.solve(hessian, gradient[..., None])[..., 0], -2, 2)
+        params = params + step
         if np.abs(step).max(initial=0) < 1e-6:
             break
-    return np.asarray(found)
+    return np.asarray(params)
 
 
 def _logits(probabilities: ArrayLike) -> NDArray[np.float64]:
-    """Of probabilities from .001 to .999; beyond these a patient's score says nothing more."""
-    given = np.clip(np.asarray(probabilities, dtype=np.float64), 0.001, 0.999)
-    return np.asarray(np.log(given / (1 - given)))
+    """Return the logits of probabilities, clipped to 0.001..0.999: more extreme scores carry no further information."""
+    clipped = np.clip(np.asarray(probabilities, dtype=np.float64), 0.001, 0.999)
+    return np.asarray(np.log(clipped / (1 - clipped)))
 
 
 def _logistic(logits: ArrayLike) -> NDArray[np.float64]:
     return np.asarray(1 / (1 + np.exp(-np.asarray(logits, dtype=np.float64))))
 
 
-def _area(without: Scores, having: Scores) -> tuple[float, float]:
-    """The logit of the AUROC, and its variance (DeLong, doi 10.2307/2531595).
+def _delong_logit_auroc(negatives: Scores, positives: Scores) -> tuple[float, float]:
+    """Return the logit of the AUROC and its variance (DeLong, doi 10.2307/2531595).
 
-    To each side half a patient is added, with the scores of the other side. So few patients never give certainty: over
-    237 models and classes, 95 % of the intervals for 5 to 60 patients with the class held the truth, and 76 to 94 %
-    without these halves.
+    Half a patient with the other side's score distribution is added to each side, so a small sample never has zero
+    variance. Over 237 models and classes with 5 to 60 positives, coverage was 95%, and 76 to 94% without this.
     """
-    below = without + having / having.sum() / 2
-    above = having + without / without.sum() / 2
-    few, many = above.sum(), below.sum()
-    ranks = (np.cumsum(below) - below / 2) / many  # of those with the class among those without
-    others = 1 - (np.cumsum(above) - above / 2) / few
-    area = above @ ranks / few
-    variance = above @ (ranks - area) ** 2 / (few - 1) / few + below @ (others - area) ** 2 / (many - 1) / many
+    smoothed_neg = negatives + positives / positives.sum() / 2
+    smoothed_pos = positives + negatives / negatives.sum() / 2
+    n_pos = smoothed_pos.sum()
+    n_neg = smoothed_neg.sum()
+    pos_placements = (np.cumsum(smoothed_neg) - smoothed_neg / 2) / n_neg  # DeLong's placement values
+    neg_placements = 1 - (np.cumsum(smoothed_pos) - smoothed_pos / 2) / n_pos
+    area = smoothed_pos @ pos_placements / n_pos
+    variance = (
+        smoothed_pos @ (pos_placements - area) ** 2 / (n_pos - 1) / n_pos
+        + smoothed_neg @ (neg_placements - area) ** 2 / (n_neg - 1) / n_neg
+    )
     return math.log(area / (1 - area)), float(variance / (area * (1 - area)) ** 2)
 
 
-def _interval(logit: float, spread: float) -> tuple[float, float]:
-    low, high = (1 / (1 + math.exp(-max(min(each, 500.0), -500.0))) for each in (logit - spread, logit + spread))
+def _logit_interval(logit: float, half_width: float) -> tuple[float, float]:
+    """Map the interval `logit` ± `half_width` back to probabilities."""
+    low, high = (
+        1 / (1 + math.exp(-max(min(bound, 500.0), -500.0))) for bound in (logit - half_width, logit + half_width)
+    )
     return low, high
 
 
-def percentages(figure: Sequence[float] | None) -> str:
-    """A figure with its interval in whole percent, such as "91 % (86 to 95)"."""
-    if figure is None:
+def format_auroc(estimate: Sequence[float] | None) -> str:
+    """Format an AUROC with its confidence interval, such as "0.97 (0.94 to 0.99)"."""
+    if estimate is None:
         return "too few patients"
-    value, low, high = (100 * each for each in figure)
+    value, low, high = estimate
+    return f"{value:.2f} ({low:.2f} to {high:.2f})"
+
+
+def percentages(estimate: Sequence[float] | None) -> str:
+    """Format a proportion with its confidence interval in whole percent, such as "91 % (86 to 95)"."""
+    if estimate is None:
+        return "too few patients"
+    value, low, high = (100 * number for number in estimate)
     return f"{value:.0f} % ({low:.0f} to {high:.0f})"

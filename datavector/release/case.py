@@ -1,4 +1,4 @@
-"""Reads a case as `datavector predict` does, for programs that ask a model themselves."""
+"""Load a case as `datavector predict` does, for clients that run the model themselves."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from datavector.labels import Classes
 
 
 def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") -> Case:
-    """The pictures of one study, in files and folders.
+    """Load the images of one study from files and folders.
 
     Args:
-        most: the largest number of pictures. Of more, so many are taken evenly.
-        series: the SeriesDescription of the series to take; by default the one with most pictures.
+        input: the model's input specification.
+        most: the maximum number of images; longer series are subsampled evenly.
+        series: the SeriesDescription to select; by default the series with the most images.
     Raises:
-        DataError: there is no picture, or there are several studies.
-        UnreadableData: no picture can be read.
+        DataError: there is no image, or there are several studies.
+        UnreadableData: no image can be read.
     """
     return Images.find(paths, Classes(pictures=most), series).case(input)

@@ -1,4 +1,4 @@
-"""`SHA256SUMS`: one line a file, as `sha256sum -c` reads it."""
+"""`SHA256SUMS`: one line per file, in the format of `sha256sum -c`."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class Differences:
     extra: tuple[str, ...]
 
     @classmethod
-    def between(cls, listed: Mapping[str, str], found: Mapping[str, str]) -> Differences:
-        """Compares two lists of SHA-256 by file, both ways."""
+    def between(cls, listed: Mapping[str, str], actual: Mapping[str, str]) -> Differences:
+        """Compare the listed SHA-256 digests with the actual ones, both by file path."""
         return cls(
-            missing=tuple(sorted(listed.keys() - found.keys())),
-            altered=tuple(name for name in found if name in listed and found[name] != listed[name]),
-            extra=tuple(name for name in found if name not in listed),
+            missing=tuple(sorted(listed.keys() - actual.keys())),
+            altered=tuple(name for name in actual if name in listed and actual[name] != listed[name]),
+            extra=tuple(name for name in actual if name not in listed),
         )
 
     def __str__(self) -> str:
@@ -48,17 +48,17 @@ def hash_files(folder: Path) -> dict[str, str]:
 
 
 def write_sums(folder: Path) -> None:
-    """Writes `SHA256SUMS`, the list of every file under `folder`. Only the signature is written later."""
+    """Write `SHA256SUMS` for every file under `folder`. Only the signature may be written afterwards."""
     files = hash_files(folder)
     files.pop(SUMS, None)
-    (folder / SUMS).write_bytes(_written(files))
+    (folder / SUMS).write_bytes(_serialize(files))
 
 
 def compare_sums(folder: Path) -> Differences:
-    """Compares a release with its `SHA256SUMS`, both ways.
+    """Compare a release's files with its `SHA256SUMS`.
 
     Raises:
-        ReleaseError: there is no such file, or it is no list of checksums.
+        ReleaseError: `SHA256SUMS` is missing or malformed.
     """
     return Differences.between(read_sums(folder), hash_files(folder))
 
@@ -73,11 +73,11 @@ def read_sums(folder: Path) -> dict[str, str]:
             f"{folder / SUMS} cannot be read ({error})",
             remedy="give the folder of a release, or fetch the release again",
         ) from error
-    if not listed or content != _written(listed):
-        raise ReleaseError(f"{folder / SUMS} is no list of SHA-256 checksums", remedy="fetch the release again")
+    if not listed or content != _serialize(listed):
+        raise ReleaseError(f"{folder / SUMS} is not a list of SHA-256 checksums", remedy="fetch the release again")
     return {**listed, SUMS: hashlib.sha256(content).hexdigest()}
 
 
-def _written(listed: Mapping[str, str]) -> bytes:
-    """The content of `SHA256SUMS`, which has one form only: any line added, altered or moved gives other bytes."""
+def _serialize(listed: Mapping[str, str]) -> bytes:
+    """Return the canonical content of `SHA256SUMS`: adding, altering or moving any line changes the bytes."""
     return "".join(f"{listed[name]}  {name}\n" for name in sorted(listed)).encode()

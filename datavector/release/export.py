@@ -1,4 +1,4 @@
-"""Exports a torch network as one ONNX graph that begins with the raw image."""
+"""Export a torch network, with its preprocessing, as one ONNX graph."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from datavector.release.parity_probes import ImageArray, Logits, compare, draw_p
 from datavector.utils.fs import atomic_write
 
 OPSET = 20
-PROTOBUF_LIMIT = 2**31 - 2**20  # bytes of one protobuf message, less room for the graph
-LUMA = (0.299, 0.587, 0.114)  # ITU-R 601, as Pillow makes greys of colours
-ROUNDING = 1e-5  # of float32 through all layers, relative to the largest logit
+MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
+LUMA = (0.299, 0.587, 0.114)  # ITU-R 601, as in Pillow's greyscale conversion
+FLOAT32_RELATIVE_TOLERANCE = 1e-5  # relative to the largest logit
 
 
 class ServedNetwork(nn.Module):
-    """A network as clients see it: preprocessing before, probabilities after.
+    """A network wrapped with its preprocessing and its softmax or sigmoid.
 
     Args:
-        classes: the network's. If they come in pairs, clients get one logit for each pair. If labels are of cases, a
-            batch is one case.
+        classes: the network's classes. A multi-label model outputs one logit per (negative, positive) pair. For a
+            case-level model, a batch is one case.
     """
 
     def __init__(self, network: nn.Module, input: Input, classes: Classes = UNNAMED_CLASSES) -> None:
@@ -47,22 +47,22 @@ class ServedNetwork(nn.Module):
         self.classes = classes
 
     def forward(self, images: Tensor) -> tuple[Tensor, ...]:
-        """Classifies images that are prepared as in training (`datavector.data.io.resize`).
+        """Preprocess images as in training, and classify them.
 
         Args:
-            images: uint8, shape (batch, height, width, 3), RGB; for measured values float32, (batch, height, width).
+            images: uint8 RGB, shape (batch, height, width, 3); for measured values float32, (batch, height, width).
         Returns:
-            A value for each of `outputs_of(classes)`. Logits and probabilities are float32, each of shape (batch,
-            classes) or (batch, findings). The pixels are those that the network sees: float32 from 0 to 255, shape
-            (batch, 3, size, size).
+            One tensor per name in `output_names(classes)`. Logits and probabilities are float32, of shape (batch,
+                classes) or (batch, findings). The pixels are the resized input: float32 from 0 to 255, shape (batch, 3,
+                size, size).
         """
         if self.input.values == "measured":
-            pixels = self._to_greys(images[:, None])
+            pixels = self._apply_window(images[:, None])
         else:
             pixels = images.permute(0, 3, 1, 2).float()
         if self.input.values == "grey":
             pixels = (pixels * torch.tensor(LUMA).reshape(1, 3, 1, 1)).sum(dim=1, keepdim=True)
-        pixels = self._scale(self._make_square(pixels)).expand(-1, 3, -1, -1)
+        pixels = self._resize(self._make_square(pixels)).expand(-1, 3, -1, -1)
         logits = self.network(preprocess(pixels, self.input))
         if self.classes.is_multilabel:
             logits = logits[:, 1::2] - logits[:, ::2]
@@ -75,20 +75,22 @@ class ServedNetwork(nn.Module):
     def _probabilities(self, logits: Tensor) -> Tensor:
         return logits.sigmoid() if self.classes.is_multilabel else logits.softmax(dim=1)
 
-    def _to_greys(self, values: Tensor) -> Tensor:
-        """Measured values, shape (batch, 1, height, width), to 0..255."""
+    def _apply_window(self, values: Tensor) -> Tensor:
+        """Map measured values, shape (batch, 1, height, width), to grey levels from 0 to 255."""
         if self.input.window:
             low, high = torch.tensor(self.input.window)
         else:
-            ordered = self._scale(values).flatten(1).sort(dim=1).values
-            low, high = (_percentile(ordered, each).reshape(-1, 1, 1, 1) for each in self.input.percentiles or ())
+            ordered = self._resize(values).flatten(1).sort(dim=1).values
+            low, high = (
+                _percentile(ordered, percentile).reshape(-1, 1, 1, 1) for percentile in self.input.percentiles or ()
+            )
             high = torch.where(high - low > FLAT * (low.abs() + high.abs()), high, low)
         clipped = torch.minimum(torch.maximum(values, low), high)
         greys: Tensor = (clipped - low) * (255 / (high - low).clamp(min=torch.finfo(torch.float32).tiny * 256))
         return greys
 
     def _make_square(self, pixels: Tensor) -> Tensor:
-        """Adds black margins, or cuts off the sides, which are negative margins. Images to stretch stay as they are."""
+        """Pad with black or centre-crop (negative padding) to a square, unless the fit mode is "stretch"."""
         if self.input.fit == "stretch":
             return pixels
         height, width = pixels.shape[-2:]
@@ -101,22 +103,23 @@ class ServedNetwork(nn.Module):
 
         return functional.pad(pixels, (*margins(width), *margins(height)))
 
-    def _scale(self, pixels: Tensor) -> Tensor:
+    def _resize(self, pixels: Tensor) -> Tensor:
         square = (self.input.size, self.input.size)
         return functional.interpolate(pixels, square, mode="bilinear", antialias=True, align_corners=False)
 
 
-def outputs_of(classes: Classes) -> list[str]:
-    """The names of a model's outputs, and of the pixels, which stay in the graph."""
+def output_names(classes: Classes) -> list[str]:
+    """Return the names of a model's outputs, followed by that of the internal tensor of resized pixels."""
     return ["logits", "probabilities", *([PICTURE_PROBABILITIES, SHARES] if classes.is_case_level else []), PIXELS]
 
 
 def _percentile(ordered: Tensor, percentile: float) -> Tensor:
     """A percentile of sorted values, shape (batch, values), interpolated as `numpy.percentile` does."""
-    place = percentile / 100 * (ordered.shape[1] - 1)
-    below = int(place)
-    low, high = ordered[:, below], ordered[:, min(below + 1, ordered.shape[1] - 1)]
-    return low + (high - low) * (place - below)
+    position = percentile / 100 * (ordered.shape[1] - 1)
+    lower_index = int(position)
+    low = ordered[:, lower_index]
+    high = ordered[:, min(lower_index + 1, ordered.shape[1] - 1)]
+    return low + (high - low) * (position - lower_index)
 
 
 def torch_logits(served: ServedNetwork, batches: Sequence[ImageArray]) -> list[Logits]:
@@ -126,45 +129,47 @@ def torch_logits(served: ServedNetwork, batches: Sequence[ImageArray]) -> list[L
 
 
 def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> Path:
-    """Writes `graph.onnx` into a base model's folder, for `fill_graph`. That takes seconds to a minute.
+    """Write `graph.onnx` into a base model's folder, as the template of its releases. Takes seconds to a minute.
 
-    The graph includes preprocessing. Batch, height and width stay open. Each tensor of the layout is in the graph as in
-    `base.safetensors`, under its name: not folded into another, not transposed. Nothing of the machine (paths, stack
-    traces) is in the file. A graph that does not answer as torch does is removed.
+    The graph includes preprocessing, and has dynamic batch, height and width. Every tensor of `base.safetensors` is in
+    the graph under its name, neither folded nor transposed. The file contains no local paths or stack traces. A graph
+    whose logits differ from torch's is removed.
 
     Args:
-        network: the base model's, as `datavector.backbones.factory.build` gives it; it is not changed.
-        opset: ONNX operator set, 18 to 21; older ones have no antialiased Resize.
+        network: the base model's torch module; it is not modified.
+        opset: the ONNX operator set, 18 to 21; older ones have no antialiased Resize.
     Returns:
-        The file.
+        The path of the file.
     """
-    if base.layout.size > PROTOBUF_LIMIT:
+    if base.layout.size > MAX_PROTOBUF_BYTES:
         raise ReleaseError(
             f"the weights have {base.layout.size / 2**30:.1f} GiB, and an ONNX file holds at most 2 GiB",
             remedy="use a smaller architecture",
         )
     served = ServedNetwork(network, base.input, base.classes).eval()
-    model = _translate(served, opset)
-    weights = _take_weights(model, base)
-    optimizer.optimize(model)  # three nodes of four compute constants, and would double the time of an answer
-    del model.graph.outputs[-1]  # the pixels: they stay in the graph, under their name
-    _refer_to_weights(model, base, weights)
+    model = _export_to_onnx(served, opset)
+    weights = _weights_to_inputs(model, base)
+    optimizer.optimize(model)  # three quarters of the nodes compute constants, and would double the latency
+    del model.graph.outputs[-1]  # the preprocessed pixels remain as a named internal tensor
+    _inputs_to_external_weights(model, base, weights)
     ClearMetadataAndDocStringPass()(model)
     model.metadata_props["base"] = base.digest
     path = base.path / GRAPH
     with atomic_write(path) as file:
         file.write(ir.to_proto(model).SerializeToString())
     try:
-        _require_alike(served, path)
+        _check_parity_with_torch(served, path)
     except BaseException:
         path.unlink()
         raise
     return path
 
 
-def _translate(served: ServedNetwork, opset: int) -> ir.Model:
-    logging.getLogger("torch.utils.flop_counter").setLevel(logging.ERROR)  # it misses triton, which nothing needs
-    height, width = served.input.size + 5, served.input.size + 3  # no two sizes alike, or torch ties them together
+def _export_to_onnx(served: ServedNetwork, opset: int) -> ir.Model:
+    logging.getLogger("torch.utils.flop_counter").setLevel(logging.ERROR)  # warns that triton is missing
+    # All example sizes must differ, or torch.export treats them as one dimension.
+    height = served.input.size + 5
+    width = served.input.size + 3
     measured = served.input.values == "measured"
     example = torch.zeros(2, height, width) if measured else torch.zeros(2, height, width, 3, dtype=torch.uint8)
     try:
@@ -177,7 +182,7 @@ def _translate(served: ServedNetwork, opset: int) -> ir.Model:
                 optimize=False,  # would fold weights into others
                 opset_version=opset,
                 input_names=["images"],
-                output_names=outputs_of(served.classes),
+                output_names=output_names(served.classes),
                 dynamic_shapes=({0: "batch", 1: "height", 2: "width"},),
                 verbose=False,
             )
@@ -191,8 +196,8 @@ def _translate(served: ServedNetwork, opset: int) -> ir.Model:
     return program.model
 
 
-def _take_weights(model: ir.Model, base: BaseModel) -> list[ir.Value]:
-    """Turns the weights into inputs of the graph, in the layout's order: the optimiser then cannot use their values."""
+def _weights_to_inputs(model: ir.Model, base: BaseModel) -> list[ir.Value]:
+    """Turn the weights into graph inputs, in layout order, so that the optimiser cannot constant-fold them."""
     graph = model.graph
     missing = [spec.name for spec in base.layout.tensors if f"{WEIGHT_PREFIX}{spec.name}" not in graph.initializers]
     if missing:
@@ -207,8 +212,8 @@ def _take_weights(model: ir.Model, base: BaseModel) -> list[ir.Value]:
     return weights
 
 
-def _refer_to_weights(model: ir.Model, base: BaseModel, weights: Sequence[ir.Value]) -> None:
-    """Turns these inputs back into constants. Their values stay in `base.safetensors`."""
+def _inputs_to_external_weights(model: ir.Model, base: BaseModel, weights: Sequence[ir.Value]) -> None:
+    """Turn the weight inputs back into initializers, whose data stays external in `base.safetensors`."""
     del model.graph.inputs[-len(weights) :]
     for spec, value in zip(base.layout.tensors, weights, strict=True):
         value.const_value = ir.ExternalTensor(
@@ -223,12 +228,14 @@ def _refer_to_weights(model: ir.Model, base: BaseModel, weights: Sequence[ir.Val
         model.graph.register_initializer(value)
 
 
-def _require_alike(served: ServedNetwork, graph: Path) -> None:
+def _check_parity_with_torch(served: ServedNetwork, graph: Path) -> None:
     probes = draw_probes(served.input)
     expected = torch_logits(served, probes)
     parity = compare(expected, onnx_logits(open_model(graph), probes))
     largest = max(float(np.abs(logits).max()) for logits in expected)
-    allowed = max(parity.allowed, ROUNDING * max(1.0, largest))  # logits of random weights hardly depend on the image
+    allowed = max(
+        parity.allowed, FLOAT32_RELATIVE_TOLERANCE * max(1.0, largest)
+    )  # logits of random weights hardly depend on the image
     if not parity.max_abs_difference <= allowed:
         raise ReleaseError(
             f"ONNX Runtime differs from torch by {parity.max_abs_difference:.1e} in a logit, more than {allowed:.1e}",

@@ -1,37 +1,47 @@
-"""The figures of a release in words, as its page, its card and commands have them."""
+"""Labels and selections that the report, the model card and the commands share."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TypeVar
 
-SITE_ALONE, ALL = "the aggregation site's own images", "all hospitals together"
+from datavector.release.schema import Evaluation, Metrics, ReleaseInfo
+
+Value = TypeVar("Value")
+
+REFERENCE_SET = "the aggregator's reference set"
+ALL_HOSPITALS = "all hospitals together"
 
 
-def only_runtime(release: Mapping[str, Any]) -> str:
-    """Why a release must be used in ONNX Runtime alone; "" for those that answer alike everywhere."""
+def only_runtime(release: ReleaseInfo) -> str:
+    """Return the warning for older releases that work correctly only in ONNX Runtime; "" for all others."""
     if release.get("software", {}).get("model"):
         return ""
     return (
-        "In other runtimes than ONNX Runtime: OpenVINO and TensorRT pass over a part of this model without a word, and "
-        "give other probabilities for photographs"
+        "In runtimes other than ONNX Runtime: OpenVINO and TensorRT silently ignore a part of this model, and give "
+        "different probabilities for photographs"
     )
 
 
-def unit(release: Mapping[str, Any]) -> str:
-    """The word for what a model answers about."""
+def unit(release: ReleaseInfo) -> str:
+    """Return the noun for what the model classifies: "case" or "image"."""
     return "case" if release.get("pictures", 1) > 1 else "image"
 
 
-def places(evaluation: Mapping[str, Any]) -> list[tuple[str, Mapping[str, Any]]]:
-    """The score of each place, with its name. If there are several hospitals, the score of all together comes first."""
-    hospitals = list(evaluation.get("hospitals", {}).items())
-    if len(hospitals) > 1:
-        hospitals.insert(0, (ALL, evaluation["all"]))
-    return [*hospitals, *([(SITE_ALONE, evaluation["site"])] if evaluation.get("site") else [])]
+def places(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
+    """Return the name and metrics of every dataset: all hospitals pooled (if several), each hospital, the reference
+    set.
+    """
+    datasets: list[tuple[str, Metrics]] = list(evaluation.get("hospitals", {}).items())
+    if len(datasets) > 1 and evaluation["all"]:
+        datasets.insert(0, (ALL_HOSPITALS, evaluation["all"]))
+    reference = evaluation.get("site")
+    if reference:
+        datasets.append((REFERENCE_SET, reference))
+    return datasets
 
 
-def shown_points(points: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """The thresholds of a class, each once. Their old names are left out unless an older release has only these."""
-    old = ("screening", "confirming")
-    return {name: point for name, point in points.items() if name not in old} or dict(points)
+def shown_points(points: Mapping[str, Value]) -> dict[str, Value]:
+    """Drop the aliases from a class's thresholds, unless an older release has only those names."""
+    aliases = ("screening", "confirming")
+    return {name: point for name, point in points.items() if name not in aliases} or dict(points)

@@ -1,8 +1,7 @@
-"""The reduction of images in a model's graph, in operators that every runtime computes alike.
+"""Antialiased resizing in the ONNX graph, built from operators that all runtimes compute identically.
 
-torch's exporter writes Resize with the attribute `antialias`. OpenVINO and TensorRT pass over it without a word, and
-their probabilities for photographs were off by up to .4. The same filter is a matrix for each axis: its rows are
-triangles, as wide as the pixels that become one.
+torch exports Resize with the attribute `antialias`. OpenVINO and TensorRT silently ignore it, which changed
+probabilities for photographs by up to 0.4. The same triangle filter can be applied as one matrix product per axis.
 """
 
 from __future__ import annotations
@@ -14,10 +13,11 @@ from onnx import helper, inliner, numpy_helper
 from datavector.artifacts.base_model import Input
 from datavector.release.onnx_graph import prune
 
-DOMAIN = "datavector"  # of these functions, which are no more in the graph when it is written
-# The weight of pixel j in the scaled pixel i is max(0, 1 - |j + .5 - (i + .5) scale| / max(1, scale)), where j also
-# counts the black margin. That has no columns in the result: a product with the pixels alone is enough.
-WEIGHTS = """
+DOMAIN = "datavector"  # of the two ONNX functions below, which are inlined before the graph is saved
+# The weight of input pixel j in output pixel i is max(0, 1 - |j + 0.5 - (i + 0.5) scale| / max(1, scale)), where j also
+# counts the black padding. The padding's columns are sliced off, so the matrix applies to the unpadded image.
+# The names inside the functions become tensor names of released models, and must not change.
+WEIGHTS_FUNCTION = """
 Weights (length, before, after, side) => (weights)
 {
     zero = Constant <value_float: float = 0.0> ()
@@ -45,7 +45,7 @@ Weights (length, before, after, side) => (weights)
     shares = Div (triangles, sums)
     weights = Slice (shares, before, end, columns)
 }"""
-SCALE = """
+RESIZE_FUNCTION = """
 Scale <side> (images, margins) => (scaled)
 {
     target = Constant <value_float: float = @side> ()
@@ -61,25 +61,29 @@ Scale <side> (images, margins) => (scaled)
 
 
 def scale_alike(model: onnx.ModelProto, input: Input) -> onnx.ModelProto:
-    """The model with matrix products in place of each Resize that has `antialias`.
+    """Return the model with every antialiased Resize replaced by matrix products.
 
     Args:
-        input: how the model sees images.
+        input: the model's input specification.
     """
-    graph, made = model.graph, {name: node for node in model.graph.node for name in node.output}
-    none = numpy_helper.from_array(np.zeros(8, dtype=np.int64), "no_margins")
-    graph.initializer.append(none)
+    graph = model.graph
+    producers = {name: node for node in model.graph.node for name in node.output}
+    no_margins = numpy_helper.from_array(np.zeros(8, dtype=np.int64), "no_margins")
+    graph.initializer.append(no_margins)
     for node in graph.node:
-        if node.op_type == "Resize" and any(each.name == "antialias" and each.i for each in node.attribute):
-            images, before = node.input[0], made.get(node.input[0])
-            is_padded = input.fit == "pad" and before is not None and before.op_type == "Pad"
-            given = before.input[:2] if before and is_padded else (images, none.name)
-            scaled = helper.make_node("Scale", given, node.output, domain=DOMAIN, side=float(input.size))
+        if node.op_type == "Resize" and any(
+            attribute.name == "antialias" and attribute.i for attribute in node.attribute
+        ):
+            images = node.input[0]
+            producer = producers.get(node.input[0])
+            is_padded = input.fit == "pad" and producer is not None and producer.op_type == "Pad"
+            inputs = producer.input[:2] if producer and is_padded else (images, no_margins.name)
+            scaled = helper.make_node("Scale", inputs, node.output, domain=DOMAIN, side=float(input.size))
             node.CopyFrom(scaled)
     prune(graph, {output.name for output in graph.output})
     opset = f'<domain: "{DOMAIN}", opset_import: ["": {model.opset_import[0].version}, "{DOMAIN}": 1]>'
-    model.functions.extend(onnx.parser.parse_function(opset + text) for text in (WEIGHTS, SCALE))
+    model.functions.extend(onnx.parser.parse_function(opset + text) for text in (WEIGHTS_FUNCTION, RESIZE_FUNCTION))
     model.opset_import.append(helper.make_opsetid(DOMAIN, 1))
-    found = inliner.inline_local_functions(model)
-    del found.opset_import[-1]
-    return found
+    inlined = inliner.inline_local_functions(model)
+    del inlined.opset_import[-1]
+    return inlined

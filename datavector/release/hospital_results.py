@@ -1,78 +1,108 @@
-"""The figures of `report.html` by hospital: whose patients were counted, and what thresholds do there."""
+"""The per-hospital tables of `report.html`: patient flow, and results at the release's thresholds."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from datavector.evaluation.roc import share
-from datavector.release.formatting import ALL, shown_points
+from datavector.release.formatting import ALL_HOSPITALS, shown_points
+from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics
 from datavector.utils.console import format_list
 
-MOST_ROWS = 120  # of hospitals, for all classes together
-MOST_CLASSES = 10  # that a hospital does not tell of, by name
+MAX_ROWS = 120  # of hospitals, for all classes together
+MAX_LISTED_CLASSES = 10  # suppressed classes that are named per hospital
 
-Figures = Sequence[tuple[str, Mapping[str, Any]]]  # of classes or hospitals, each with its name
-
-
-def flows(classes: Sequence[str], hospitals: Figures) -> list[tuple[str, Mapping[str, int], str]]:
-    """The patients of each hospital by part, and the classes that it does not tell of. Older agents say neither."""
-    able = [(name, score["patients"], _untold(classes, score)) for name, score in hospitals if score.get("patients")]
-    if len(able) < 2:
-        return able
-    known = {part: [flow[part] for _, flow, _ in able if flow.get(part) is not None] for part in able[0][1]}
-    parts = {part: sum(numbers) if numbers else None for part, numbers in known.items()}
-    return [(ALL, parts, ""), *able]
+ClassRows = Sequence[tuple[str, ClassResults]]  # by class label
+HospitalRows = Sequence[tuple[str, HospitalMetrics]]  # by hospital name
+ThresholdRows = Sequence[tuple[str, HospitalClassResults]]  # of one class, by hospital name
+FlowRow = tuple[str, Mapping[str, int | None], str]  # hospital, patient flow, suppressed classes
 
 
-def _untold(classes: Sequence[str], score: Mapping[str, Any]) -> str:
-    told = [bool(found and (found["patients"] or found.get("refused"))) for found in score["byClass"]]
-    return format_list([label for label, is_told in zip(classes, told, strict=False) if not is_told], MOST_CLASSES)
+def patient_flows(classes: Sequence[str], hospitals: HospitalRows) -> list[FlowRow]:
+    """Return the patient flow of each hospital that reports one, preceded by the total if there are several."""
+    rows: list[FlowRow] = []
+    for name, metrics in hospitals:
+        if metrics.get("patients"):
+            rows.append(
+                (name, cast(Mapping[str, int | None], metrics["patients"]), _suppressed_classes(classes, metrics))
+            )
+    if len(rows) < 2:
+        return rows
+    flows = [flow for _, flow, _ in rows]
+    totals = {}
+    for key in flows[0]:
+        counts = [count for flow in flows if (count := flow.get(key)) is not None]
+        totals[key] = sum(counts) if counts else None
+    return [(ALL_HOSPITALS, totals, ""), *rows]
 
 
-def at_thresholds(classes: Sequence[str], figures: Figures, hospitals: Figures) -> list[tuple[str, Figures]]:
-    """For each class with thresholds its figures at each hospital. Of many hospitals those with the worst."""
-    places = [classes.index(label) for label, found in figures if found["points"]]
-    found = []
-    for place in places:
-        rows = [(name, score["byClass"][place]) for name, score in hospitals if score.get("byClass")]
-        able = [row for row in rows if row[1]]
-        worst = sorted(able, key=lambda row: -_harm(row[1]))[: MOST_ROWS // len(places)]
-        found.append((classes[place], [row for row in able if row in worst]))
-    return [(label, rows) for label, rows in found if rows]
+def _suppressed_classes(classes: Sequence[str], metrics: HospitalMetrics) -> str:
+    suppressed = []
+    for label, results in zip(classes, metrics["byClass"], strict=False):
+        if not (results and (results["patients"] or results.get("refused"))):
+            suppressed.append(label)
+    return format_list(suppressed, MAX_LISTED_CLASSES)
 
 
-def _harm(here: Mapping[str, Any]) -> float:
-    """The shares of the missed and of false alarms, summed over thresholds."""
-    patients, others = here["patients"], max(here["others"], 1)
-    missed = [1 - each["found"] / patients if patients else 0.0 for each in here["points"].values()]
-    return sum(missed) + float(sum(each["alarms"] for each in here["points"].values()) / others)
+def at_thresholds(
+    classes: Sequence[str], by_class: ClassRows, hospitals: HospitalRows
+) -> list[tuple[str, ThresholdRows]]:
+    """Return the per-hospital results of each class that has thresholds; of many hospitals, only the worst."""
+    indices = [classes.index(label) for label, results in by_class if results["points"]]
+    tables: list[tuple[str, ThresholdRows]] = []
+    for index in indices:
+        rows = [(name, metrics["byClass"][index]) for name, metrics in hospitals if metrics.get("byClass")]
+        rows = [row for row in rows if row[1]]
+        worst = sorted(rows, key=lambda row: -_total_error_rate(row[1]))[: MAX_ROWS // len(indices)]
+        if worst:
+            tables.append((classes[index], [row for row in rows if row in worst]))
+    return tables
 
 
-class Worse(NamedTuple):
-    """A hospital where a threshold gives more false alarms than at all together, whose share is `usual`."""
+def _total_error_rate(results: HospitalClassResults) -> float:
+    """Return the false negative rate plus the false positive rate, summed over thresholds."""
+    positives = results["patients"]
+    negatives = max(results["others"], 1)
+    miss_rates = [1 - counts["found"] / positives if positives else 0.0 for counts in results["points"].values()]
+    return sum(miss_rates) + float(sum(counts["alarms"] for counts in results["points"].values()) / negatives)
+
+
+class FalsePositiveOutlier(NamedTuple):
+    """A hospital where a threshold has a higher false positive rate than over all hospitals (`pooled_rate`)."""
 
     hospital: str
     label: str
     threshold: str
-    alarms: int
-    others: int
-    usual: float
+    false_positives: int
+    negatives: int
+    pooled_rate: float
+
+    @property
+    def excess_rate(self) -> float:
+        return self.false_positives / self.negatives - self.pooled_rate
 
 
-def most_alarms(figures: Figures, hospitals: Sequence[tuple[str, Figures]]) -> Worse | None:
-    """The hospital with the most false alarms beyond those of all together; None if chance explains them all.
+def find_false_positive_outlier(
+    by_class: ClassRows, tables: Sequence[tuple[str, ThresholdRows]]
+) -> FalsePositiveOutlier | None:
+    """Return the largest excess over the pooled false positive rate; None if chance explains every excess.
 
     Args:
-        hospitals: as `at_thresholds` returns them.
+        tables: the per-hospital results of each class.
     """
-    by_class = {label: found for label, found in figures if not found.get("pointsOf")}  # else they are of the site
-    found = [
-        Worse(name, label, threshold, here["points"][threshold]["alarms"], here["others"], 1 - point["specificity"][0])
-        for label, rows in hospitals
-        if label in by_class
-        for name, here in rows
-        for threshold, point in shown_points(by_class[label]["points"]).items()
-    ]
-    sure = [each for each in found if each.others and share(each.alarms, each.others).low > each.usual]
-    return max(sure, key=lambda each: each.alarms / each.others - each.usual, default=None)
+    pooled = dict(by_class)
+    outliers = []
+    for label, rows in tables:
+        if pooled[label].get("pointsOf"):  # the thresholds and their rates are from the reference set
+            continue
+        for hospital, results in rows:
+            negatives = results["others"]
+            for threshold, point in shown_points(pooled[label]["points"]).items():
+                false_positives = results["points"][threshold]["alarms"]
+                pooled_rate = 1 - point["specificity"][0]
+                if negatives and share(false_positives, negatives).low > pooled_rate:
+                    outliers.append(
+                        FalsePositiveOutlier(hospital, label, threshold, false_positives, negatives, pooled_rate)
+                    )
+    return max(outliers, key=lambda outlier: outlier.excess_rate, default=None)

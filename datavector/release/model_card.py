@@ -1,11 +1,7 @@
-"""The texts of a release: its model card and Triton's configuration, both from `release.json`.
-
-Their words are in `card.md` and `config.pbtxt`.
-"""
+"""Render a release's model card and Triton configuration from the templates `card.md` and `config.pbtxt`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +9,17 @@ from datavector.artifacts.base_model import Input
 from datavector.labels import Classes
 from datavector.release import PICTURE_PROBABILITIES, SHARES, UNFAMILIAR_OUTPUT
 from datavector.release.formatting import only_runtime, unit
-from datavector.release.lineage import calibrations, origin_of
+from datavector.release.lineage import calibrations, pretrained_origin
 from datavector.release.report_summary import headline
+from datavector.release.schema import ReleaseInfo
 from datavector.release.tripod_checklist import checklist
 from datavector.templates import render
 
-MAX_BATCH = 32  # images of one shape that Triton puts together
+MAX_BATCH = 32  # for Triton's dynamic batching
 
 
 def triton_config(classes: Classes, input: Input) -> str:
-    """`config.pbtxt`; Triton takes the model's name from the folder's. It must not put cases together."""
+    """Render `config.pbtxt`. Dynamic batching is off for case-level models, because it would mix cases."""
     outputs = {"logits": "", "probabilities": ""}  # Triton adds the batch itself
     if classes.is_case_level:
         outputs = {"logits": "1, ", "probabilities": "1, ", PICTURE_PROBABILITIES: "-1, ", SHARES: "-1, "}
@@ -32,33 +29,34 @@ def triton_config(classes: Classes, input: Input) -> str:
         columns=len(classes.output_names),
         measured=input.values == "measured",
         outputs=outputs,
-        most=MAX_BATCH,
+        max_batch=MAX_BATCH,
     )
 
 
-def model_card(release: Mapping[str, Any]) -> str:
-    """`MODEL_CARD.md`: the items of reporting guidelines, how to use the model, and its vectors."""
-    input, calibrated = Input.parse(release["input"]), calibrations(release)
+def model_card(release: ReleaseInfo) -> str:
+    """Render `MODEL_CARD.md`: the TRIPOD+AI items, usage, limitations and the merged vectors."""
+    input = Input.parse(release["input"])
+    calibrated = calibrations(release)
     _, title, text = headline(release)
     return render(
         Path(__file__).with_name("card.md"),
-        release={"several": False, "unfamiliar": False, **release},  # which older ones lack
+        release={"several": False, "unfamiliar": False, **release},  # defaults for older releases
         title=title,
         text=text,
-        caution=origin_of(release["base"]).caution,
+        caution=pretrained_origin(release["base"]).caution,
         items=checklist(release),
         input=input,
         measured=input.values == "measured",
         unit=unit(release),
-        third=UNFAMILIAR_OUTPUT.hex(),
+        ood_output=UNFAMILIAR_OUTPUT.hex(),
         calibrated=calibrated,
         uncalibrated=[label for label in release["classes"] if label not in calibrated],
-        only=only_runtime(release),
-        inputs=[{"generation": 0, **each} for each in release["inputs"]],
+        runtime_warning=only_runtime(release),
+        inputs=[{"generation": 0, **entry} for entry in release["inputs"]],
     )
 
 
-def card_items(release: Mapping[str, Any]) -> dict[str, Any]:
+def card_items(release: ReleaseInfo) -> dict[str, Any]:
     """The content of `model_card.json`."""
-    items = [each._asdict() for each in checklist(release)]
+    items = [entry._asdict() for entry in checklist(release)]
     return {"version": release["version"], "guideline": "TRIPOD+AI", "items": items}

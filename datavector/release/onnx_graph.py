@@ -1,8 +1,7 @@
-"""`graph.onnx`: a base model's network in ONNX, into which other weights can be filled.
+"""`graph.onnx`: a base model's ONNX graph, used as a template into which other weights are filled.
 
-The file lies beside `base.safetensors` and refers to it for every weight, so it is small, and runs as it stands.
-`datavector.release.export` makes the file, once. The model in a release is a copy that holds the merged weights. This
-module needs onnx, not torch.
+The file refers to `base.safetensors` for every weight, so it is small but runnable. `datavector.release.export` writes
+it once. A release's model is a copy with the merged weights embedded. This module needs onnx, but not torch.
 """
 
 from __future__ import annotations
@@ -31,18 +30,18 @@ from datavector.utils.console import print_line
 
 Seen = NDArray[np.uint8] | NDArray[np.float16]
 
-ASKED_AT_ONCE = 32  # images at once
-PIXELS = "pixels"  # what the network sees, before it is normalised: float32 from 0 to 255, (batch, 3, size, size)
-WEIGHT_PREFIX = "network."  # of a weight's name in the graph, before its name in the base model's layout
+BATCH_SIZE = 32
+PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 255, (batch, 3, size, size)
+WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus its name in the base model
 
 
 def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
-    """The base model's graph with the weights of a file in it, and with LayerScale folded into them.
+    """Return the base model's graph with the given weights embedded, and LayerScale folded into them.
 
     Args:
-        weights: file of the tensors that are trained; the others are taken from the base model.
+        weights: a safetensors file of the trainable tensors; the frozen ones come from the base model.
     Raises:
-        TryAgain: the base model has no graph, and torch, which would make one, is not installed.
+        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed.
     """
     model = _read_graph(base)
     with base.open() as pretrained, base.open_tuned(weights) as tuned:
@@ -75,7 +74,7 @@ def _fold_layer_scale(graph: onnx.GraphProto) -> None:
 
 
 def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
-    """The frozen layers' output for images. `ask_graph` takes it in place of the images, so it is computed only once.
+    """Run the frozen layers once, so that `extract_features` can reuse their output for any weights.
 
     Args:
         images: uint8, shape (images, size, size, 3).
@@ -85,36 +84,38 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
     if not base.caches_tokens:
         return images
     model = fill_graph(base, base.path / WEIGHTS)
-    return _run(model, PIXELS, _first_trained(model, base), images.transpose(0, 3, 1, 2)).astype(np.float16)
+    return _run_subgraph(model, PIXELS, _trainable_input_name(model, base), images.transpose(0, 3, 1, 2)).astype(
+        np.float16
+    )
 
 
-def ask_graph(base: BaseModel, weights: Path, seen: Seen) -> NDArray[np.float32]:
-    """The features that the head of a base model's network takes, with the weights of a file.
+def ask_graph(base: BaseModel, weights: Path, inputs: Seen) -> NDArray[np.float32]:
+    """Compute the features that the head takes as input, with the trainable weights from a file.
 
     Args:
-        seen: images, uint8, shape (images, size, size, 3); or the output of `embed` for them.
+        inputs: images, uint8 of shape (images, size, size, 3); or the output of `embed` for them.
     Returns:
         float32, shape (images, features).
     """
     model = fill_graph(base, weights)
     features = name_features(model, base)
-    if seen.dtype == np.uint8:
-        return _run(model, PIXELS, features, seen.transpose(0, 3, 1, 2))
-    return _run(model, _first_trained(model, base), features, seen)
+    if inputs.dtype == np.uint8:
+        return _run_subgraph(model, PIXELS, features, inputs.transpose(0, 3, 1, 2))
+    return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
 
 
 def name_features(model: onnx.ModelProto, base: BaseModel) -> str:
-    """The name of the value that the head takes."""
+    """Return the name of the head's input tensor."""
     return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
 
 
 def add_distance(model: onnx.ModelProto, features: str, familiar: Familiar) -> None:
-    """Adds the value UNFAMILIAR to a graph: the distance, float32, shape (batch, 1).
+    """Add the out-of-distribution score to a graph: float32, shape (batch, 1). Its tensor names are a format.
 
     Args:
-        features: the name of the value that the last layer takes, of shape (batch, features).
+        features: the name of the head's input tensor, of shape (batch, features).
     """
-    own = f"{UNFAMILIAR}."
+    prefix = f"{UNFAMILIAR}."
     constants: dict[str, NDArray[Any]] = {
         "mean": familiar.mean,
         "directions": np.ascontiguousarray(familiar.directions.T),
@@ -122,58 +123,58 @@ def add_distance(model: onnx.ModelProto, features: str, familiar: Familiar) -> N
         "axis": np.array([1], dtype=np.int64),
     }
     steps = (
-        ("Sub", [features, own + "mean"], own + "apart"),
-        ("ReduceSumSquare", [own + "apart", own + "axis"], own + "length"),
-        ("Mul", [own + "length", own + "scale"], own + "everywhere"),
-        ("MatMul", [own + "apart", own + "directions"], own + "along"),
-        ("ReduceSumSquare", [own + "along", own + "axis"], own + "usual"),
-        ("Sub", [own + "everywhere", own + "usual"], own + "left"),
-        ("Relu", [own + "left"], own + "square"),  # rounding may leave less than nothing
-        ("Sqrt", [own + "square"], UNFAMILIAR),
+        ("Sub", [features, prefix + "mean"], prefix + "apart"),
+        ("ReduceSumSquare", [prefix + "apart", prefix + "axis"], prefix + "length"),
+        ("Mul", [prefix + "length", prefix + "scale"], prefix + "everywhere"),
+        ("MatMul", [prefix + "apart", prefix + "directions"], prefix + "along"),
+        ("ReduceSumSquare", [prefix + "along", prefix + "axis"], prefix + "usual"),
+        ("Sub", [prefix + "everywhere", prefix + "usual"], prefix + "left"),
+        ("Relu", [prefix + "left"], prefix + "square"),  # rounding can make the difference negative
+        ("Sqrt", [prefix + "square"], UNFAMILIAR),
     )
     graph = model.graph
-    graph.initializer.extend(numpy_helper.from_array(values, own + name) for name, values in constants.items())
-    graph.node.extend(helper.make_node(kind, inputs, [output], name=output) for kind, inputs, output in steps)
+    graph.initializer.extend(numpy_helper.from_array(values, prefix + name) for name, values in constants.items())
+    graph.node.extend(helper.make_node(op_type, inputs, [output], name=output) for op_type, inputs, output in steps)
 
 
-def _first_trained(model: onnx.ModelProto, base: BaseModel) -> str:
-    """The name of the value that the first trained layer takes."""
+def _trainable_input_name(model: onnx.ModelProto, base: BaseModel) -> str:
+    """Return the name of the first trainable layer's input tensor."""
     return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.tuned_layout.tensors})
 
 
 def _input_of(model: onnx.ModelProto, weights: set[str]) -> str:
-    """The name of the value that the first node with one of these weights takes."""
+    """Return the name of the input tensor of the first node that uses one of these weights."""
     return str(next(node.input[0] for node in model.graph.node if weights.intersection(node.input)))
 
 
-def _run(model: onnx.ModelProto, first: str, last: str, values: Seen) -> NDArray[np.float32]:
-    """Runs the part of a graph from the value `first` to the value `last`, on about ASKED_AT_ONCE images at a time."""
-    _cut(model, first, last)
+def _run_subgraph(model: onnx.ModelProto, first: str, last: str, values: Seen) -> NDArray[np.float32]:
+    """Run the subgraph from the tensor `first` to the tensor `last`, in batches of about BATCH_SIZE."""
+    _extract_subgraph(model, first, last)
     session = open_model(model.SerializeToString())
-    parts = np.array_split(values, max(1, len(values) // ASKED_AT_ONCE))
-    return np.concatenate([session.run([last], {first: part.astype(np.float32)})[0] for part in parts])
+    batches = np.array_split(values, max(1, len(values) // BATCH_SIZE))
+    return np.concatenate([session.run([last], {first: batch.astype(np.float32)})[0] for batch in batches])
 
 
-def _cut(model: onnx.ModelProto, first: str, last: str) -> None:
-    """Removes all of a graph except the part that leads from one value to another.
+def _extract_subgraph(model: onnx.ModelProto, first: str, last: str) -> None:
+    """Reduce a graph, in place, to the subgraph from the tensor `first` to the tensor `last`.
 
-    Nodes that are left may take the number of images from the graph's input. They then take it from `first`, which has
-    one row for each image.
+    Nodes that read the batch size from the original input read it from `first` instead, which has one row per image.
     """
     graph = model.graph
     images = graph.input[0].name
     prune(graph, {last}, given={first})
     for node in graph.node:
         node.input[:] = [first if name == images else name for name in node.input]
-    for part, name in ((graph.input, first), (graph.output, last)):
-        del part[:]
-        part.append(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None))
+    for interface, name in ((graph.input, first), (graph.output, last)):
+        del interface[:]
+        interface.append(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None))
 
 
 def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozenset()) -> None:
-    """Removes all nodes that nobody needs who wants some values, and is given others."""
-    needed, nodes = set(wanted), []
-    for node in reversed(graph.node):  # each comes after those that it needs
+    """Remove the nodes that are not needed to compute the `wanted` tensors when the `given` tensors are supplied."""
+    needed = set(wanted)
+    nodes = []
+    for node in reversed(graph.node):  # nodes are in topological order
         if needed.intersection(node.output) - given:
             needed.update(node.input)
             nodes.append(node)
@@ -182,8 +183,10 @@ def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozens
 
 
 def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], text: str = "") -> None:
-    """Writes one self-contained file. `metadata` and the description `text` replace the model's own."""
-    model.doc_string, model.producer_name, model.producer_version = text, "datavector", version("datavector")
+    """Write a self-contained ONNX file, replacing its metadata with `metadata` and its doc string with `text`."""
+    model.doc_string = text
+    model.producer_name = "datavector"
+    model.producer_version = version("datavector")
     del model.metadata_props[:]
     helper.set_model_props(model, dict(metadata))
     onnx.save(model, path)
@@ -193,10 +196,10 @@ def _read_graph(base: BaseModel) -> onnx.ModelProto:
     path = base.path / GRAPH
     if not path.is_file():
         _make_graph(base)
-    remedy = f"remove it, and run `{_command(base)}`"
+    remedy = f"remove it, and run `{_export_command(base)}`"
     try:
         model = onnx.load(path, load_external_data=False)
-    except Exception as error:  # protobuf's have no common base but this
+    except Exception as error:  # protobuf's errors have no narrower base class
         raise ReleaseError(f"{path} cannot be read ({error})", remedy=remedy) from error
     if {entry.key: entry.value for entry in model.metadata_props}.get("base") != base.digest:
         raise ReleaseError(f"{path} is not the graph of {base.digest}", remedy=remedy)
@@ -204,21 +207,21 @@ def _read_graph(base: BaseModel) -> onnx.ModelProto:
 
 
 def _make_graph(base: BaseModel) -> None:
-    """Makes the graph that base models of datavector-base/1 lack, in a process that may import torch."""
+    """Export the graph that datavector-base/1 models lack, in a subprocess, to avoid importing torch here."""
     if not all(find_spec(name) for name in ("torch", "onnxscript")):
         raise TryAgain(
             f"{base.path} has no {GRAPH}, which merges need",
-            remedy=f"run `{_command(base)}` where the package torch is (pip install 'datavector[base]'); "
+            remedy=f"run `{_export_command(base)}` where the package torch is (pip install 'datavector[base]'); "
             "docs/upgrading-from-november.md says how in a cluster",
         )
-    print_line(f"makes {GRAPH} of the older base model {base.name}, once: that takes minutes")
+    print_line(f"exporting {GRAPH} for the older base model {base.name}; this happens once and takes minutes")
     command = [*python_module("datavector"), "base", "graph", str(base.path)]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if done.returncode:
+    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if process.returncode:
         raise ReleaseError(
-            f"{base.path / GRAPH} cannot be made: {done.stderr.strip()}", remedy=f"see `{_command(base)}`"
+            f"{base.path / GRAPH} cannot be made: {process.stderr.strip()}", remedy=f"see `{_export_command(base)}`"
         )
 
 
-def _command(base: BaseModel) -> str:
+def _export_command(base: BaseModel) -> str:
     return f"datavector base graph {base.path}"

@@ -16,8 +16,9 @@ from datavector.errors import ReleaseError
 from datavector.release.parity_probes import ImageArray, Logits
 from datavector.utils.cpu_memory import available_cores
 
-CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
-FATAL = 4  # ONNX Runtime's log severity; its warnings about a missing CUDA library are no news to a client
+CPU = "CPUExecutionProvider"
+CUDA = "CUDAExecutionProvider"
+FATAL = 4  # ONNX Runtime's log severity; hides its warnings about missing CUDA libraries
 NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE of the driver
 
 
@@ -27,7 +28,7 @@ class Runtime:
     Attributes:
         on_fallback: called with `description` if the GPU fails during inference.
     Raises:
-        ReleaseError: as `open_model`.
+        ReleaseError: the model is missing or cannot be loaded.
     """
 
     def __init__(self, model: Path | bytes) -> None:
@@ -40,7 +41,7 @@ class Runtime:
             if _has_gpu():
                 self.session = self._open_on_gpu(model)
                 return
-        except Exception as error:  # ONNX Runtime's exceptions have no common base but this
+        except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
             self._gpu_failure = _first_line(error)
         self.session = self._cpu_session = open_model(model)
 
@@ -75,7 +76,9 @@ class Runtime:
             self._cpu_session = self._cpu_session or open_model(self._model)
             outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
             if self.session is not self._cpu_session:
-                self.session, self._gpu_failure, self._model = self._cpu_session, _first_line(failure), b""
+                self.session = self._cpu_session
+                self._gpu_failure = _first_line(failure)
+                self._model = b""
                 self.on_fallback(self.description)
             return outputs
 
@@ -92,7 +95,7 @@ def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.In
         raise ReleaseError(f"{model} does not exist", remedy="give the folder of a release")
     try:
         return _session(model, [CPU], optimised=optimised)
-    except Exception as error:  # its own exceptions have no common base but this
+    except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
         raise ReleaseError(
             f"ONNX Runtime cannot load {model if isinstance(model, Path) else 'the model'} ({_first_line(error)})",
             remedy="check it with `datavector verify`, or fetch the release again",
@@ -109,7 +112,7 @@ def _session(model: Path | bytes, providers: list[str], *, optimised: bool) -> o
     options.log_severity_level = FATAL
     options.intra_op_num_threads = available_cores()
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
-    options.enable_cpu_mem_arena = False  # it would keep the memory of the largest image for good
+    options.enable_cpu_mem_arena = False  # the arena would never release the memory of the largest image
     if not optimised:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     with contextlib.redirect_stdout(io.StringIO()):  # it prints when it falls back
@@ -138,7 +141,7 @@ def _has_gpu() -> bool:
 def _load_cuda_libraries() -> None:
     """Load the CUDA libraries that came as Python packages."""
     onnxruntime.set_default_logger_severity(FATAL)
-    with contextlib.redirect_stdout(io.StringIO()):  # it prints the libraries that it misses
+    with contextlib.redirect_stdout(io.StringIO()):  # it prints the names of missing libraries
         onnxruntime.preload_dlls()
 
 

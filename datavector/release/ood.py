@@ -1,8 +1,8 @@
-"""The pictures that a network knows: how far a picture is from the site's labelled images, as a part of the graph.
+"""Out-of-distribution (OOD) detection by the Mahalanobis distance to the aggregator's reference set.
 
-A network gives every picture a diagnosis, a photograph of a house too. But what its last layer takes then lies far from
-what it takes for the site's images. The distance is Mahalanobis' (arXiv 1807.03888), with one mean and one covariance
-for all classes: that tells as much as a mean for each, and asks for no class to have many images.
+A classifier gives any image a diagnosis, even a photograph of a house, but the features of such an image are far from
+those of the reference set (arXiv 1807.03888). One mean and covariance are shared by all classes: that detects as well
+as per-class means, and needs no minimum number of images per class.
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ import numpy as np
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
 
-FEWEST_IMAGES = 20  # fewer images do not say what is far
-FAR = 3.0  # the limit: so many standard deviations above the mean distance; bench/README.md has the effect of others
-SHRUNK = 0.5  # the share of the covariance that is replaced by the same variance in all directions
-# Images for each direction in which the variance is kept. More directions notice no more pictures, but tell more of the
-# site's images: whether a picture is one of them can be told with an AUROC of .66, and of 1.00 with 2 for a direction.
-IMAGES_A_DIRECTION = 16
-PARTS = 5  # of the site's images: each part is measured by the others
+MIN_IMAGES = 20  # fewer cannot give a threshold
+FAR = 3.0  # the threshold, in standard deviations above the mean distance; bench/README.md compares other values
+SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
+# Reference images per retained principal component. More components detect no more OOD images, but leak more:
+# membership inference has an AUROC of 0.66, against 1.00 with 2 images per component.
+IMAGES_PER_COMPONENT = 16
+FOLDS = 5  # of the cross-validation that sets the threshold
 
 
 @dataclass(frozen=True, eq=False)
 class Familiar:
-    """The site's images, as a network sees them.
+    """A low-rank Gaussian model of the reference set's features.
 
-    The distance of features f is sqrt(scale |f - mean|^2 - |directions (f - mean)|^2), and 1 at the limit.
+    The distance of features f is sqrt(scale |f - mean|^2 - |directions (f - mean)|^2), scaled so that the threshold is
+    1.
 
     Attributes:
         mean: float32, shape (features,).
-        directions: float32, shape (directions, features): those in which the images vary most, the longer the more.
+        directions: the principal components, longer for larger variance; float32, shape (components, features).
     """
 
     mean: FloatArray
@@ -40,58 +41,59 @@ class Familiar:
 
     @classmethod
     def learn(cls, features: FloatArray, far: float = FAR) -> Familiar | None:
-        """Learns which features are familiar; None if the images are too few, or all alike.
+        """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
-        The images that give mean and covariance lie closer to them than others do. So the limit comes from images that
-        were left out.
+        The images of a fit are closer to it than new images are, so the threshold is cross-validated.
 
         Args:
-            features: of the site's images, shape (images, features): what the last layer takes.
-            far: as FAR.
+            features: the head's inputs for the reference set, shape (images, features).
+            far: the threshold, in standard deviations above the mean distance.
         """
-        if len(features) < FEWEST_IMAGES or not np.isfinite(features).all():
+        if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
-        part = np.arange(len(features)) % PARTS
-        distances = [_fit(features[part != each]).distances(features[part == each]) for each in range(PARTS)]
-        left_out = np.concatenate(distances).astype(np.float64)
-        limit = float(left_out.mean() + far * left_out.std())
-        if not 0 < limit < np.inf:
+        folds = np.arange(len(features)) % FOLDS
+        distances = [_fit(features[folds != fold]).distances(features[folds == fold]) for fold in range(FOLDS)]
+        held_out = np.concatenate(distances).astype(np.float64)
+        threshold = float(held_out.mean() + far * held_out.std())
+        if not 0 < threshold < np.inf:
             return None
-        found = _fit(features)
-        return cls(found.mean, (found.directions / limit).astype(FLOAT), found.scale / limit**2)
+        detector = _fit(features)
+        return cls(detector.mean, (detector.directions / threshold).astype(FLOAT), detector.scale / threshold**2)
 
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
-        apart = features - self.mean
-        squares = self.scale * (apart**2).sum(axis=1) - ((apart @ self.directions.T) ** 2).sum(axis=1)
-        found: FloatArray = np.sqrt(np.maximum(squares, 0))
-        return found
+        centred = features - self.mean
+        squares = self.scale * (centred**2).sum(axis=1) - ((centred @ self.directions.T) ** 2).sum(axis=1)
+        distances: FloatArray = np.sqrt(np.maximum(squares, 0))
+        return distances
 
     def pack(self) -> bytes:
-        """All numbers as float32, little-endian: the scale, the mean, then the directions, one after the other."""
+        """Serialise as little-endian float32: the scale, the mean, then the components."""
         return np.concatenate([[self.scale], self.mean, self.directions.ravel()]).astype("<f4").tobytes()
 
     @classmethod
     def unpack(cls, packed: bytes, features: int) -> Familiar:
-        """Reads what `pack` wrote, for a network with so many features.
+        """Deserialise the output of `pack`, for a network whose feature dimension is `features`.
 
         Raises:
-            ReleaseError: it is of other features, or no number.
+            ReleaseError: the size does not match, or a value is not finite.
         """
-        row = FLOAT.itemsize * max(features, 1)
-        values = np.frombuffer(packed, dtype=FLOAT) if len(packed) % row == FLOAT.itemsize else np.empty(0, FLOAT)
+        row_bytes = FLOAT.itemsize * max(features, 1)
+        values = np.frombuffer(packed, dtype=FLOAT) if len(packed) % row_bytes == FLOAT.itemsize else np.empty(0, FLOAT)
         if len(values) <= features or not np.isfinite(values).all():
-            raise ReleaseError("what a release takes to be familiar is damaged", remedy="ask the aggregation site")
+            raise ReleaseError(
+                "the release's out-of-distribution detector is damaged", remedy="contact the aggregator's operator"
+            )
         return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]))
 
 
 def _fit(features: FloatArray) -> Familiar:
-    """Mean and covariance of features, with distances that are not yet in units of a limit."""
+    """Fit the mean and the shrunk covariance, without scaling distances to a threshold."""
     values = features.astype(np.float64)
     mean = values.mean(axis=0)
-    _, deviations, directions = np.linalg.svd((values - mean) / np.sqrt(len(values)), full_matrices=False)
-    kept = len(values) // IMAGES_A_DIRECTION
-    variances = (1 - SHRUNK) * deviations[:kept] ** 2
-    everywhere = max(SHRUNK * (deviations**2).sum() / values.shape[1], float(np.finfo(FLOAT).tiny))
-    lengths = np.sqrt(1 / everywhere - 1 / (everywhere + variances))
-    return Familiar(mean.astype(FLOAT), (lengths[:, None] * directions[:kept]).astype(FLOAT), float(1 / everywhere))
+    _, singular_values, directions = np.linalg.svd((values - mean) / np.sqrt(len(values)), full_matrices=False)
+    rank = len(values) // IMAGES_PER_COMPONENT
+    variances = (1 - SHRINKAGE) * singular_values[:rank] ** 2
+    isotropic = max(SHRINKAGE * (singular_values**2).sum() / values.shape[1], float(np.finfo(FLOAT).tiny))
+    lengths = np.sqrt(1 / isotropic - 1 / (isotropic + variances))
+    return Familiar(mean.astype(FLOAT), (lengths[:, None] * directions[:rank]).astype(FLOAT), float(1 / isotropic))

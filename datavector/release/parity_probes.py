@@ -1,7 +1,7 @@
-"""Images that a program drew, and the comparison of two runtimes' answers for them.
+"""Synthetic probe images, and the comparison of two runtimes' logits for them.
 
-A release carries its probes with the logits that the model gave where the release was made, so that anyone can check
-that it gives the same on their machine. No hospital's image is among them.
+A release contains its probes with the logits computed at export, so that users can check parity on their own machine.
+No probe is a hospital's image.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ ImageArray = NDArray[Any]
 Logits = NDArray[np.float32]
 
 SHAPES = ((128, 128), (61, 147), (224, 168))  # height, width
-OF_EACH_SHAPE = 3  # images of each shape
-PHOTOGRAPH = (1200, 1700)  # one image has this shape: runtimes that reduce images in another way differ in its details
-GRAIN = (4, 64)  # rows and columns after which its details repeat, so that they hardly take room
+IMAGES_PER_SHAPE = 3
+PHOTOGRAPH_SHAPE = (1200, 1700)  # one large image exposes runtimes that downsample differently
+GRAIN_PERIOD = (4, 64)  # rows and columns; periodic noise compresses well
 SEED = 20240819
 
 TOLERANCE = 1e-3  # largest difference between two runtimes' logits, where logits are of ordinary size
-SPREAD_FLOOR = 1e-4  # smallest standard deviation over the probes that a comparison can see
+SPREAD_FLOOR = 1e-4  # a comparison is meaningless if logits vary less than this over the probes
 
 
 @dataclass(frozen=True)
@@ -51,9 +51,9 @@ class Parity:
 
     @property
     def allowed(self) -> float:
-        """The largest difference that may be rounding.
+        """The largest difference that rounding can explain.
 
-        float32 rounding grows with the logits. The difference must also stay small beside those between images.
+        float32 rounding error grows with the logits, but must stay small compared with the differences between images.
         """
         return min(TOLERANCE * max(1.0, self.logit_spread), 0.1 * self.logit_spread)
 
@@ -63,43 +63,44 @@ class Parity:
 
 
 def draw_probes(input: Input) -> list[ImageArray]:
-    """The probes: batches of smooth random colours, each of one shape, and an image with the grain of a photograph.
+    """Generate the probes: batches of smooth random colours, and one large image with fine noise.
 
-    For measured values their greys are spread over the window, and a little beyond.
+    For measured values, the grey levels span the window and slightly exceed it.
 
     Returns:
-        One array of OF_EACH_SHAPE images for each of SHAPES, and one of the image with the shape PHOTOGRAPH.
+        A batch of IMAGES_PER_SHAPE images for each of SHAPES, and a batch of one image of PHOTOGRAPH_SHAPE.
     """
-    pictures = [
-        np.stack([_draw(OF_EACH_SHAPE * batch + index, height, width) for index in range(OF_EACH_SHAPE)])
+    batches = [
+        np.stack([_draw(IMAGES_PER_SHAPE * batch + index, height, width) for index in range(IMAGES_PER_SHAPE)])
         for batch, (height, width) in enumerate(SHAPES)
     ]
-    pictures.append(_draw_photograph(OF_EACH_SHAPE * len(SHAPES))[None])
+    batches.append(_draw_photograph(IMAGES_PER_SHAPE * len(SHAPES))[None])
     if input.values != "measured":
-        return pictures
+        return batches
     low, high = input.window or (0, 1000)
-    return [(low + (high - low) * (each.mean(axis=3) / 200 - 0.1)).astype(np.float32) for each in pictures]
+    return [(low + (high - low) * (images.mean(axis=3) / 200 - 0.1)).astype(np.float32) for images in batches]
 
 
 def compare(first: Sequence[Logits], second: Sequence[Logits]) -> Parity:
     """Compares logits, arrays of shape (images, classes) for each batch; the spread is that of `first`."""
-    left, right = np.concatenate(first).astype(np.float64), np.concatenate(second).astype(np.float64)
+    left = np.concatenate(first).astype(np.float64)
+    right = np.concatenate(second).astype(np.float64)
     return Parity(float(np.abs(left - right).max()), float(left.std(axis=0).min()))
 
 
 def save_probes(path: Path, images: Sequence[ImageArray], logits: Sequence[Logits]) -> None:
     """Writes `images_0`, `logits_0`, `images_1`, ...; the same arrays give the same bytes."""
-    named: dict[str, Any] = {}
-    for batch, (pixels, answers) in enumerate(zip(images, logits, strict=True)):
-        named |= {f"images_{batch}": pixels, f"logits_{batch}": answers}
-    np.savez_compressed(path, **named)
+    arrays: dict[str, Any] = {}
+    for batch, (pixels, batch_logits) in enumerate(zip(images, logits, strict=True)):
+        arrays |= {f"images_{batch}": pixels, f"logits_{batch}": batch_logits}
+    np.savez_compressed(path, **arrays)
 
 
 def load_probes(path: Path) -> tuple[list[ImageArray], list[Logits]]:
-    """Reads what `save_probes` wrote.
+    """Read the images and logits that `save_probes` wrote.
 
     Raises:
-        ReleaseError: it holds no images, or not one row of logits for each, or for each batch.
+        ReleaseError: there are no images, or a batch has neither one row of logits per image nor a single row.
     """
     with np.load(path, allow_pickle=False) as file:
         content: Mapping[str, Any] = dict(file)
@@ -111,16 +112,18 @@ def load_probes(path: Path) -> tuple[list[ImageArray], list[Logits]]:
 
 
 def _draw(number: int, height: int, width: int) -> NDArray[np.uint8]:
-    """A few random colours, blurred into each other: probes differ enough for any network to see it."""
-    few = np.random.default_rng([SEED, number]).integers(0, 256, (6, 6, 3), np.uint8)
-    return np.asarray(Image.fromarray(few).resize((width, height), Image.Resampling.BICUBIC))
+    """Generate a smooth image from a 6 x 6 grid of random colours. Such probes differ enough for any network."""
+    colours = np.random.default_rng([SEED, number]).integers(0, 256, (6, 6, 3), np.uint8)
+    return np.asarray(Image.fromarray(colours).resize((width, height), Image.Resampling.BICUBIC))
 
 
 def _draw_photograph(number: int) -> NDArray[np.uint8]:
-    """A few random colours with grain, which is gone once an image is reduced as it should be."""
-    random, (height, width) = np.random.default_rng([SEED, number]), PHOTOGRAPH
-    few = Image.fromarray(random.integers(64, 192, (6, 6, 3), np.uint8))
-    grain = random.integers(-64, 64, (*GRAIN, 3), np.int8)
-    rows, columns = np.arange(height)[:, None] % GRAIN[0], np.arange(width) % GRAIN[1]
-    found = np.asarray(few.resize((width, height), Image.Resampling.NEAREST)) + grain[rows, columns]
-    return np.asarray(found, dtype=np.uint8)
+    """Generate colour blocks with fine noise, which correct antialiasing averages away."""
+    rng = np.random.default_rng([SEED, number])
+    (height, width) = PHOTOGRAPH_SHAPE
+    colours = Image.fromarray(rng.integers(64, 192, (6, 6, 3), np.uint8))
+    grain = rng.integers(-64, 64, (*GRAIN_PERIOD, 3), np.int8)
+    rows = np.arange(height)[:, None] % GRAIN_PERIOD[0]
+    columns = np.arange(width) % GRAIN_PERIOD[1]
+    image = np.asarray(colours.resize((width, height), Image.Resampling.NEAREST)) + grain[rows, columns]
+    return np.asarray(image, dtype=np.uint8)

@@ -1,88 +1,93 @@
-"""The patients of each class by what a release made of them: found, missed, or without an answer."""
+"""Per-class patient counts of a release: true positives, false negatives and out-of-distribution patients."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from datavector.release.formatting import shown_points
+from datavector.release.schema import ReleaseInfo
 
-LOWER = ("sensitivity95", "screening")  # the names of the threshold that misses few
+SENSITIVE_THRESHOLD_NAMES = ("sensitivity95", "screening")  # the current and the older name
 
 
 class Outcome(NamedTuple):
-    """The patients with a class, or a finding, who tried a release.
+    """The evaluated patients of a class, by the top-1 prediction; of a finding, by a threshold of 0.5.
 
     Attributes:
-        found, missed: by the most probable class; findings by a probability of 0.5.
-        refused: how many got no answer, as the model knows none of their images; None if nobody has looked for them.
-        alarms: the number of others who were taken to have it, only of findings.
-        others: how many these others are; 0 for classes.
+        ood: positives whose images are all out-of-distribution; None if OOD detection was not run.
+        false_positives, negatives: only for findings; 0 for the classes of a multi-class model.
     """
 
     label: str
-    found: int
-    missed: int
-    refused: int | None
-    alarms: int
-    others: int
+    true_positives: int
+    false_negatives: int
+    ood: int | None
+    false_positives: int
+    negatives: int
 
     @property
     def patients(self) -> int:
-        return self.found + self.missed + (self.refused or 0)
+        return self.true_positives + self.false_negatives + (self.ood or 0)
 
 
-def outcomes(release: Mapping[str, Any]) -> list[Outcome]:
-    """Those of each class, in the order of the release's classes; none if nobody has tried it."""
-    evaluation, classes = release["evaluation"], release["classes"]
+def outcomes(release: ReleaseInfo) -> list[Outcome]:
+    """Return the outcome of each class, in class order; empty if the model has not been evaluated."""
+    evaluation = release["evaluation"]
+    classes = release["classes"]
     confusion = np.array(evaluation["confusion"], dtype=np.int64)
-    refused = [each.get("refused") for each in evaluation.get("byClass", ())] or [None] * len(classes)
-    tables = zip(classes, confusion.tolist(), refused, strict=False)
+    ood_counts = [results.get("refused") for results in evaluation.get("byClass", ())] or [None] * len(classes)
+    tables = zip(classes, confusion.tolist(), ood_counts, strict=False)
     if confusion.ndim == 2:
         return [
-            Outcome(label, row[place], sum(row) - row[place], unknown, 0, 0)
-            for place, (label, row, unknown) in enumerate(tables)
+            Outcome(label, row[index], sum(row) - row[index], ood, 0, 0)
+            for index, (label, row, ood) in enumerate(tables)
         ]
     return [
-        Outcome(label, having[1], having[0], unknown, without[1], sum(without))
-        for label, (without, having), unknown in tables
+        Outcome(label, positives[1], positives[0], ood, negatives[1], sum(negatives))
+        for label, (negatives, positives), ood in tables
     ]
 
 
-def share_found(each: Outcome) -> float:
-    """The share of its patients, of whom there must be some, who were found."""
-    return each.found / each.patients
+def sensitivity(outcome: Outcome) -> float:
+    """Return the sensitivity, counting out-of-distribution patients as missed. The class must have patients."""
+    return outcome.true_positives / outcome.patients
 
 
-class Alarmed(NamedTuple):
-    """The patients who reach a threshold of a class: those with it, and others, each of so many."""
+class ThresholdOutcome(NamedTuple):
+    """The true and false positives at a named threshold."""
 
     threshold: str
-    found: int
-    patients: int
-    alarms: int
-    others: int
+    true_positives: int
+    positives: int
+    false_positives: int
+    negatives: int
 
 
-def at_lower_threshold(release: Mapping[str, Any], label: str) -> Alarmed | None:
-    """The patients at the threshold of a class that misses few; None if the class has none."""
-    evaluation, place = release["evaluation"], release["classes"].index(label)
-    figures = evaluation["byClass"][place] if evaluation.get("byClass") else {"points": {}}
-    name = next((name for name in shown_points(figures["points"]) if name in LOWER), "")
-    if not name or figures.get("pointsOf"):
+def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome | None:
+    """Return the outcome at a class's high-sensitivity threshold; None if these patients do not give one."""
+    evaluation = release["evaluation"]
+    index = release["classes"].index(label)
+    if not evaluation.get("byClass"):
         return None
-    hospitals = [score["byClass"][place] for score in evaluation["hospitals"].values() if score.get("byClass")]
-    if not hospitals:  # the site alone has tried it
-        point, patients, others = figures["points"][name], figures["patients"], figures["others"]
-        shares = point["sensitivity"][0] * patients, (1 - point["specificity"][0]) * others
-        return Alarmed(name, round(shares[0]), patients, round(shares[1]), others)
-    having = [each for each in hospitals if each["patients"]]
-    return Alarmed(
+    pooled = evaluation["byClass"][index]
+    name = next((name for name in shown_points(pooled["points"]) if name in SENSITIVE_THRESHOLD_NAMES), "")
+    if not name or pooled.get("pointsOf"):
+        return None
+    hospitals = [metrics["byClass"][index] for metrics in evaluation["hospitals"].values() if metrics.get("byClass")]
+    if not hospitals:  # evaluated only on the reference set
+        point = pooled["points"][name]
+        positives = pooled["patients"]
+        negatives = pooled["others"]
+        true_positives = round(point["sensitivity"][0] * positives)
+        false_positives = round((1 - point["specificity"][0]) * negatives)
+        return ThresholdOutcome(name, true_positives, positives, false_positives, negatives)
+    with_positives = [results for results in hospitals if results["patients"]]
+    return ThresholdOutcome(
         name,
-        sum(each["points"][name]["found"] for each in having),
-        sum(each["patients"] for each in having),
-        sum(each["points"][name]["alarms"] for each in hospitals),
-        sum(each["others"] for each in hospitals),
+        sum(results["points"][name]["found"] for results in with_positives),
+        sum(results["patients"] or 0 for results in with_positives),
+        sum(results["points"][name]["alarms"] for results in hospitals),
+        sum(results["others"] for results in hospitals),
     )

@@ -1,7 +1,7 @@
-"""The frequencies of classes among the patients of one place, and what an answer means for such a patient.
+"""Local class prevalence, and prevalence-adjusted predictions.
 
-A release takes all classes to be equally common, and so finds rare ones. Told how common each one is, it says what a
-patient of the place probably has. The frequencies stay there.
+A release assumes a uniform class prior, which keeps it sensitive to rare classes. Given the local prevalence, its
+output can be adjusted to the local population. The prevalence never leaves the hospital.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from datavector.utils.fs import read_text, refuse_newer, write_json
 from datavector.utils.names import alike
 
 FORMAT = "datavector-frequencies/1"
-MOST = 10**9  # patients of a class
-MORE = 0.5  # patients that are added to each class: one that nobody has had yet is rare, not impossible
+MAX_PATIENTS = 10**9  # per class
+PSEUDO_COUNT = 0.5  # added to each class: an unobserved class is rare, not impossible
 EXAMPLE = '{"of": "outpatients", "patients": {"melanoma": 5, "nevus": 95}}'
 
 _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?([eE][+]?[0-9]+)?")
@@ -46,12 +46,12 @@ _THOUSANDS = re.compile(r"[0-9]{1,3}\.[0-9]{3}")
 
 @dataclass(frozen=True)
 class Frequencies:
-    """The patients of a place by class.
+    """The number of patients per class in one population.
 
     Attributes:
-        of: whose patients these are, in words.
-        patients: their number by class, 0 for one that nobody has; of findings also by "no effusion".
-        base: digest of the base model whose classes these are; "" where people wrote the numbers.
+        of: a description of the population.
+        patients: counts by class, including zeros; for a finding also by its negative class, such as "no effusion".
+        base: the digest of the base model whose classes these are; "" for a hand-written file.
         smallest_class: the threshold of small-count suppression; 0 if none was applied.
     """
 
@@ -61,15 +61,13 @@ class Frequencies:
     smallest_class: int = 0
 
     @classmethod
-    def count(cls, records: Sequence[Record], classes: Classes, place: str, base: str = "") -> Frequencies:
-        """The frequencies of labelled images. A patient counts once for each class. Other labels are left out."""
+    def count(cls, records: Sequence[Record], classes: Classes, population: str, base: str = "") -> Frequencies:
+        """Count patients per class, once per distinct label. Records with a label outside `classes` are skipped."""
         records = [record for record in records if {*classes}.issuperset(record.labels)]
-        labels, groups = (
-            encode_labels([record.labels for record in records], classes),
-            [record.group for record in records],
-        )
-        numbers = np.bincount(People.find(labels, groups).labels, minlength=len(classes))
-        return cls(place, dict(zip(classes, numbers.tolist(), strict=True)), base)
+        labels = encode_labels([record.labels for record in records], classes)
+        groups = [record.group for record in records]
+        counts = np.bincount(People.find(labels, groups).labels, minlength=len(classes))
+        return cls(population, dict(zip(classes, counts.tolist(), strict=True)), base)
 
     def suppressed(self, smallest_class: int) -> Frequencies:
         """These frequencies with small-count suppression: a class with fewer than `smallest_class` patients has 0.
@@ -89,16 +87,16 @@ class Frequencies:
 
     @classmethod
     def read(cls, path: Path) -> Frequencies:
-        """The frequencies in a JSON file, which people may have written."""
+        """Read a prevalence file, which may be hand-written JSON."""
         try:
             content = _read_json(path)
             refuse_newer(path, content, FORMAT, UsageError)
-            for key, kind in (("of", (str, int)), ("patients", dict)):
-                if not isinstance(content.get(key), kind):
+            for key, expected_type in (("of", (str, int)), ("patients", dict)):
+                if not isinstance(content.get(key), expected_type):
                     raise ValueError(f'"{key}" is missing, or not as in the example')
-            patients = {label: _count(label, number) for label, number in content["patients"].items()}
-            place = " ".join(str(content["of"]).split())
-            return cls(place, patients, content.get("base", ""), int(content.get("smallest_class", 0)))
+            patients = {label: _parse_patient_count(label, number) for label, number in content["patients"].items()}
+            population = " ".join(str(content["of"]).split())
+            return cls(population, patients, content.get("base", ""), int(content.get("smallest_class", 0)))
         except (OSError, ValueError, TypeError, AttributeError) as error:
             raise UsageError(
                 f"{path} does not say how common each class is ({error})",
@@ -110,33 +108,31 @@ class Frequencies:
         write_json(path, {**content, "smallest_class": self.smallest_class}, mode=mode)
 
     @classmethod
-    def find(cls, release: Path, given: Path | None, classes: Classes) -> Frequencies | None:
-        """Those in a given file, or else beside a release's folder, where `datavector release fetch` puts them.
-
-        None if there is no such file.
+    def find(cls, release: Path, explicit_path: Path | None, classes: Classes) -> Frequencies | None:
+        """Load `explicit_path`, or else the file that `datavector release fetch` puts beside a release, if it exists.
 
         Raises:
-            UsageError: the file cannot be read, is of other classes, or has a misspelt name.
+            UsageError: the file cannot be read, has other classes, or has a misspelt name.
         """
-        path = given or cls.find_beside(release)
-        if not given and not os.path.lexists(path):
+        path = explicit_path or cls.find_beside(release)
+        if not explicit_path and not os.path.lexists(path):
             _refuse_misspelt(path, release)
             return None
         frequencies = cls.read(path)._matched_to(classes, path)
-        if not given and frequencies.base and not frequencies.smallest_class:  # exact counts of an older fetch
+        if not explicit_path and frequencies.base and not frequencies.smallest_class:  # exact counts of an older fetch
             return frequencies.suppressed(SMALLEST_CLASS)
         return frequencies
 
     @staticmethod
     def beside(release: Path) -> Path:
-        """The file for the frequencies that belong to a release's folder. It is not in there, as nobody signs it."""
+        """Return the path of a release's prevalence file. It is outside the folder, because it is not signed."""
         return release.parent / f"{release.name}.frequencies.json"
 
     @staticmethod
     def find_beside(release: Path) -> Path:
-        """That file, also if the folder is named by a link to it."""
-        places = [Frequencies.beside(folder) for folder in (release.absolute(), release.resolve())]
-        return next((place for place in places if place.is_file()), places[0])
+        """Locate a release's prevalence file, also if `release` is a symlink to the folder."""
+        candidates = [Frequencies.beside(folder) for folder in (release.absolute(), release.resolve())]
+        return next((path for path in candidates if path.is_file()), candidates[0])
 
     def _matched_to(self, classes: Classes, path: Path) -> Frequencies:
         """These frequencies under the model's own spelling of each class."""
@@ -158,49 +154,51 @@ class Frequencies:
         )
 
     def weights(self, classes: Classes, besides: Labels | None = None) -> NDArray[np.float64]:
-        """The factors by which the odds of the classes change.
+        """Return the factors by which the classes' odds are multiplied.
 
         Args:
-            besides: labels of images whose patients are in these numbers. For each image its own patient is left out:
-                an answer must not rest on what it is compared with.
+            besides: labels of images whose patients are included in the counts. Each image's own patient is subtracted
+                (leave-one-out), so that its label does not leak into its prediction.
         Returns:
-            Shape (classes,), or (images, classes). They are roots of the numbers: with the numbers themselves answers
-            would be no better, but surer, and rare classes would hardly ever be named (bench/README.md).
+            The square roots of the counts, shape (classes,) or (images, classes). The counts themselves would be no
+                more accurate, but overconfident, and would almost never predict a rare class (bench/README.md).
         """
-        numbers = np.array([self.patients[label] for label in classes], dtype=np.float64)
+        counts = np.array([self.patients[label] for label in classes], dtype=np.float64)
         if besides is not None:
             images, truth = known_labels(besides)
-            numbers = np.tile(numbers, (len(besides), 1))
-            numbers[images, truth] = np.maximum(numbers[images, truth] - 1, 0)
-        return np.sqrt(numbers + MORE)
+            counts = np.tile(counts, (len(besides), 1))
+            counts[images, truth] = np.maximum(counts[images, truth] - 1, 0)
+        return np.sqrt(counts + PSEUDO_COUNT)
 
-    def tell(self, answer: Mapping[str, Any]) -> dict[str, Any]:
-        """An answer of `datavector.release.predict`, with what it means for a patient of this place as `here`.
+    def tell(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a prediction with its prevalence-adjusted counterpart added as `here`.
 
-        `here` is None for an image that is unlike all that the model knows. A finding of which nobody at the place is
-        known to have it or not has the probability None.
+        `here` is None for out-of-distribution input. A finding without any local patients has the probability None.
         """
-        if "probabilities" not in answer:  # an error
-            return dict(answer)
-        if answer["unfamiliar"]:
-            return {**answer, "here": None}
-        labels, given = list(answer["probabilities"]), np.array(list(answer["probabilities"].values()))
-        classes = multilabel_classes(labels) if "findings" in answer else Classes(labels)
+        if "probabilities" not in prediction:  # an error
+            return dict(prediction)
+        if prediction["unfamiliar"]:
+            return {**prediction, "here": None}
+        labels = list(prediction["probabilities"])
+        probabilities = np.array(list(prediction["probabilities"].values()))
+        classes = multilabel_classes(labels) if "findings" in prediction else Classes(labels)
         if classes.is_multilabel:
-            without, having = self.weights(classes).reshape(-1, 2).T
-            shares = (given * having / (given * having + (1 - given) * without)).tolist()
-            found = {
-                label: share if self.patients[label] or self.patients[f"{NEGATIVE_PREFIX}{label}"] else None
-                for label, share in zip(labels, shares, strict=True)
+            negative, positive = self.weights(classes).reshape(-1, 2).T
+            values = (probabilities * positive / (probabilities * positive + (1 - probabilities) * negative)).tolist()
+            adjusted = {
+                label: value if self.patients[label] or self.patients[f"{NEGATIVE_PREFIX}{label}"] else None
+                for label, value in zip(labels, values, strict=True)
             }
-            named: dict[str, Any] = {"findings": [label for label, share in found.items() if (share or 0) >= PRESENT]}
+            decision: dict[str, Any] = {
+                "findings": [label for label, value in adjusted.items() if (value or 0) >= PRESENT]
+            }
         else:
-            odds = given * self.weights(classes)
-            found = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
-            named = {"label": labels[odds.argmax()], "probability": found[labels[odds.argmax()]]}
+            odds = probabilities * self.weights(classes)
+            adjusted = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
+            decision = {"label": labels[odds.argmax()], "probability": adjusted[labels[odds.argmax()]]}
         number = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
         patients = format_count(number, "patient") if number else "too few patients to count"
-        return {**answer, "here": {**named, "probabilities": found, "of": f"{self.of} ({patients})"}}
+        return {**prediction, "here": {**decision, "probabilities": adjusted, "of": f"{self.of} ({patients})"}}
 
 
 def _read_json(path: Path) -> Any:
@@ -218,10 +216,15 @@ def _read_json(path: Path) -> Any:
         return json.loads(read_text(path), object_pairs_hook=unique, parse_float=str)
 
 
-def _count(label: str, value: object) -> int:
-    """A number of patients, also as "1200" or 1200.0. Not 1.000, which is a thousand in many countries."""
+def _parse_patient_count(label: str, value: object) -> int:
+    """Parse a patient count, also from "1200" or 1200.0. Reject 1.000, which is a thousand in many countries."""
     text = str(value).strip()
-    if _NUMBER.fullmatch(text) and not _THOUSANDS.fullmatch(text) and float(text).is_integer() and float(text) <= MOST:
+    if (
+        _NUMBER.fullmatch(text)
+        and not _THOUSANDS.fullmatch(text)
+        and float(text).is_integer()
+        and float(text) <= MAX_PATIENTS
+    ):
         return int(float(text))
     raise ValueError(f"{label!r}: {text[:20]} is no number of patients; write a whole one without separators")
 

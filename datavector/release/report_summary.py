@@ -1,27 +1,27 @@
-"""The first lines about a release, by which a clinician decides: whom it misses, and who has tried it."""
+"""The summary at the top of the report and the model card: what the model misses, and where it was evaluated."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import in_percent
 from datavector.release.formatting import unit
-from datavector.release.prediction_outcomes import Outcome, at_lower_threshold, outcomes, share_found
+from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
+from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import alike
 
-FOUND = 0.8  # of the patients with that class: a model that finds a smaller share is not praised
+MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
 
 
 class Headline(NamedTuple):
-    """The first lines.
+    """A release's summary for clinicians.
 
     Attributes:
-        kind: "good" only if a hospital that taught the model nothing has tried it, and nothing speaks against it; else
-            "warn", or "bad".
-        title: a sentence about the class that must not be overlooked, or else that of which most patients are missed.
+        kind: "good" only with external validation and no warning; otherwise "warn" or "bad".
+        title: the result for the policy's critical class, or else for the class with the lowest sensitivity.
     """
 
     kind: str
@@ -29,92 +29,110 @@ class Headline(NamedTuple):
     text: str
 
 
-def headline(release: Mapping[str, Any]) -> Headline:
-    """The first lines about a release, from the content of its `release.json`."""
-    critical, known = release.get("about", {}).get("critical", ""), outcomes(release)
+def headline(release: ReleaseInfo) -> Headline:
+    """Summarise a release from its `release.json`."""
+    critical = release.get("about", {}).get("critical", "")
+    by_class = outcomes(release)
     critical = next((label for label in release["classes"] if alike(label) == alike(critical)), critical)
-    present = [each for each in known if each.patients]
+    present = [outcome for outcome in by_class if outcome.patients]
     if not present:
-        told = f"No place has told what the model makes of its patients. {ADVICE}"
-        return Headline("warn", "Nobody has tried it yet", told)
+        text = f"No evaluation results have been reported. {ADVICE}"
+        return Headline("warn", "The model has not been evaluated yet", text)
     if critical and critical not in release["classes"]:
-        told = f"Its policy says that {critical} must not be overlooked, and the model has no such class. {ADVICE}"
-        return Headline("bad", f"It never finds {critical}", told)
-    chosen = next((each for each in known if each.label == critical), None) or min(present, key=share_found)
-    whose, is_external = _who_tried(release, chosen.label)
-    if not chosen.patients:
-        told = f"Too few patients with {critical} have tried it. {whose} {ADVICE}"
-        return Headline("bad", f"Nobody knows whether it finds {critical}", told)
-    beside = _beside_always(release)
-    absent = [each.label for each in known if not each.patients]
-    untried = f"Nobody, or too few to tell, had {format_list(absent, 5)}. " if absent else ""
-    is_found = share_found(chosen) >= FOUND
-    kind = "good" if is_external and is_found and not beside and not absent else "warn"
-    text = f"{_with_threshold(release, chosen)}{whose} {beside}{untried}{ADVICE}"
-    return Headline(kind, _whom_it_finds(chosen, is_worst=not critical), text)
+        text = f"Its policy says that {critical} must not be overlooked, and the model has no such class. {ADVICE}"
+        return Headline("bad", f"The model cannot detect {critical}", text)
+    featured = next((outcome for outcome in by_class if outcome.label == critical), None) or min(
+        present, key=sensitivity
+    )
+    population, is_external = _describe_population(release, featured.label)
+    if not featured.patients:
+        text = f"Too few patients with {critical} have been evaluated. {population} {ADVICE}"
+        return Headline("bad", f"The sensitivity for {critical} is unknown", text)
+    baseline_warning = _majority_baseline_warning(release)
+    absent = [outcome.label for outcome in by_class if not outcome.patients]
+    absent_warning = f"No patients, or too few to report, had {format_list(absent, 5)}. " if absent else ""
+    is_sensitive = sensitivity(featured) >= MIN_GOOD_SENSITIVITY
+    kind = "good" if is_external and is_sensitive and not baseline_warning and not absent else "warn"
+    text = f"{_format_threshold(release, featured)}{population} {baseline_warning}{absent_warning}{ADVICE}"
+    return Headline(kind, _format_title(featured, is_worst=not critical), text)
 
 
-def _whom_it_finds(one: Outcome, *, is_worst: bool) -> str:
-    missed = f"and misses {one.missed or 'none'}"
-    if one.refused:
-        missed = f"misses {one.missed or 'none'}, and gives {one.refused} no answer"
-    told = f"f {format_count(one.patients, 'patient')} with {one.label} it finds {one.found or 'none'}"
-    return f"{'At its worst, o' if is_worst else 'O'}{told}{',' if one.refused else ''} {missed}"
+def _format_title(outcome: Outcome, *, is_worst: bool) -> str:
+    prefix = "Lowest sensitivity: of" if is_worst else "Of"
+    patients = format_count(outcome.patients, "patient")
+    detected = f"{prefix} {patients} with {outcome.label} the model detects {outcome.true_positives or 'none'}"
+    missed = f"misses {outcome.false_negatives or 'none'}"
+    if outcome.ood:
+        return f"{detected}, {missed}, and flags {outcome.ood} as out-of-distribution"
+    return f"{detected} and {missed}"
 
 
-def _with_threshold(release: Mapping[str, Any], one: Outcome) -> str:
-    """The same with the threshold that misses few; "" if there is none."""
-    if (reached := at_lower_threshold(release, one.label)) is None:
+def _format_threshold(release: ReleaseInfo, outcome: Outcome) -> str:
+    """Describe the outcome at the high-sensitivity threshold; "" if the class has none."""
+    if (reached := at_sensitive_threshold(release, outcome.label)) is None:
         return ""
-    without = f" of the {reached.patients} whom it answers about" if one.refused else ""
+    denominator = f" of the {reached.positives} in-distribution patients" if outcome.ood else ""
     return (
-        f"With a threshold that misses few ({reached.threshold}) it finds {reached.found}{without}, and takes "
-        f"{reached.alarms} of {reached.others} others to have it. "
+        f"At the high-sensitivity threshold ({reached.threshold}) it detects {reached.true_positives}{denominator}, "
+        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other patients. "
     )
 
 
-def _who_tried(release: Mapping[str, Any], label: str) -> tuple[str, bool]:
-    """Whose patients these are, and whether any hospital tried it that has taught it nothing.
+def _describe_population(release: ReleaseInfo, label: str) -> tuple[str, bool]:
+    """Describe the evaluated patients, and return whether any of them are from external validation.
 
     Args:
-        label: the class of which the first line tells.
+        label: the class that the headline is about.
     """
-    evaluation: Mapping[str, Any] = release["evaluation"]
-    hospitals: Mapping[str, Any] = evaluation.get("hospitals") or {}
-    if not hospitals:
+    evaluation = release["evaluation"]
+    hospitals = evaluation.get("hospitals")
+    if not hospitals or not evaluation["all"]:
+        assert evaluation["site"]  # noqa: S101  there are results, and they are from no hospital
         images = format_count(evaluation["site"]["images"], f"held-out {unit(release)}")
-        return f"These are {images} of the aggregation site, which merged it. No hospital has tried it yet.", False
-    outside = [name for name, score in sorted(hospitals.items()) if score["external"]]
-    by_patient = all(each.get("byPatient", True) for each in hospitals.values())  # old agents count images
-    of = ("held-out patient", "") if by_patient else ("held-out patient or image", "held-out patients or images")
-    patients = evaluation["all"]["images"] + sum(score.get("refused") or 0 for score in hospitals.values())
-    tried = f"It was tried on {format_count(patients, *of)} of {format_list(sorted(hospitals), 5)}."
-    if not outside:
-        return f"{tried} Others of their patients taught it, and no hospital outside has tried it.", False
-    place = release["classes"].index(label)
-    there = [score["byClass"][place] for score in map(hospitals.get, outside) if score and score.get("byClass")]
-    found = sum(each["recognised"] for each in there if each["patients"])
-    patients = sum((each["patients"] or 0) + (each.get("refused") or 0) for each in there)
-    its = f" Of {patients} with {label} there it finds {found}." if patients else ""
-    return f"{tried} Nothing of {format_list(outside, 5)} is in it.{its}", True
+        return f"These are {images} of the aggregator's reference set. No hospital has evaluated the model yet.", False
+    patients = evaluation["all"]["images"] + sum(metrics.get("refused") or 0 for metrics in hospitals.values())
+    if all(metrics.get("byPatient", True) for metrics in hospitals.values()):
+        population = format_count(patients, "held-out patient")
+    else:  # older agents count images
+        population = format_count(patients, "held-out patient or image", "held-out patients or images")
+    summary = f"It was evaluated on {population} of {format_list(sorted(hospitals), 5)}."
+    external = [name for name in sorted(hospitals) if hospitals[name]["external"]]
+    if not external:
+        return f"{summary} It was trained on other patients of these hospitals, and has no external validation.", False
+    summary += f" External validation: {format_list(external, 5)}."
+    index = release["classes"].index(label)
+    rows = [hospitals[name]["byClass"][index] for name in external if hospitals[name].get("byClass")]
+    true_positives = sum(row["recognised"] for row in rows if row["patients"])
+    positives = sum((row["patients"] or 0) + (row.get("refused") or 0) for row in rows)
+    if positives:
+        summary += f" Of {positives} with {label} there it detects {true_positives}."
+    return summary, True
 
 
-def _beside_always(release: Mapping[str, Any]) -> str:
-    """A warning if the accuracy is not clearly above that of always saying the commonest class; else ""."""
-    evaluation, classes = release["evaluation"], release["classes"]
-    score, sizes = evaluation["all"] or evaluation["site"], _sizes(evaluation["confusion"])
-    if not sum(sizes):  # findings, or nobody got an answer
+def _majority_baseline_warning(release: ReleaseInfo) -> str:
+    """Return a warning if the accuracy is not clearly above the majority-class baseline; else ""."""
+    evaluation = release["evaluation"]
+    classes = release["classes"]
+    metrics = evaluation["all"] or evaluation["site"]
+    sizes = _class_sizes(evaluation["confusion"])
+    if not metrics or not sum(sizes):  # multi-label, or all patients are out-of-distribution
         return ""
-    usual = score.get("commonest", max(sizes) / sum(sizes))  # older releases lack it
-    commonest = classes[score.get("commonestClass", sizes.index(max(sizes)))]
-    accuracy, margin = score["accuracy"], score["margin"]
-    if accuracy - margin > usual:
+    baseline = metrics.get("commonest")
+    majority_class = metrics.get("commonestClass")
+    if baseline is None or majority_class is None:  # older releases lack them
+        baseline = max(sizes) / sum(sizes)
+        majority_class = sizes.index(max(sizes))
+    accuracy = metrics["accuracy"]
+    margin = metrics["margin"]
+    if accuracy - margin > baseline:
         return ""
-    than = "below" if accuracy < usual else "not clearly above"
-    beside = f"{than} the {100 * usual:.0f} % of always saying {commonest}"
-    return f"It recognises {in_percent(accuracy, margin)} of those whom it answers about, {beside}. "
+    relation = "below" if accuracy < baseline else "not clearly above"
+    return (
+        f"Its accuracy on in-distribution patients is {in_percent(accuracy, margin)}, "
+        f"{relation} the {100 * baseline:.0f} % of always predicting {classes[majority_class]}. "
+    )
 
 
-def _sizes(confusion: Sequence[Any]) -> list[int]:
+def _class_sizes(confusion: Sequence[Any]) -> list[int]:
     """The patients of each class; empty for findings."""
     return [] if isinstance(confusion[0][0], list) else [sum(row) for row in confusion]

@@ -1,4 +1,4 @@
-"""Small curves of each class for `report.html`: ROC, precision over sensitivity, and net benefit."""
+"""The per-class plots of `report.html`: ROC, precision-recall and decision curves."""
 
 from __future__ import annotations
 
@@ -10,67 +10,86 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.roc import EDGES, FEWEST
 
-MOST = 0.5  # the highest threshold probability of a decision curve
-BELOW = 0.25  # of a decision curve's height, for benefits below 0
+MAX_THRESHOLD = 0.5  # the highest threshold probability of a decision curve
+NEGATIVE_RANGE = 0.25  # how far a decision curve's axis extends below 0, relative to its positive range
 
 
 class Plot(NamedTuple):
-    """Lines in a square of 100, as SVG paths.
+    """A plot in a 100 x 100 square.
 
     Attributes:
-        across, up: what the axes are.
-        right, top: the values at the axes' ends.
-        line: of the model.
-        beside: what to compare it with; "" for nothing.
-        zero: the height of 0 in the square, from above.
+        x_max, y_max: the tick labels at the ends of the axes.
+        line: the model's curve, as an SVG path.
+        baseline: the SVG path of a reference curve; "" for none.
+        zero: the SVG y coordinate of the value 0.
     """
 
-    across: str
-    up: str
-    right: str
-    top: str
+    x_label: str
+    y_label: str
+    x_max: str
+    y_max: str
     line: str
-    beside: str = ""
+    baseline: str = ""
     zero: int = 100
 
 
 def plots(classes: Sequence[str], scores: Sequence[Any]) -> list[tuple[str, list[Plot]]]:
-    """The plots of each class with FEWEST patients or more with it, and without it.
+    """Return the plots of each class that has at least MIN_PATIENTS positives and negatives.
 
     Args:
-        scores: patients without and with each class, by score, as in release.json.
+        scores: the score histograms of each class's negatives and positives, from `release.json`.
     """
-    found = zip(classes, np.array(scores), strict=False)
-    return [(label, _plots(*table)) for label, table in found if table.sum(axis=1).min() >= FEWEST]
+    labelled = zip(classes, np.array(scores), strict=False)
+    return [(label, _plots(*histograms)) for label, histograms in labelled if histograms.sum(axis=1).min() >= FEWEST]
 
 
-def _plots(without: NDArray[np.int64], having: NDArray[np.int64]) -> list[Plot]:
-    alarms, hits = (np.append(np.cumsum(each[::-1])[::-1], 0) for each in (without, having))
-    sensitivity, precision = hits / hits[0], hits / np.maximum(alarms + hits, 1)
-    ending = hits > 0
+def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> list[Plot]:
+    false_positives, true_positives = (
+        np.append(np.cumsum(histogram[::-1])[::-1], 0) for histogram in (negatives, positives)
+    )
+    sensitivity = true_positives / true_positives[0]
+    precision = true_positives / np.maximum(false_positives + true_positives, 1)
+    has_precision = true_positives > 0
     return [
-        Plot("others taken to have it", "found", "100 %", "100 %", _path(alarms / alarms[0], sensitivity)),
-        Plot("found", "yes is right", "100 %", "100 %", _path(sensitivity[ending], precision[ending])),
-        _net_benefit(alarms, hits),
+        Plot(
+            "false positive rate",
+            "sensitivity",
+            "100 %",
+            "100 %",
+            _path(false_positives / false_positives[0], sensitivity),
+        ),
+        Plot("sensitivity", "PPV", "100 %", "100 %", _path(sensitivity[has_precision], precision[has_precision])),
+        _net_benefit(false_positives, true_positives),
     ]
 
 
-def _net_benefit(alarms: NDArray[np.int64], hits: NDArray[np.int64]) -> Plot:
-    """The decision curve (doi 10.1177/0272989X06295361), beside that of treating everybody."""
-    thresholds = np.array([0, *EDGES[EDGES <= MOST]])
-    price, patients = thresholds / (1 - thresholds), alarms[0] + hits[0]
-    highest = hits[0] / patients
+def _net_benefit(false_positives: NDArray[np.int64], true_positives: NDArray[np.int64]) -> Plot:
+    """Return the decision curve (doi 10.1177/0272989X06295361), with "treat all" as its baseline."""
+    thresholds = np.array([0, *EDGES[EDGES <= MAX_THRESHOLD]])
+    threshold_odds = thresholds / (1 - thresholds)
+    patients = false_positives[0] + true_positives[0]
+    prevalence = true_positives[0] / patients
 
-    def path(right: ArrayLike, wrong: ArrayLike) -> str:
-        height = (np.asarray(right) - np.asarray(wrong) * price) / patients / highest
-        shown = height >= -BELOW
-        return _path(thresholds[shown] / MOST, (height[shown] + BELOW) / (1 + BELOW))
+    def path(benefits: ArrayLike, harms: ArrayLike) -> str:
+        height = (np.asarray(benefits) - np.asarray(harms) * threshold_odds) / patients / prevalence
+        is_visible = height >= -NEGATIVE_RANGE
+        return _path(
+            thresholds[is_visible] / MAX_THRESHOLD, (height[is_visible] + NEGATIVE_RANGE) / (1 + NEGATIVE_RANGE)
+        )
 
-    own = path(hits[: len(thresholds)], alarms[: len(thresholds)])
-    zero = round(100 / (1 + BELOW))
-    return Plot("threshold", "net benefit", "50 %", f"{highest:.2f}", own, path(hits[0], alarms[0]), zero)
+    model_curve = path(true_positives[: len(thresholds)], false_positives[: len(thresholds)])
+    zero = round(100 / (1 + NEGATIVE_RANGE))
+    return Plot(
+        "threshold",
+        "net benefit",
+        "50 %",
+        f"{prevalence:.2f}",
+        model_curve,
+        path(true_positives[0], false_positives[0]),
+        zero,
+    )
 
 
-def _path(across: NDArray[np.float64], up: NDArray[np.float64]) -> str:
-    points = dict.fromkeys(f"{100 * x:.0f} {100 - 100 * y:.0f}" for x, y in zip(across, up, strict=True))
+def _path(xs: NDArray[np.float64], ys: NDArray[np.float64]) -> str:
+    points = dict.fromkeys(f"{100 * x:.0f} {100 - 100 * y:.0f}" for x, y in zip(xs, ys, strict=True))
     return f"M{'L'.join(points)}"

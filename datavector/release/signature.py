@@ -1,4 +1,4 @@
-"""`model.sig`: the collaboration's authority vouches for every file of a release.
+"""`model.sig`: a signature over every file of a release, by a certificate of the collaboration's CA.
 
 The format is OpenSSF's model signing 1.0 with a certificate (https://github.com/sigstore/model-transparency), which
 `model_signing verify certificate` reads, too: a Sigstore bundle of the signer's certificates and a signed list of the
@@ -44,7 +44,7 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
     """
     chain, private = load_pair(certificate, key)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
-        raise CertificateError(f"{key} is no ECDSA key", remedy="make one: `datavector certs issue --releases`")
+        raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
     if identity_of(chain[0]).role != RELEASES:
         raise CertificateError(
             f"{certificate} is not for signing releases (it is for {identity_of(chain[0]).uri})",
@@ -52,36 +52,39 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
         )
     payload = json.dumps(_statement(folder.name, files)).encode()
     signature = private.sign(_signed_bytes(payload), ec.ECDSA(_HASHES[private.curve.key_size]))
-    certificates = [{"rawBytes": _text(each.public_bytes(Encoding.DER))} for each in chain]
+    certificates = [{"rawBytes": _base64(link.public_bytes(Encoding.DER))} for link in chain]
     bundle = {
         "mediaType": BUNDLE,
         "verificationMaterial": {"x509CertificateChain": {"certificates": certificates}, "tlogEntries": []},
         "dsseEnvelope": {
-            "payload": _text(payload), "payloadType": PAYLOAD, "signatures": [{"sig": _text(signature), "keyid": ""}],
+            "payload": _base64(payload),
+            "payloadType": PAYLOAD,
+            "signatures": [{"sig": _base64(signature), "keyid": ""}],
         },
-    }  # fmt: skip
+    }
     with atomic_write(folder / SIGNATURE) as file:
         file.write(json.dumps(bundle).encode())
 
 
 def read_signature(folder: Path, ca: Path) -> dict[str, str]:
-    """SHA-256 of every file of a release but the signature, as the authority's signer lists them.
+    """Verify a release's signature, and return the signed SHA-256 digests by file path.
 
     Args:
-        ca: PEM file of the authorities that are trusted.
+        ca: a PEM file of the trusted CAs.
     Raises:
-        ReleaseError: there is no signature, or none by `spiffe://<trust-domain>/releases` of such an authority.
+        ReleaseError: there is no valid signature by `spiffe://<trust-domain>/releases` of a trusted CA.
     """
-    authorities, path = load_certificates(ca), folder / SIGNATURE
+    authorities = load_certificates(ca)
+    path = folder / SIGNATURE
     try:
         chain, payload, signature = _parse(json.loads(path.read_bytes()))
     except FileNotFoundError:
         raise ReleaseError(
             f"{folder} is not signed: it has no {SIGNATURE}",
-            remedy="take a release from where it was signed; --unsigned accepts one that nobody vouches for",
+            remedy="take a release from where it was signed; --unsigned accepts it without verification",
         ) from None
     except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
-        raise _refused(path, f"cannot be read ({type(error).__name__}: {error})") from error
+        raise _signature_error(path, f"cannot be read ({type(error).__name__}: {error})") from error
     _require_signer(chain, authorities, path, ca)
     public = chain[0].public_key()
     try:
@@ -92,52 +95,54 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         if (statement["_type"], statement["predicateType"]) != (STATEMENT, PREDICATE):
             raise InvalidSignature
         resources = statement["predicate"]["resources"]
-        return {each["name"]: each["digest"] for each in resources if each["algorithm"] == "sha256"}
+        return {resource["name"]: resource["digest"] for resource in resources if resource["algorithm"] == "sha256"}
     except (InvalidSignature, ValueError, KeyError, TypeError) as error:
-        raise _refused(path, "was altered, or signs something else") from error
+        raise _signature_error(path, "was altered, or signs something else") from error
 
 
 def _require_signer(chain: list[x509.Certificate], authorities: list[x509.Certificate], path: Path, ca: Path) -> None:
-    """The signer's certificate must be of a trusted authority, and for releases.
+    """Check that the signer's certificate is from a trusted CA, and is for signing releases.
 
-    Nothing proves when a signature was made. So it still counts after the certificate has expired: the chain is checked
-    as of the first day on which both the certificate and the authority's, which may have been renewed, are valid.
+    Signatures have no trusted timestamp, so they stay valid after the certificate expires. The chain is checked as of
+    the first moment at which both the certificate and the (possibly renewed) CA certificate were valid.
     """
-    begins = chain[0].not_valid_before_utc
-    if not any(is_issued(chain, each, max(begins, each.not_valid_before_utc)) for each in authorities):
-        raise _refused(path, f"is by another authority than that of {ca}")
+    valid_from = chain[0].not_valid_before_utc
+    if not any(
+        is_issued(chain, authority, max(valid_from, authority.not_valid_before_utc)) for authority in authorities
+    ):
+        raise _signature_error(path, f"is by another authority than that of {ca}")
     try:
         identity = identity_of(chain[0])
     except CertificateError as error:
-        raise _refused(path, f"is by somebody else ({error.message})") from error
-    domains = {urlsplit(uri).netloc for each in authorities for uri in uris_of(each)}
+        raise _signature_error(path, f"is by somebody else ({error.message})") from error
+    domains = {urlsplit(uri).netloc for authority in authorities for uri in uris_of(authority)}
     if identity.role != RELEASES or (domains and identity.trust_domain not in domains):
-        raise _refused(path, f"is by {identity.uri}, who may not sign releases")
+        raise _signature_error(path, f"is by {identity.uri}, who may not sign releases")
 
 
 def _statement(name: str, files: Mapping[str, str]) -> dict[str, Any]:
-    """The signed list. Its subject is the release as a whole, whose digest is that of the files' digests in order."""
-    everything = hashlib.sha256(b"".join(bytes.fromhex(files[each]) for each in sorted(files))).hexdigest()
+    """Build the in-toto statement. Its subject's digest is the hash of the files' digests, sorted by path."""
+    release_digest = hashlib.sha256(b"".join(bytes.fromhex(files[path]) for path in sorted(files))).hexdigest()
     return {
         "_type": STATEMENT,
-        "subject": [{"name": name, "digest": {"sha256": everything}}],
+        "subject": [{"name": name, "digest": {"sha256": release_digest}}],
         "predicateType": PREDICATE,
         "predicate": {
             "serialization": {
                 "method": "files", "hash_type": "sha256", "allow_symlinks": False, "ignore_paths": [SIGNATURE],
             },
-            "resources": [{"name": each, "algorithm": "sha256", "digest": files[each]} for each in sorted(files)],
+            "resources": [{"name": path, "algorithm": "sha256", "digest": files[path]} for path in sorted(files)],
         },
     }  # fmt: skip
 
 
 def _parse(bundle: dict[str, Any]) -> tuple[list[x509.Certificate], bytes, bytes]:
-    """The certificates, the signer's first, the signed bytes, and the signature."""
+    """Return the certificate chain (the signer first), the payload and the signature."""
     envelope = bundle["dsseEnvelope"]
     if (bundle["mediaType"], envelope["payloadType"]) != (BUNDLE, PAYLOAD):
-        raise ValueError("it is no signature of a model")
+        raise ValueError("not a model signature")
     encoded = bundle["verificationMaterial"]["x509CertificateChain"]["certificates"]
-    chain = [x509.load_der_x509_certificate(b64decode(each["rawBytes"])) for each in encoded]
+    chain = [x509.load_der_x509_certificate(b64decode(entry["rawBytes"])) for entry in encoded]
     return [chain[0], *chain[1:]], b64decode(envelope["payload"]), b64decode(envelope["signatures"][0]["sig"])
 
 
@@ -146,9 +151,11 @@ def _signed_bytes(payload: bytes) -> bytes:
     return f"DSSEv1 {len(PAYLOAD)} {PAYLOAD} {len(payload)} ".encode() + payload
 
 
-def _text(content: bytes) -> str:
+def _base64(content: bytes) -> str:
     return b64encode(content).decode()
 
 
-def _refused(path: Path, reason: str) -> ReleaseError:
-    return ReleaseError(f"the signature {path} {reason}", remedy="do not use this release; ask the aggregation site")
+def _signature_error(path: Path, reason: str) -> ReleaseError:
+    return ReleaseError(
+        f"the signature {path} {reason}", remedy="do not use this release; contact the aggregator's operator"
+    )

@@ -1,4 +1,4 @@
-"""The items of reporting guidelines that a release can answer, from its `release.json`.
+"""The reporting-guideline items of the model card, filled in from `release.json`.
 
 They are numbered as in TRIPOD+AI (doi 10.1136/bmj-2023-078378), the guideline for reports on prediction models. Its
 items cover those of CLAIM (imaging) and STARD-AI (diagnostic accuracy) that apply, such as the reference standard, the
@@ -7,206 +7,244 @@ devices and the test's thresholds. Items of a study that a program cannot know, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import in_percent
-from datavector.evaluation.roc import percentages
+from datavector.evaluation.roc import format_auroc
 from datavector.release.formatting import places, shown_points, unit
-from datavector.release.lineage import figures_by_class, known_findings, origin_of, taught_by, weighed
+from datavector.release.lineage import (
+    figures_by_class,
+    finding_coverage,
+    format_head_weights,
+    pretrained_origin,
+    training_hospitals,
+)
 from datavector.release.report_summary import headline
+from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
-MANY = 25  # classes, hospitals or groups that an item names
+MAX_LISTED = 25  # classes, hospitals or groups that an item names
 MISSING = "not stated"
-SMALLEST_SHARE = 0.005  # of the last layer's weight that is told
+MIN_REPORTED_WEIGHT = 0.005  # a smaller fraction of the head's weight would be shown as 0 %
 
 
 class Item(NamedTuple):
-    """An item's number in TRIPOD+AI, its title and the answer, on one line."""
+    """A TRIPOD+AI item: its number, title and one-line text. The field names are keys of `model_card.json`."""
 
     item: str
     title: str
     text: str
 
 
-def checklist(release: Mapping[str, Any]) -> list[Item]:
-    """The answers, in the guideline's order."""
-    return [Item(*each) for each in _answers(release)]
+def checklist(release: ReleaseInfo) -> list[Item]:
+    """Return the items in the guideline's order."""
+    return [Item(*fields) for fields in _items(release)]
 
 
-def _answers(release: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
-    about, evaluation, base = release.get("about", {}), release["evaluation"], release["base"]
-    hospitals, classes = taught_by(release["inputs"]), release["classes"]
-    kind, what = "finding" if release.get("several") else "class", unit(release)
+def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
+    about = release.get("about", {})
+    evaluation = release["evaluation"]
+    base = release["base"]
+    hospitals = training_hospitals(release["inputs"])
+    classes = release["classes"]
+    kind = "finding" if release.get("several") else "class"
+    sample_unit = unit(release)
     yield (
         "1",
         "Title",
-        f"An image classifier (neural network) for {format_list(classes, MANY)}: development and evaluation",
+        f"An image classifier (neural network) for {format_list(classes, MAX_LISTED)}: development and evaluation",
     )
-    yield "3a", "Step of care", about.get("care", MISSING)
+    yield "3a", "Care pathway", about.get("care", MISSING)
     yield (
         "3b",
-        "Purpose, and who uses it",
-        about.get("purpose") or "Nobody has said it. Do not use the model before somebody has",
+        "Intended use and users",
+        about.get("purpose") or "Not stated. Do not use the model until its intended use is stated",
     )
     yield "3c", "Known inequalities", about.get("inequalities", MISSING)
-    sources = [f"{each['hospital']} ({format_count(each['sampleCount'], f'training {what}')})" for each in hospitals]
-    if own := release.get("siteImages"):
-        sources.append(
-            f"the aggregation site ({format_count(own, what)}; whose they are: {about.get('site', MISSING)})"
-        )
+    sources = [
+        f"{entry['hospital']} ({format_count(entry['sampleCount'], f'training {sample_unit}')})" for entry in hospitals
+    ]
+    if reference_size := release.get("siteImages"):
+        size = format_count(reference_size, sample_unit)
+        sources.append(f"the aggregator's reference set ({size}; source: {about.get('site', MISSING)})")
     yield (
         "5a",
         "Sources of data",
-        f"{format_list(sources, MANY)}; pretrained weights: {str(origin_of(base)) or MISSING}",
+        f"{format_list(sources, MAX_LISTED)}; pretrained weights: {str(pretrained_origin(base)) or MISSING}",
     )
-    if alone := [each.finding for each in known_findings(release) if each.alone]:
-        yield "5a", "Findings that one hospital alone knows", format_list(alone, MANY)
-    yield "5b", "Dates", _said(release, "period")
-    yield "6a, 6b", "Setting and eligibility", _said(release, "patients")
-    yield "7", "Preparation of the images", f"The model sees {Input.parse(release['input'])}, within its own graph"
-    yield "8a, 8b", "Reference standard, and who labelled", _said(release, "labels")
-    yield "8c", "What they knew", _said(release, "blinding")
+    if single_hospital := [entry.finding for entry in finding_coverage(release) if entry.is_single_hospital]:
+        yield "5a", "Findings labelled by only one hospital", format_list(single_hospital, MAX_LISTED)
+    yield "5b", "Dates", _format_field(release, "period")
+    yield "6a, 6b", "Setting and eligibility", _format_field(release, "patients")
+    yield "7", "Preprocessing", f"The model sees {Input.parse(release['input'])}, within its own graph"
+    yield "8a, 8b", "Reference standard and assessors", _format_field(release, "labels")
+    yield "8c", "Blinding", _format_field(release, "blinding")
     yield (
         "9a",
         "Predictors",
-        f"The pixels of one {what} alone{_pictures(release)}. Devices: {_said(release, 'devices')}",
+        f"The pixels of one {sample_unit} alone{_format_case_pooling(release)}. "
+        f"Devices: {_format_field(release, 'devices')}",
     )
-    yield "10", "Sample size", _sizes(evaluation)
-    yield "11", "Missing data", _missing(release)
-    told = evaluation["hospitals"]
-    touched = [name for name, score in told.items() if score.get("untouched") is False]
-    kept = f"; those of {format_list(touched, MANY)} had a part in training, too" if touched else ""
-    yield "12a", "Partition", f"Hospitals try the model on patients who never teach one, chosen once and for good{kept}"
+    yield "10", "Sample size", _format_sample_size(evaluation)
+    yield "11", "Missing data", _format_missing_data(release)
+    evaluated = evaluation["hospitals"]
+    overlapping = [name for name, metrics in evaluated.items() if metrics.get("untouched") is False]
+    overlap_note = (
+        f"; those of {format_list(overlapping, MAX_LISTED)} were also used in training" if overlapping else ""
+    )
+    yield (
+        "12a",
+        "Partition",
+        f"Hospitals evaluate on a fixed held-out set of patients who are never trained on{overlap_note}",
+    )
     parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
     method = f"{release['method']['name']} ({parameters or 'defaults'})"
-    yield "12c", "Model", f"{base['architecture']}, merged by {method}; its last layer is {_head(release['head'])}"
-    usual = "AUROC at a hospital that has not tried the model: Student's prediction interval on the logit scale"
-    older = "Random effects on the logit scale, with a prediction interval"
-    interval = f"{usual}, from four hospitals on; each counts alike" if "rest" in evaluation else older
+    yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {_format_head(release['head'])}"
+    current_method = "AUROC at a new hospital: Student's prediction interval on the logit scale"
+    older_method = "Random effects on the logit scale, with a prediction interval"
+    interval = (
+        f"{current_method}, with at least four hospitals, weighted equally" if "rest" in evaluation else older_method
+    )
     yield "12d", "Differences between hospitals", interval
-    by_image = [name for name, score in told.items() if score.get("byPatient") is False]
-    whom = f"by patient{f', at {format_list(by_image, MANY)} by image' if by_image else ''}"
+    by_image = [name for name, metrics in evaluated.items() if metrics.get("byPatient") is False]
+    counting_unit = f"by patient{f', at {format_list(by_image, MAX_LISTED)} by image' if by_image else ''}"
     yield (
         "12e",
         "Measures",
         "AUROC (DeLong, with half a patient added on each side), sensitivity and specificity (Wilson), "
-        f"{whom}, with 95 % intervals. Thresholds were chosen on the same patients. "
-        "Hospitals reduced the images before they asked the model; its own graph reduces "
-        "those of clients. With real lesions probabilities differed by .004 in the median, and by .022 at most",
+        f"{counting_unit}, with 95 % confidence intervals. Thresholds were chosen on the same patients. "
+        "Hospitals resized the images before inference, whereas the model's graph resizes those of clients. "
+        "On real lesions this changed probabilities by 0.004 (median), and by 0.022 at most",
     )
     yield (
         "13",
         "Class imbalance",
-        f"Training weighs classes by frequency (logit adjustment); figures are given by {kind}",
+        f"Training weighs classes by frequency (logit adjustment); results are given by {kind}",
     )
-    yield "14", "Fairness", "No correction; figures by sex, age and device are under 23a, where hospitals know them"
+    yield (
+        "14",
+        "Fairness",
+        "No correction; subgroup results by sex, age and device are under 23a, where hospitals know them",
+    )
     yield "15", "Output", f"A probability for each {kind}. Thresholds: {_thresholds(release)}"
-    new = [name for name, score in told.items() if score["external"]]
-    yield "16", "External validation", f"It has learnt nothing at {format_list(new, MANY)}" if new else "none yet"
-    yield "17", "Ethics approval", _said(release, "ethics")
+    external = [name for name, metrics in evaluated.items() if metrics["external"]]
+    yield (
+        "16",
+        "External validation",
+        f"At {format_list(external, MAX_LISTED)}, which contributed no training data" if external else "none yet",
+    )
+    yield "17", "Ethics approval", _format_field(release, "ethics")
     yield "18a, 18b", "Funding and conflicts of interest", about.get("funding", MISSING)
     yield "18c, 18d", "Protocol and registration", about.get("protocol", MISSING)
     yield "18e", "Data sharing", "No image leaves a hospital"
     yield "18f", "Code", f"DataVector {release.get('software', {}).get('model', 'before 0.10.0')}"
     yield "20a, 21", "Patients", _patients(evaluation)
-    yield "22", "The whole model", "1/model.onnx in this folder"
+    yield "22", "Model specification", "1/model.onnx in this folder"
     yield "23a", f"Performance by {kind}", _by_class(release)
     if groups := evaluation.get("groups"):
-        told = [f"{each['value']} ({each['trait']}) {percentages(each['auroc'])}" for each in groups]
-        yield "23a", "AUROC by group of patients", format_list(told, MANY)
-    yield "23b", "Performance by hospital", _by_place(evaluation)
-    yield "25", "In short", ". ".join(headline(release)[1:])
-    notices = "The output `unfamiliar` is 1 or more for many of them, but not for all"
-    unnoticed = "The model does not notice them"
+        subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(entry['auroc'])}" for entry in groups]
+        yield "23a", "AUROC by subgroup", format_list(subgroups, MAX_LISTED)
+    yield "23b", "Performance by hospital", _by_dataset(evaluation)
+    yield "25", "Summary", ". ".join(headline(release)[1:])
+    with_detector = "The output `unfamiliar` is 1 or more for many of them, but not for all"
+    without_detector = "The model does not detect them"
     yield (
         "27a",
-        "Images that do not fit",
-        f"{notices if release.get('unfamiliar') else unnoticed}: look at their quality first",
+        "Out-of-distribution images",
+        f"{with_detector if release.get('unfamiliar') else without_detector}: check image quality first",
     )
     yield "27b", "Who may use it", about.get("users", MISSING)
 
 
-def _pictures(release: Mapping[str, Any]) -> str:
-    most = release.get("pictures", 1)
-    return f": up to {most} pictures, whose logits become one by their soft maximum" if most > 1 else ""
+def _format_case_pooling(release: ReleaseInfo) -> str:
+    max_images = release.get("pictures", 1)
+    return f": up to {max_images} images, whose logits are pooled by a soft maximum" if max_images > 1 else ""
 
 
-def _sizes(evaluation: Mapping[str, Any]) -> str:
-    """The patients that hospitals had, and those who are in the figures."""
-    flows = [(name, score["patients"]) for name, score in evaluation["hospitals"].items() if score.get("patients")]
-    told = [
-        f"{name} had {flow['had']} patients "
-        f"({flow['taught']} had a part in training, {flow['counted']} are in its figures)"
+def _format_sample_size(evaluation: Evaluation) -> str:
+    """Describe how many patients each hospital had, trained on and evaluated."""
+    flows = [(name, flow) for name, metrics in evaluation["hospitals"].items() if (flow := metrics.get("patients"))]
+    descriptions = [
+        f"{name} had {flow['had']} patients ({flow['taught']} used in training, {flow['counted']} evaluated)"
         for name, flow in flows
     ]
-    return f"No size was calculated beforehand{'. Rounded up, ' if told else ''}{format_list(told, MANY)}"
+    text = "No sample size was calculated in advance"
+    return f"{text}. Rounded up, {format_list(descriptions, MAX_LISTED)}" if descriptions else text
 
 
-def _missing(release: Mapping[str, Any]) -> str:
-    """Who is left out, and where."""
+def _format_missing_data(release: ReleaseInfo) -> str:
+    """Describe which patients are excluded, and at which hospitals."""
     hospitals = release["evaluation"]["hospitals"]
-    out = {name: score["patients"]["leftOut"] for name, score in hospitals.items() if score.get("patients")}
-    texts = ["Images that cannot be read are left out; nothing is imputed"]
+    excluded = {name: flow["leftOut"] for name, metrics in hospitals.items() if (flow := metrics.get("patients"))}
+    texts = ["Images that cannot be read are excluded; nothing is imputed"]
     if release.get("several"):
-        texts.append("Where a finding is not known, the image neither teaches nor tries it")
-    texts.append("Hospitals do not tell of a class with few patients there")
+        texts.append("An image without a label for a finding is used neither to train nor to evaluate that finding")
+    texts.append("Hospitals suppress classes with few patients")
     if rest := release["evaluation"].get("rest"):
-        texts.append(f"Where such patients are enough together, they count as another diagnosis: {rest['patients']} do")
-    if any(out.values()):
-        left = [f"{name} {number}" for name, number in out.items() if number]
-        texts.append(f"Held-out patients in no figure, for either reason, rounded up: {format_list(left, MANY)}")
-    if older := [name for name in hospitals if name not in out]:
-        texts.append(f"Not told how many are left out: {format_list(older, MANY)}")
+        texts.append(f"Where there are enough such patients, they are pooled as another diagnosis: {rest['patients']}")
+    if any(excluded.values()):
+        exclusions = [f"{name} {number}" for name, number in excluded.items() if number]
+        texts.append(f"Held-out patients excluded for either reason, rounded up: {format_list(exclusions, MAX_LISTED)}")
+    if unreported := [name for name in hospitals if name not in excluded]:
+        texts.append(f"Exclusions not reported: {format_list(unreported, MAX_LISTED)}")
     return ". ".join(texts)
 
 
-def _said(release: Mapping[str, Any], question: str) -> str:
-    """The answers to a question of `datavector.card_fields`: the policy's, then those of hospitals."""
-    told = release["evaluation"]["hospitals"]
-    answers = {name: score.get("about", {}).get(question, MISSING) for name, score in told.items()}
-    if own := release.get("about", {}).get(question):
-        answers = {"all": own, **answers}
-    return format_list([f"{name}: {answer}" for name, answer in answers.items()], MANY) or MISSING
+def _format_field(release: ReleaseInfo, field: str) -> str:
+    """List the values of a field of `datavector.card_fields`: the policy's, then each hospital's."""
+    hospitals = release["evaluation"]["hospitals"]
+    values = {name: metrics.get("about", {}).get(field, MISSING) for name, metrics in hospitals.items()}
+    if policy_value := release.get("about", {}).get(field):
+        values = {"all": policy_value, **values}
+    return format_list([f"{name}: {value}" for name, value in values.items()], MAX_LISTED) or MISSING
 
 
-def _head(head: Mapping[str, Any]) -> str:
+def _format_head(head: HeadOrigin) -> str:
     """The origin of the head."""
-    whose = {"merged": "merged", "site": "solved from the aggregation site's labelled images"}
-    rest = 1 - sum([*head.get("hospitals", {}).values(), *head.get("guests", {}).values()])
-    own = f" and the aggregation site's own images ({100 * rest:.0f} % of the weight)" if rest >= SMALLEST_SHARE else ""
-    summed = f"solved from sums over {head['images']} images of {', '.join(weighed(head))}{own}"
-    guests = ", ".join(weighed(head, "guests"))
-    how = whose.get(head["kind"], f"{summed}{f', and from sums of guests: {guests}' if guests else ''}")
-    return f"{how}{'; ' if head['note'] else ''}{head['note']}"
+    if head["kind"] == "merged":
+        text = "merged"
+    elif head["kind"] == "site":
+        text = "fitted on the aggregator's reference set"
+    else:
+        hospitals = head.get("hospitals", {})
+        guests = head.get("guests", {})
+        text = f"fitted on feature statistics of {head['images']} images of {', '.join(format_head_weights(hospitals))}"
+        reference_weight = 1 - sum([*hospitals.values(), *guests.values()])
+        if reference_weight >= MIN_REPORTED_WEIGHT:
+            text += f" and the aggregator's reference set ({100 * reference_weight:.0f} % of the weight)"
+        if guests:
+            text += f", and on differentially private statistics of guests: {', '.join(format_head_weights(guests))}"
+    return f"{text}; {head['note']}" if head["note"] else text
 
 
-def _thresholds(release: Mapping[str, Any]) -> str:
-    found = [
+def _thresholds(release: ReleaseInfo) -> str:
+    entries = [
         f"{label} {name} {point['threshold']:.3g}"
-        for label, each in figures_by_class(release).items()
-        for name, point in shown_points(each["points"]).items()
+        for label, results in figures_by_class(release).items()
+        for name, point in shown_points(results["points"]).items()
     ]
-    return format_list(found, 2 * MANY) or "none yet, as too few patients have tried it"
+    return format_list(entries, 2 * MAX_LISTED) or "none yet, as too few patients have been evaluated"
 
 
-def _patients(evaluation: Mapping[str, Any]) -> str:
-    return format_list([f"{name}: {score['images']}" for name, score in places(evaluation)], MANY) or "none yet"
+def _patients(evaluation: Evaluation) -> str:
+    return (
+        format_list([f"{name}: {metrics['images']}" for name, metrics in places(evaluation)], MAX_LISTED) or "none yet"
+    )
 
 
-def _by_class(release: Mapping[str, Any]) -> str:
-    told = [
-        f"{label}: AUROC {percentages(each['auroc'])}, {each['patients']} patients"
-        for label, each in figures_by_class(release).items()
+def _by_class(release: ReleaseInfo) -> str:
+    entries = [
+        f"{label}: AUROC {format_auroc(results['auroc'])}, {results['patients']} patients"
+        for label, results in figures_by_class(release).items()
     ]
-    return format_list(told, MANY) or "none yet"
+    return format_list(entries, MAX_LISTED) or "none yet"
 
 
-def _by_place(evaluation: Mapping[str, Any]) -> str:
-    told = [
-        f"{name}: {in_percent(score['balancedAccuracy'], score['balancedMargin'])}"
-        for name, score in places(evaluation)
+def _by_dataset(evaluation: Evaluation) -> str:
+    entries = [
+        f"{name}: {in_percent(metrics['balancedAccuracy'], metrics['balancedMargin'])}"
+        for name, metrics in places(evaluation)
     ]
-    return f"Balanced accuracy. {format_list(told, MANY)}" if told else "none yet"
+    return f"Balanced accuracy. {format_list(entries, MAX_LISTED)}" if entries else "none yet"

@@ -1,4 +1,4 @@
-"""Checks a release where it lies: the files are whole, agree with each other, and answer as where they were made."""
+"""Verify a release folder: signature, checksums, consistency of its files, and parity with the stored logits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 import onnx
 import onnxruntime
@@ -20,17 +19,17 @@ from datavector.release.checksums import Differences, hash_files, read_sums
 from datavector.release.lineage import RELEASE_2, model_metadata, read_description
 from datavector.release.onnx_session import onnx_logits, open_model
 from datavector.release.parity_probes import Parity, compare, load_probes
+from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import read_signature
 
 
 @dataclass(frozen=True)
 class Check:
-    """One thing that was looked at.
+    """The result of one check.
 
     Attributes:
-        name: a word or two.
-        ok: True if it is as it should be.
-        detail: what was found; if not `ok`, what is wrong.
+        name: a short identifier, which scripts may parse.
+        detail: what was observed; if not `ok`, what is wrong.
     """
 
     name: str
@@ -50,44 +49,45 @@ class VerificationReport:
 
 
 def verify_release(path: Path, ca: Path | None = None) -> VerificationReport:
-    """Checks a release folder. Signature and files come first: if one is wrong, nothing is loaded or checked further.
+    """Verify a release folder. If the signature or a checksum is wrong, the model is not loaded or checked further.
 
     Args:
-        ca: PEM file of the authority that must have signed the release; without one, nobody vouches for it.
+        ca: a PEM file of the CA whose signature is required; None skips the signature check.
     """
-    listed, found = read_sums(path), hash_files(path)
-    differences = Differences.between(listed, found)
-    first = [Check("files", not differences, str(differences) or "every file has its SHA-256")]
+    listed = read_sums(path)
+    actual = hash_files(path)
+    differences = Differences.between(listed, actual)
+    integrity = [Check("files", not differences, str(differences) or "every file has its SHA-256")]
     if ca is not None:
-        first.insert(0, _check_signature(path, ca, found))
-    if not all(check.ok for check in first):
-        return VerificationReport(tuple(first))
+        integrity.insert(0, _check_signature(path, ca, actual))
+    if not all(check.ok for check in integrity):
+        return VerificationReport(tuple(integrity))
     release = _Release(path)
-    return VerificationReport((*first, *(_run(name, check, release) for name, check in _CHECKS.items())))
+    return VerificationReport((*integrity, *(_run(name, check, release) for name, check in _CHECKS.items())))
 
 
-def _check_signature(path: Path, ca: Path, found: Mapping[str, str]) -> Check:
+def _check_signature(path: Path, ca: Path, actual: Mapping[str, str]) -> Check:
     try:
-        differences = Differences.between(read_signature(path, ca), found)
+        differences = Differences.between(read_signature(path, ca), actual)
     except ReleaseError as error:
         return Check("signature", False, str(error))
     if differences:
         return Check("signature", False, f"the release was altered after it was signed: {differences}")
-    return Check("signature", True, f"every file is as the authority of {ca} has signed it")
+    return Check("signature", True, f"every file matches the signature, which the CA in {ca} issued")
 
 
-class _Wrong(Exception):
+class _CheckFailed(Exception):
     """A check failed; the text says why."""
 
 
 @dataclass(frozen=True)
 class _Release:
-    """A release, with what several checks ask of it."""
+    """A release folder, with the lazily loaded parts that several checks share."""
 
     path: Path
 
     @cached_property
-    def description(self) -> dict[str, Any]:
+    def description(self) -> ReleaseInfo:
         return read_description(self.path)
 
     @cached_property
@@ -96,7 +96,7 @@ class _Release:
 
     @cached_property
     def parity(self) -> Parity:
-        """The stored logits beside this machine's."""
+        """The comparison of the stored logits with this machine's."""
         images, logits = load_probes(self.path / PROBES)
         return compare(logits, onnx_logits(self.session, images))
 
@@ -104,9 +104,9 @@ class _Release:
 def _run(name: str, check: Callable[[_Release], str], release: _Release) -> Check:
     try:
         return Check(name, True, check(release))
-    except (_Wrong, ReleaseError) as wrong:
-        return Check(name, False, str(wrong))
-    except Exception as error:  # parsers of files that only look like what they should be raise nearly anything
+    except (_CheckFailed, ReleaseError) as failure:
+        return Check(name, False, str(failure))
+    except Exception as error:  # parsers raise almost any exception on malformed files
         return Check(name, False, f"{type(error).__name__}: {error}")
 
 
@@ -117,24 +117,28 @@ def _check_onnx(release: _Release) -> str:
 
 def _check_opset(release: _Release) -> str:
     opsets = {entry.domain: entry.version for entry in onnx.load(release.path / MODEL).opset_import}
-    wanted = {"": release.description["opset"]}
-    if opsets != wanted:
-        raise _Wrong(f"the model uses {opsets}, {DESCRIPTION} says {wanted}")
-    return f"opset {wanted['']}, standard operators only"
+    expected = {"": release.description["opset"]}
+    if opsets != expected:
+        raise _CheckFailed(f"the model uses {opsets}, {DESCRIPTION} says {expected}")
+    return f"opset {expected['']}, standard operators only"
 
 
 def _check_metadata(release: _Release) -> str:
-    found, wanted = release.session.get_modelmeta().custom_metadata_map, model_metadata(release.description)
+    actual = release.session.get_modelmeta().custom_metadata_map
+    expected = model_metadata(release.description)
     if release.description["format"] == RELEASE_2:
-        wanted.pop("input")
-        found = {key: value for key, value in found.items() if key in wanted}
-    wrong = sorted(key for key in found.keys() | wanted.keys() if found.get(key) != wanted.get(key))
-    if wrong:
-        raise _Wrong(f"the model and {DESCRIPTION} differ in {', '.join(wrong)}")
-    about = json.loads(release.session.get_modelmeta().description or "{}")
-    for key, usual, what in (("several", False, "how many labels an image has"), ("pictures", 1, "what has a label")):
-        if about.get(key, usual) != release.description.get(key, usual):
-            raise _Wrong(f"the model and {DESCRIPTION} differ in {what}")
+        expected.pop("input")
+        actual = {key: value for key, value in actual.items() if key in expected}
+    mismatched = sorted(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
+    if mismatched:
+        raise _CheckFailed(f"the model and {DESCRIPTION} differ in {', '.join(mismatched)}")
+    properties = json.loads(release.session.get_modelmeta().description or "{}")
+    for key, default, meaning in (
+        ("several", False, "how many labels an image has"),
+        ("pictures", 1, "what has a label"),
+    ):
+        if properties.get(key, default) != release.description.get(key, default):
+            raise _CheckFailed(f"the model and {DESCRIPTION} differ in {meaning}")
     return f"the model says what {DESCRIPTION} says"
 
 
@@ -142,53 +146,65 @@ def _check_labels(release: _Release) -> str:
     classes = release.description["classes"]
     labels = (release.path / LABELS).read_text(encoding="utf-8").splitlines()
     if labels != classes:
-        raise _Wrong(f"{LABELS} says {labels}, {DESCRIPTION} says {classes}")
+        raise _CheckFailed(f"{LABELS} says {labels}, {DESCRIPTION} says {classes}")
     widths = {output.name: output.shape[-1] for output in release.session.get_outputs()}
     if set(widths.values()) != {len(labels)}:
-        raise _Wrong(f"{len(labels)} labels, but the outputs have {widths} columns")
+        raise _CheckFailed(f"{len(labels)} labels, but the outputs have {widths} columns")
     return f"{len(labels)} labels, everywhere the same"
 
 
 def _check_report(release: _Release) -> str:
     version = release.description["version"]
     if version not in html.unescape((release.path / REPORT).read_text(encoding="utf-8")):
-        raise _Wrong(f"{REPORT} is not of the version {version}")
+        raise _CheckFailed(f"{REPORT} is not of the version {version}")
     return f"{REPORT} is of this version"
 
 
 def _check_interface(release: _Release) -> str:
     values = (*release.session.get_inputs(), *release.session.get_outputs())
-    found = {value.name: (value.type, value.shape) for value in values}
-    of_cases = release.description.get("pictures", 1) > 1
-    outputs = {"logits": not of_cases, "probabilities": not of_cases}  # True for those with a row for each image
-    outputs |= {PICTURE_PROBABILITIES: True, SHARES: True} if of_cases else {}
-    if set(found) != {"images", *outputs}:
-        raise _Wrong(f"inputs and outputs are {', '.join(found)}")
-    kind, shape = found["images"]
+    signatures = {value.name: (value.type, value.shape) for value in values}
+    is_case_level = release.description.get("pictures", 1) > 1
+    outputs = {
+        "logits": not is_case_level,
+        "probabilities": not is_case_level,
+    }  # True for those with a row for each image
+    if is_case_level:
+        outputs |= {PICTURE_PROBABILITIES: True, SHARES: True}
+    if set(signatures) != {"images", *outputs}:
+        raise _CheckFailed(f"inputs and outputs are {', '.join(signatures)}")
+    tensor_type, shape = signatures["images"]
     measured = Input.parse(release.description["input"]).values == "measured"
-    wanted, channels = ("float", []) if measured else ("uint8", [3])
-    if kind != f"tensor({wanted})" or shape[3:] != channels or not all(isinstance(size, str) for size in shape[:3]):
-        raise _Wrong(f"images is {kind} {shape}, not {wanted} with open batch, height and width, then {channels}")
-    for name, is_open in outputs.items():
-        kind, shape = found[name]
-        if kind != "tensor(float)" or len(shape) != 2 or isinstance(shape[0], str) != is_open:
-            raise _Wrong(f"{name} is {kind} {shape}, not float with {'an open batch' if is_open else 'one row'}")
-    return f"{wanted} images of any number and size in, float logits and probabilities out"
+    dtype, channels = ("float", []) if measured else ("uint8", [3])
+    if (
+        tensor_type != f"tensor({dtype})"
+        or shape[3:] != channels
+        or not all(isinstance(size, str) for size in shape[:3])
+    ):
+        raise _CheckFailed(
+            f"images is {tensor_type} {shape}, not {dtype} with open batch, height and width, then {channels}"
+        )
+    for name, has_dynamic_batch in outputs.items():
+        tensor_type, shape = signatures[name]
+        if tensor_type != "tensor(float)" or len(shape) != 2 or isinstance(shape[0], str) != has_dynamic_batch:
+            raise _CheckFailed(
+                f"{name} is {tensor_type} {shape}, not float with {'an open batch' if has_dynamic_batch else 'one row'}"
+            )
+    return f"{dtype} images of any number and size in, float logits and probabilities out"
 
 
 def _check_spread(release: _Release) -> str:
     spread = release.parity.logit_spread
     if not release.parity.spread_ok:
-        raise _Wrong(f"the stored logits hardly depend on the image (standard deviation {spread:.1e})")
+        raise _CheckFailed(f"the stored logits hardly depend on the image (standard deviation {spread:.1e})")
     return f"logits depend on the image (standard deviation {spread:.2g} at least)"
 
 
 def _check_parity(release: _Release) -> str:
     parity = release.parity
-    found = f"this machine's answers differ from the stored ones by {parity.max_abs_difference:.1e} in a logit"
+    message = f"this machine's predictions differ from the stored ones by {parity.max_abs_difference:.1e} in a logit"
     if not parity.difference_ok:
-        raise _Wrong(f"{found}, more than {parity.allowed:.1e}")
-    return f"{found} at most"
+        raise _CheckFailed(f"{message}, more than {parity.allowed:.1e}")
+    return f"{message} at most"
 
 
 _CHECKS: dict[str, Callable[[_Release], str]] = {

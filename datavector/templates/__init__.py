@@ -1,13 +1,13 @@
-"""Web pages in one file each, without script, font or address: of a release, and of a hospital's images.
+"""Jinja2 rendering of self-contained HTML reports, which load no external script, font or image.
 
-Each page has a template beside the module that fills it in. The template extends `frame.html`, and draws tables and
-small pictures with `parts.html`. Jinja2 escapes every value. Texts in Markdown have templates, too, and escape what
-people wrote with the filter `escaped`.
+Each report's template lives beside the module that renders it, extends `frame.html`, and uses the table and chart
+macros of `parts.html`. HTML templates are autoescaped. Markdown templates escape user text with the `escaped` filter.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from base64 import b64encode
 from io import BytesIO
 from pathlib import Path
@@ -23,10 +23,10 @@ from datavector.utils.console import format_count, format_list
 
 
 class Script(NamedTuple):
-    """A script of a page, which runs no other.
+    """An inline script, the only one that its page may run.
 
     Attributes:
-        digest: of the text, as the page's Content-Security-Policy names it.
+        digest: the base64 SHA-256 of the text, for the page's Content-Security-Policy.
     """
 
     text: Markup
@@ -39,7 +39,7 @@ class Script(NamedTuple):
 
 
 def render(template: Path, **values: object) -> str:
-    """The text of a template with these values. The same values give the same text."""
+    """Render a template. The output is deterministic."""
     environment = Environment(
         loader=FileSystemLoader([template.parent, Path(__file__).parent]),
         autoescape=select_autoescape(["html"]),
@@ -53,18 +53,18 @@ def render(template: Path, **values: object) -> str:
 
 
 def data_address(image: NDArray[np.uint8]) -> str:
-    """An address that holds an image: uint8, shape (3, size, size)."""
+    """Encode an image, uint8 of shape (3, size, size), as a PNG data URL."""
     file = BytesIO()
     Image.fromarray(np.ascontiguousarray(image.transpose(1, 2, 0))).save(file, "PNG")
     return f"data:image/png;base64,{b64encode(file.getvalue()).decode()}"
 
 
-def percent(share: float) -> str:
-    """A share in percent, with one decimal. The share of no images is NaN."""
-    return "no images" if share != share else f"{100 * share:.1f} %"
+def percent(fraction: float) -> str:
+    """Format a fraction as a percentage with one decimal; NaN means that there were no images."""
+    return "no images" if math.isnan(fraction) else f"{100 * fraction:.1f} %"
 
 
 def escaped(text: str) -> str:
-    """Keeps a text from being read as Markdown or HTML, or from ending a line."""
-    marked = "".join(f"\\{letter}" if letter in r"\`*_[]<>|#&" else letter for letter in text)
+    """Escape Markdown and HTML syntax, and collapse the text to one line."""
+    marked = "".join(f"\\{char}" if char in r"\`*_[]<>|#&" else char for char in text)
     return " ".join(marked.split())

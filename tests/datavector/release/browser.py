@@ -1,4 +1,4 @@
-"""Chromium without a window, driven over two pipes by its DevTools protocol: no library and no port."""
+"""Headless Chromium, driven by the DevTools protocol over two pipes, which needs no library and no port."""
 
 from __future__ import annotations
 
@@ -23,11 +23,14 @@ END = b"\0"  # of a message
 
 
 class Browser:
-    """One page. `events` are all that it reported, as the protocol names them."""
+    """One browser tab. `events` holds the DevTools events received since the last `open`."""
 
-    def __init__(self, commands: int, answers: int) -> None:
-        self._commands, self._answers = commands, answers
-        self._numbers, self._rest, self._session = itertools.count(1), b"", ""
+    def __init__(self, commands: int, responses: int) -> None:
+        self._commands = commands
+        self._responses = responses
+        self._message_ids = itertools.count(1)
+        self._buffer = b""
+        self._session = ""
         self.events: list[dict[str, Any]] = []
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
@@ -35,17 +38,17 @@ class Browser:
             self.call(f"{domain}.enable")
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
-        number = next(self._numbers)
+        number = next(self._message_ids)
         message = {"id": number, "method": method, "params": parameters}
         if self._session:
             message["sessionId"] = self._session
         os.write(self._commands, json.dumps(message).encode() + END)
         while True:
-            answer = self._read()
-            if answer.get("id") == number:
-                assert "error" not in answer, answer
-                return dict(answer["result"])
-            self.events.append(answer)
+            response = self._read()
+            if response.get("id") == number:
+                assert "error" not in response, response
+                return dict(response["result"])
+            self.events.append(response)
 
     def open(self, page: Path | str, *, width: int, height: int = 900, scheme: str = "light") -> None:
         """Shows a file or an address, and waits until it has loaded."""
@@ -56,14 +59,14 @@ class Browser:
         self.wait_for("Page.loadEventFired")
 
     def wait_for(self, event: str) -> None:
-        while not any(each.get("method") == event for each in self.events):
+        while not any(message.get("method") == event for message in self.events):
             self.events.append(self._read())
 
     def evaluate(self, expression: str) -> Any:
         """The value of an expression on the page."""
-        answer = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
-        assert "exceptionDetails" not in answer, answer
-        return answer["result"].get("value")
+        response = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        assert "exceptionDetails" not in response, response
+        return response["result"].get("value")
 
     def screenshot(self) -> bytes:
         """The whole page as PNG."""
@@ -78,37 +81,38 @@ class Browser:
         return [json.dumps(event) for event in self.events if event.get("method") in kinds]
 
     def requests(self) -> list[str]:
-        """The address of everything that was asked for."""
+        """Return the URL of every request that the page made."""
         sent = (event for event in self.events if event.get("method") == "Network.requestWillBeSent")
         return [event["params"]["request"]["url"] for event in sent]
 
     def _read(self) -> dict[str, Any]:
-        while END not in self._rest:
-            part = os.read(self._answers, 1 << 16)
+        while END not in self._buffer:
+            part = os.read(self._responses, 1 << 16)
             assert part, "the browser has ended"
-            self._rest += part
-        message, self._rest = self._rest.split(END, 1)
+            self._buffer += part
+        message, self._buffer = self._buffer.split(END, 1)
         return dict(json.loads(message))
 
 
 @contextmanager
 def browser(profile: Path) -> Iterator[Browser]:
     """A browser with a new profile; it ends with the block."""
-    (its_in, commands), (answers, its_out) = os.pipe(), os.pipe()
-    command = ["bash", "-c", f'exec "$0" "$@" 3<&{its_in} 4>&{its_out}', str(CHROMIUM), *FLAGS]
+    (browser_input, commands) = os.pipe()
+    (responses, browser_output) = os.pipe()
+    command = ["bash", "-c", f'exec "$0" "$@" 3<&{browser_input} 4>&{browser_output}', str(CHROMIUM), *FLAGS]
     with (profile.parent / "chromium.log").open("wb") as log:
         process = subprocess.Popen(
-            [*command, f"--user-data-dir={profile}"], pass_fds=(its_in, its_out), stdout=log, stderr=log
+            [*command, f"--user-data-dir={profile}"], pass_fds=(browser_input, browser_output), stdout=log, stderr=log
         )
-    os.close(its_in)
-    os.close(its_out)
+    os.close(browser_input)
+    os.close(browser_output)
     try:
-        yield Browser(commands, answers)
+        yield Browser(commands, responses)
     finally:
-        os.close(commands)  # it ends when nobody is left to command it
+        os.close(commands)  # the browser exits when its command pipe closes
         try:
             process.wait(timeout=20)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
-        os.close(answers)
+        os.close(responses)

@@ -1,6 +1,6 @@
-"""A lineage, and networks to release.
+"""Small networks and a lineage for test releases.
 
-What becomes a release here has other weights than its base model, as after a merge.
+A release's weights differ from its base model's, as they do after a merge.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
 from datavector.release.evaluation import evaluate_site
 from datavector.release.export import write_graph
-from datavector.release.lineage import Lineage
+from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 
 CLASSES = Classes(("glioma", "meningioma", "no tumour", "hypophysäre Läsion"))
-FINDINGS = ("effusion", "nodule")  # that an image may have together
+FINDINGS = ("effusion", "nodule")  # of a multi-label model
 INPUT = Input(24, (0.4, 0.5, 0.6), (0.2, 0.3, 0.25))  # of Tiny
 
 
@@ -112,7 +112,7 @@ def train(network: nn.Module, size: int = INPUT.size) -> nn.Module:
 
 
 def release_films(folder: Path, taught: object) -> Path:
-    """As `release_tiny`, of a model that gives an image several labels. `taught` is of the lineage."""
+    """Write a multi-label release of Tiny. `taught` is the lineage's training counts by hospital."""
     return release_of(folder, multilabel_classes(FINDINGS), values="grey", taught=taught)
 
 
@@ -124,7 +124,7 @@ def release_of(
     percentiles: tuple[float, float] | None = None,
     **changes: object,
 ) -> Path:
-    """As `release_tiny`, of a model with other classes. `changes` are of the lineage."""
+    """Write a release of Tiny with the given classes. `changes` override keys of the lineage."""
     base = base_of(folder / "base", tiny(), classes=classes, values=values, percentiles=percentiles)
     write_graph(base, tiny())
     weights = save_weights(folder / "weights", base, train(tiny()))
@@ -132,7 +132,7 @@ def release_of(
 
 
 def save_weights(path: Path, base: BaseModel, network: nn.Module) -> Path:
-    """The file that a merge would leave."""
+    """Write the network's weights in the format of a merge result."""
     write_tensors(path, base.layout, export_tensors(network).values())
     return path
 

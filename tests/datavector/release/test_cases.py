@@ -76,8 +76,8 @@ def test_older_software_is_told_which_version_it_needs(release: Path) -> None:
 
 def test_the_report_says_what_a_case_is(release: Path) -> None:
     page = (release / "report.html").read_text(encoding="utf-8")
-    assert "It learnt from 200 cases of 2 hospitals" in page
-    assert "A case has up to 5 pictures" in page
+    assert "It was trained on 200 cases of 2 hospitals" in page
+    assert "A case has up to 5 images" in page
 
 
 def test_slices_that_are_named_one_by_one_are_one_case(release: Path, tmp_path: Path) -> None:

@@ -49,5 +49,5 @@ def test_a_model_that_notices_unfamiliar_images_says_so_wherever_it_is_described
     description = read_description(tiny_release)
     assert "`unfamiliar`" not in model_card(description)
     card = model_card({**description, "unfamiliar": True})
-    assert "1 or more for an image that is unlike all that the model knows" in card
+    assert "1 or more for an out-of-distribution image" in card
     assert "If `unfamiliar` is 1 or more, do not rely on them." in card

@@ -12,7 +12,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.release import MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
 from datavector.release.onnx_graph import ask_graph
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import FEWEST_IMAGES, Familiar
+from datavector.release.ood import MIN_IMAGES, Familiar
 from datavector.release.parity_probes import draw_probes
 from datavector.release.predict import Model
 from datavector.release.verify import verify_release
@@ -34,8 +34,8 @@ def test_what_is_like_the_sites_images_is_familiar_and_what_lies_elsewhere_is_no
 
 
 def test_too_few_images_or_images_that_are_all_alike_do_not_say_what_is_far():
-    assert Familiar.learn(draw(FEWEST_IMAGES, 0))
-    assert Familiar.learn(draw(FEWEST_IMAGES - 1, 0)) is None
+    assert Familiar.learn(draw(MIN_IMAGES, 0))
+    assert Familiar.learn(draw(MIN_IMAGES - 1, 0)) is None
     assert Familiar.learn(np.ones((50, 8), np.float32)) is None
 
 

@@ -164,10 +164,10 @@ def test_commands_demand_a_signature_or_say_that_nobody_did(sign: Sign, ca: Path
         words = [str(word) for word in command]
         told = CliRunner().invoke(app, words)
         assert told.exit_code == 0
-        assert "nobody's signature was demanded, so this release may be forged; give --ca ca.crt" in told.stderr
+        assert "no signature is verified, so this release may be forged; pass --ca ca.crt" in told.stderr
         assert "warning" not in CliRunner().invoke(app, words, env={"DATAVECTOR_CA": str(ca)}).stderr
         assert "warning" not in CliRunner().invoke(app, [*words, "--ca", str(ca)]).stderr
-        assert "nobody vouches for this release" in CliRunner().invoke(app, [*words, "--unsigned"]).output
+        assert "the signature of this release is not verified" in CliRunner().invoke(app, [*words, "--unsigned"]).output
 
 
 def test_the_tool_of_openssf_and_ours_verify_each_others_signatures(sign: Sign, authority: Path, ca: Path) -> None:

@@ -117,7 +117,7 @@ def failure_of(release: Path) -> str:
 def test_checksums_in_another_form_are_refused(change: Callable[[bytes], bytes], altered: Path) -> None:
     sums = altered / "SHA256SUMS"
     sums.write_bytes(change(sums.read_bytes()))
-    with pytest.raises(ReleaseError, match="no list of SHA-256 checksums"):
+    with pytest.raises(ReleaseError, match="not a list of SHA-256 checksums"):
         verify_release(altered)
 
 

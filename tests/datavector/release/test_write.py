@@ -122,9 +122,9 @@ def test_release_json_says_where_the_release_comes_from(tiny_release: Path) -> N
 def test_the_model_card_names_hospitals_head_and_limits(tiny_release: Path) -> None:
     card = (tiny_release / "MODEL_CARD.md").read_text(encoding="utf-8")
     assert "| north | 120 |" in card
-    assert "its last layer is solved from the aggregation site's labelled images" in card
+    assert "its head is fitted on the aggregator's reference set" in card
     assert "sum (scale = 1.0)" in card
-    assert "**Nobody has tried it yet.**" in card
+    assert "**The model has not been evaluated yet.**" in card
     assert "not a medical device" in card
 
 
@@ -147,7 +147,7 @@ def test_a_name_cannot_write_markup_into_the_model_card(tiny_release: Path) -> N
     description["head"] = {"kind": "hospitals", "hospitals": {"a*": 0.5}, "images": 9, "note": "without <b>|c"}
     card = model_card(description)
     assert r"| x\|\<b\> \# y | 120 |" in card
-    assert r"over 9 images of a\* (50 % of the weight) and the aggregation" in card
+    assert r"over 9 images of a\* (50 % of the weight) and the aggregator" in card
     assert r"; without \<b\>\|c" in card
 
 
@@ -243,7 +243,7 @@ def test_hospitals_that_come_by_renew_what_a_release_says_and_never_its_model(
     assert json.loads(after["release.json"])["evaluation"] == json.loads(json.dumps(found))
     assert found["all"]["images"] == 52
     assert {name: score["external"] for name, score in found["hospitals"].items()} == {"north": False, "west": True}
-    assert "It has learnt nothing at west" in after["MODEL_CARD.md"].decode()
+    assert "At west, which contributed no training data" in after["MODEL_CARD.md"].decode()
     write_release(altered, base=base, weights=weights, lineage=lineage())
     assert contents(altered) == after, "a Job that runs again leaves it"
 

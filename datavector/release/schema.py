@@ -1,0 +1,216 @@
+"""The types of `release.json`. The keys are a released format; a `NotRequired` key may be absent from older releases.
+
+The file is not validated against these types at run time.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict
+
+Interval = list[float]
+"""An estimate with its 95% confidence interval: [value, low, high]."""
+
+
+class OperatingPoint(TypedDict):
+    """A threshold of a class. A score at or above it is a positive prediction."""
+
+    threshold: float
+    sensitivity: Interval
+    specificity: Interval
+
+
+class PlattScaling(TypedDict):
+    """A class's calibration. `gap` is its leave-one-hospital-out calibration error; None with too few hospitals."""
+
+    intercept: float
+    slope: float
+    gap: float | None
+
+
+class ClassResults(TypedDict):
+    """The one-vs-rest results of a class, pooled over hospitals. A metric is None if there are too few patients."""
+
+    patients: int  # positives
+    recognised: int  # true positives of the top-1 prediction
+    refused: int | None  # out-of-distribution positives; None if OOD detection was not run
+    others: int  # negatives
+    auroc: Interval | None
+    elsewhere: list[float] | None  # the prediction interval of the AUROC at a new hospital: [low, high]
+    expected: float  # the sum of all scores; equals `patients` if the model is calibrated in the large
+    calibration: NotRequired[PlattScaling | None]
+    points: dict[str, OperatingPoint]
+    pointsOf: NotRequired[str]  # "site" if hospitals have too few patients, so `points` are from the reference set
+
+
+# The true positives ("found") and false positives ("alarms") at a threshold.
+ThresholdCounts = TypedDict("ThresholdCounts", {"found": int, "alarms": int})  # noqa: UP013
+
+
+class HospitalClassResults(TypedDict):
+    """The results of a class at one hospital, at the release's thresholds. The counts are as in `ClassResults`."""
+
+    patients: int | None  # None if there are none, or the count is suppressed
+    others: int
+    recognised: int
+    refused: int | None
+    points: dict[str, ThresholdCounts]
+
+
+class PatientFlowCounts(TypedDict):
+    """A hospital's patient flow. All numbers except `refused` and `counted` are rounded up."""
+
+    had: int  # all patients
+    taught: int  # used for training or early stopping
+    heldOut: int
+    leftOut: int  # held out, but excluded for a suppressed class or unreadable images
+    refused: int | None  # out-of-distribution
+    counted: int  # evaluated
+
+
+class Metrics(TypedDict):
+    """The overall metrics on one dataset. If multi-label, balanced accuracy and AUROC are means over findings."""
+
+    images: int  # the number of patients; of images if `byPatient` is False
+    accuracy: float
+    margin: float  # the half-width of the accuracy's 95% confidence interval
+    balancedAccuracy: float | None  # None with fewer than two classes
+    balancedMargin: float | None
+    commonest: float | None  # the accuracy of the majority-class baseline; None if multi-label
+    commonestClass: int | None  # the index of the majority class
+    classes: int  # classes that have patients
+    auroc: Interval | None  # macro-averaged
+    aurocClasses: int  # classes with enough patients to be in `auroc`
+    refused: NotRequired[int | None]  # out-of-distribution patients, who are in no other metric; None if unknown
+    findings: NotRequired[list[list[int]]]  # multi-label only: [negatives, positives] per finding
+
+
+class ReferenceMetrics(Metrics):
+    """The metrics on the held-out part of the aggregator's reference set, where each image counts as a patient."""
+
+    points: NotRequired[list[dict[str, OperatingPoint]]]  # per class; saved here when hospitals' results replace them
+
+
+class HospitalMetrics(Metrics):
+    """The metrics at one hospital."""
+
+    external: bool  # external validation: the hospital contributed nothing to the model
+    byPatient: bool  # False from older agents, which count images
+    untouched: bool  # False if the evaluated patients may have been used in training
+    patients: PatientFlowCounts | None  # None from older agents
+    byClass: list[HospitalClassResults]
+    about: dict[str, str]  # fields of `datavector.card_fields`
+
+
+class RareClassResults(TypedDict):
+    """The pooled patients of suppressed classes. They count in accuracy, and as negatives of the reported classes."""
+
+    patients: int
+    recognised: int  # correctly classified
+    answers: list[int]  # by predicted class; predictions of suppressed classes are omitted
+
+
+class SubgroupResults(TypedDict):
+    """The results of a subgroup, such as the trait "sex" with the value "female"."""
+
+    trait: str
+    value: str
+    patients: int
+    classes: int  # classes with enough patients to be in `auroc`
+    auroc: Interval | None
+
+
+class PooledResults(TypedDict):
+    """The results summed over all hospitals, or those of the reference set until a hospital has evaluated the model."""
+
+    confusion: list[list[Any]]  # true by predicted class; if multi-label, a 2 x 2 matrix per finding, negatives first
+    bins: list[list[float]]  # the reliability diagram: [patients, correct, summed confidence] per bin
+    scores: list[list[list[int]]]  # per class, the score histograms of negatives and positives
+    rest: RareClassResults | None
+    byClass: list[ClassResults]  # per finding if multi-label
+
+
+class Evaluation(PooledResults):
+    """The evaluation results, which are rewritten whenever a hospital has evaluated the model."""
+
+    site: ReferenceMetrics | None
+    hospitals: dict[str, HospitalMetrics]
+    all: Metrics | None  # pooled over hospitals
+    groups: list[SubgroupResults]
+
+
+class VectorEntry(TypedDict):
+    """A data vector that is part of the model."""
+
+    vector: str
+    hospital: str
+    digest: str
+    sampleCount: int
+    generation: NotRequired[int]  # omitted for generation 0
+
+
+class MergeMethod(TypedDict):
+    name: str
+    parameters: dict[str, float]
+
+
+class HeadOrigin(TypedDict):
+    """How the head was obtained."""
+
+    kind: str  # "merged", or fitted on the reference set ("site") or on feature statistics ("hospitals")
+    hospitals: dict[str, float]  # each hospital's fraction of the weight
+    guests: NotRequired[dict[str, float]]  # the same for DP-only participants
+    images: int
+    note: str
+
+
+class VectorSimilarity(TypedDict):
+    """The norms and pairwise cosine similarities of the newest generation's vectors, in the order of `hospitals`."""
+
+    hospitals: list[str]
+    norms: list[float]
+    cosine: list[list[float]]
+
+
+class Lineage(TypedDict):
+    """The part of `release.json` that the aggregator supplies: how the version was built and evaluated."""
+
+    version: str
+    created: str  # RFC 3339; the only timestamp in a release
+    inputs: list[VectorEntry]
+    inputsHash: str  # the hash from which the version's name is derived
+    method: MergeMethod
+    weights_sha256: str  # of the merged weights
+    head: HeadOrigin
+    cohort: VectorSimilarity
+    evaluation: Evaluation
+    # Multi-label only: [negative, positive] training images by hospital and finding; 0 if unlabelled or suppressed.
+    taught: NotRequired[dict[str, list[list[int]]]]
+
+
+class BaseModelInfo(TypedDict):
+    """The base model. `source` and `licence` are those of its pretrained weights."""
+
+    name: str
+    digest: str
+    architecture: str
+    source: NotRequired[str]
+    licence: NotRequired[str]
+
+
+class ReleaseInfo(Lineage):
+    """The content of `release.json`."""
+
+    format: str
+    needs: NotRequired[str]  # the DataVector version that a client needs for this format
+    base: BaseModelInfo
+    classes: list[str]  # in the order of the outputs
+    input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
+    opset: int
+    several: NotRequired[bool]  # True for a multi-label model
+    taughtBySite: NotRequired[list[tuple[int, int]]]  # like `taught`, for the reference set
+    pictures: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases
+    siteImages: NotRequired[int]  # the size of the reference set
+    software: NotRequired[dict[str, str]]  # the DataVector versions that built the `model` and rendered the `pages`
+    unfamiliar: NotRequired[bool]  # True if the graph has an out-of-distribution score
+    parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.parity_probes.Parity`
+    about: NotRequired[dict[str, str]]  # fields of `datavector.card_fields`
