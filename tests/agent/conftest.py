@@ -71,7 +71,7 @@ def train_set() -> Decoded:
 
 @pytest.fixture(scope="session")
 def vector(base: BaseModel, train_set: Decoded, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A data vector as after training: every weight has changed, and the BatchNorm statistics are those of the images."""
+    """A data vector as after training: all weights have changed, and BatchNorm has the statistics of the images."""
     network = build(base)
     renew_statistics(network, base, train_set.images)
     tuned = {

@@ -104,7 +104,7 @@ def test_a_network_sees_each_patient_as_if_there_were_no_other(guest, tmp_path, 
     def summed(first: int, last: int) -> np.ndarray:
         part = replace(every, images=every.images[first:last], labels=every.labels[first:last])
         part = replace(part, records=every.records[first:last])
-        return replace(guest, load_images=lambda: part)._sum(begun, tmp_path / "weights").sums
+        return replace(guest, load_images=lambda: part)._compute_statistics(begun, tmp_path / "weights").sums
 
     np.testing.assert_array_equal(summed(0, 26), sum(summed(each, each + 1) for each in range(26)))
 
@@ -134,7 +134,7 @@ def test_a_report_whose_answer_got_lost_is_sent_again_as_it_was(guest, site, tmp
             poll_releases(guest, tmp_path)
     assert lost.reached
     GuestBook(site.receiver.store.root).erase("south", _All())  # as if it had not arrived
-    assert "3 of 4 looks" in poll_releases(guest, tmp_path)
+    assert "3 of 4 DP queries" in poll_releases(guest, tmp_path)
     assert len({entry.sha256 for entry in guest.ledger.entries()}) == 1
 
 
