@@ -147,7 +147,7 @@ def test_a_name_cannot_write_markup_into_the_model_card(tiny_release: Path) -> N
     description["head"] = {"kind": "hospitals", "hospitals": {"a*": 0.5}, "images": 9, "note": "without <b>|c"}
     card = model_card(description)
     assert r"| x\|\<b\> \# y | 120 |" in card
-    assert r"over 9 images of a\* (50 % of the weight) and the aggregator" in card
+    assert r"of 9 images of a\* (50 % of the weight) and the aggregator" in card
     assert r"; without \<b\>\|c" in card
 
 
