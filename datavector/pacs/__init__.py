@@ -1,4 +1,5 @@
-"""A model's answers in a hospital's archive of DICOM: what is written (`result`), and the node that is asked (`node`).
+"""PACS integration: a DICOM listener that receives studies, runs a model, and stores the results in the same study.
 
-The node takes studies from the archive, has a model answer, and sends the answers back into their studies.
+`listener` is the main loop, `dimse` the network layer, and `result_objects` builds the DICOM objects. In released
+names, such as `ArchiveSettings`, "archive" means the PACS.
 """

@@ -1,4 +1,4 @@
-"""DICOM over the network: takes files from senders that the settings name, and sends results to one address."""
+"""The DICOM network layer: a Storage SCP for the configured senders, and C-STORE and C-FIND requests to the PACS."""
 
 from __future__ import annotations
 
@@ -30,88 +30,100 @@ from datavector.errors import DataVectorError, TryAgain, UsageError
 from datavector.pacs.patient_identification import OPTIONAL, REQUIRED
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import OUT_OF_RESOURCES, SUCCESS, Outcome, Response, classify
-from datavector.pacs.study_spool import LONGEST_SECONDS, Studies
+from datavector.pacs.study_spool import MAX_IDLE_SECONDS, StudySpool
 from datavector.pacs.tls import tls_context
 from datavector.pacs.transfer_syntaxes import choose_syntax, is_storage
-from datavector.utils.console import format_list, print_line
+from datavector.utils.console import format_list
 
-UNKNOWN_CALLER, UNKNOWN_CALLED = (0x01, 0x01, 0x03), (0x01, 0x01, 0x07)  # refused for good, for the title
-SECONDS = 60.0  # without a word from the other side
-MOST_SENDERS = 50  # at once
-RESULTS = (EnhancedSRStorage, SecondaryCaptureImageStorage)
+logger = logging.getLogger(__name__)
+
+# A-ASSOCIATE-RJ (result, source, reason): permanent rejections of the calling and of the called AE title.
+UNKNOWN_CALLER = (0x01, 0x01, 0x03)
+UNKNOWN_CALLED = (0x01, 0x01, 0x07)
+TIMEOUT_SECONDS = 60.0
+MAX_ASSOCIATIONS = 50
+RESULT_SOP_CLASSES = (EnhancedSRStorage, SecondaryCaptureImageStorage)
 STORAGE_SERVICE = UID("1.2.840.10008.4.2")
 NOT_DICOM = ("Sta2", "Evt19")  # PS3.8, 9.2: a new connection brings an unrecognised PDU
 
 _config.LOG_RESPONSE_IDENTIFIERS = False  # logging decodes the text of a C-FIND response, whose bytes are needed
-logging.getLogger("pynetdicom").setLevel(logging.CRITICAL)  # its log has patients' data, and faults are said in words
+logging.getLogger("pynetdicom").setLevel(
+    logging.CRITICAL
+)  # its log contains patient data; this module logs failures itself
 
 
-def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationServer:
-    """Takes files of any kind in threads of its own, until `shutdown`.
+def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociationServer:
+    """Start the Storage SCP in background threads. It runs until the caller shuts it down.
 
-    A sender is told that a file has arrived once it is among the studies, and else to try again.
+    A C-STORE succeeds only once the file is durably in the spool; otherwise the status asks the sender to retry.
     """
     arriving = settings.folder / "arriving"
     arriving.mkdir(parents=True, exist_ok=True)
-    for left in arriving.iterdir():
-        left.unlink()
-    _config.STORE_RECV_CHUNKED_DATASET = True  # files of gigabytes go to the disk, in parts, and to this folder
+    for leftover in arriving.iterdir():
+        leftover.unlink()
+    _config.STORE_RECV_CHUNKED_DATASET = True  # stream large files to this folder instead of memory
     dimse_messages.NamedTemporaryFile = partial(NamedTemporaryFile, dir=arriving)  # type: ignore[assignment,attr-defined]
 
-    def take(event: evt.Event) -> int:
+    def on_store(event: evt.Event) -> int:
         try:
-            studies.keep(event.dataset_path, event.assoc)
+            studies.add_file(event.dataset_path, event.assoc)
         except OSError as error:
-            print_line(f"a file from {event.assoc.requestor.ae_title} is not taken: {error.strerror}")
+            logger.error("cannot store a file from %s: %s", event.assoc.requestor.ae_title, error.strerror)
             return OUT_OF_RESOURCES
         return SUCCESS
 
-    def begin(event: evt.Event) -> None:
+    def on_connect(event: evt.Event) -> None:
         connection: Any = event.assoc.dul.socket
-        connection.socket.settimeout(SECONDS)  # a sender that vanishes must not keep its place
+        connection.socket.settimeout(TIMEOUT_SECONDS)  # a sender that vanishes must not keep its association slot
 
-    def admit(event: evt.Event) -> None:
-        asking = event.assoc.requestor
-        title, address = asking.primitive.calling_ae_title.strip(), asking.address  # type: ignore[union-attr]
-        called = asking.primitive.called_ae_title.strip()  # type: ignore[union-attr]
-        if not _is_at(address, settings.senders.get(title)):
-            print_line(f"refused: {title!r} at {address} is not among archive.senders")
+    def on_request(event: evt.Event) -> None:
+        requestor = event.assoc.requestor
+        title = requestor.primitive.calling_ae_title.strip()  # type: ignore[union-attr]
+        address = requestor.address
+        called = requestor.primitive.called_ae_title.strip()  # type: ignore[union-attr]
+        if not _resolves_to(address, settings.senders.get(title)):
+            logger.warning("refused: %r at %s is not among archive.senders", title, address)
             event.assoc.acse.send_reject(*UNKNOWN_CALLER)
             event.assoc.kill()
         elif called != settings.title:
-            print_line(f"refused: {title!r} calls this node {called!r}, and not {settings.title!r}")
+            logger.warning("refused: %r called the AE title %r instead of %r", title, called, settings.title)
             event.assoc.acse.send_reject(*UNKNOWN_CALLED)
             event.assoc.kill()
         elif rejected := _negotiate(event.assoc):
-            print_line(
-                f"{title!r} offers {format_list(rejected)} only in transfer syntaxes that cannot be decoded here: rejected"
+            logger.warning(
+                "rejected: %r offers %s only in transfer syntaxes that cannot be decoded", title, format_list(rejected)
             )
 
-    def note_release(event: evt.Event) -> None:
+    def on_pdu(event: evt.Event) -> None:
         if isinstance(event.pdu, A_RELEASE_RQ):
             studies.release(event.assoc)
 
     def report_other_protocol(event: evt.Event) -> None:
         if (event.current_state, event.fsm_event) == NOT_DICOM:
-            print_line(
-                f"refused: {event.assoc.requestor.address} does not speak plain DICOM; if it uses TLS, set archive.tls"
+            logger.warning(
+                "refused: %s does not speak plain DICOM; if it uses TLS, set archive.tls", event.assoc.requestor.address
             )
 
     def report_tls(address: str, cause: str) -> None:
-        print_line(f"refused: TLS with {address} failed ({cause}); each side needs TLS, and must trust the other's CA")
+        logger.warning(
+            "refused: TLS with %s failed (%s); each side needs TLS, and must trust the other's CA", address, cause
+        )
 
     tls = tls_context(settings.tls, report_tls, server=True)
     entity = AE(settings.title)
-    entity.network_timeout = LONGEST_SECONDS + SECONDS  # by then the study of an idle sender counts as complete
-    entity.maximum_associations, entity.acse_timeout = MOST_SENDERS, SECONDS
+    entity.network_timeout = (
+        MAX_IDLE_SECONDS + TIMEOUT_SECONDS
+    )  # by then the study of an idle sender counts as complete
+    entity.maximum_associations = MAX_ASSOCIATIONS
+    entity.acse_timeout = TIMEOUT_SECONDS
     entity.add_supported_context(Verification)
     host, _, port = settings.listen.rpartition(":")
     handlers: Any = [
-        (evt.EVT_CONN_OPEN, begin),
-        (evt.EVT_REQUESTED, admit),
+        (evt.EVT_CONN_OPEN, on_connect),
+        (evt.EVT_REQUESTED, on_request),
         (evt.EVT_SOP_COMMON, _storage_service),
-        (evt.EVT_C_STORE, take),
-        (evt.EVT_PDU_RECV, note_release),
+        (evt.EVT_C_STORE, on_store),
+        (evt.EVT_PDU_RECV, on_pdu),
         (evt.EVT_FSM_TRANSITION, report_other_protocol),
         (evt.EVT_CONN_CLOSE, lambda event: studies.close(event.assoc)),
     ]
@@ -120,7 +132,7 @@ def listen(settings: ArchiveSettings, studies: Studies) -> ThreadedAssociationSe
     except (OSError, OverflowError) as error:
         raise UsageError(
             f"archive.listen is {settings.listen}, which cannot be listened on ({error})",
-            remedy="give a free HOST:PORT; ports below 1024 need a right of their own",
+            remedy="give a free HOST:PORT; ports below 1024 need privileges",
         ) from error
     assert isinstance(server, ThreadedAssociationServer)  # noqa: S101
     return server
@@ -153,20 +165,21 @@ def _storage_service(event: evt.Event) -> dict[UID, SOPClassCommonExtendedNegoti
         sop_class = UID(str(context.abstract_syntax))
         if is_storage(sop_class):
             item = items[sop_class] = SOPClassCommonExtendedNegotiation()
-            item.sop_class_uid, item.service_class_uid = sop_class, STORAGE_SERVICE
+            item.sop_class_uid = sop_class
+            item.service_class_uid = STORAGE_SERVICE
     return items
 
 
-def _is_at(address: str, host: str | None) -> bool:
-    """True if a host has this address."""
+def _resolves_to(address: str, host: str | None) -> bool:
+    """Return whether `host` resolves to `address`."""
     with suppress(OSError, UnicodeError):
-        return host is not None and address.removeprefix("::ffff:") in {each[4][0] for each in getaddrinfo(host, None)}
+        return host is not None and address.removeprefix("::ffff:") in {info[4][0] for info in getaddrinfo(host, None)}
     return False
 
 
-def greet(settings: ArchiveSettings) -> None:
-    """Raises TryAgain if the archive takes no results now."""
-    with _associated(settings, *RESULTS):
+def check_connection(settings: ArchiveSettings) -> None:
+    """Open and release an association, and raise TryAgain if the PACS cannot be reached."""
+    with _associate(settings, *RESULT_SOP_CLASSES):
         pass
 
 
@@ -179,7 +192,7 @@ def store(dataset: Dataset, settings: ArchiveSettings) -> Response:
         TryAgain: there is no association with the archive now.
     """
     for _ in range(2):
-        with _associated(settings, *RESULTS, KeyObjectSelectionDocumentStorage) as association:
+        with _associate(settings, *RESULT_SOP_CLASSES, KeyObjectSelectionDocumentStorage) as association:
             if dataset.SOPClassUID not in {context.abstract_syntax for context in association.accepted_contexts}:
                 return Response(Outcome.REFUSED, "SOP class not accepted")
             response = classify(association.send_c_store(dataset).get("Status"))
@@ -189,36 +202,39 @@ def store(dataset: Dataset, settings: ArchiveSettings) -> Response:
 
 
 def find_study(study: str, settings: ArchiveSettings) -> Dataset:
-    """The identification of a study and its patient in the archive.
+    """Query the PACS for the identifying attributes of a study and its patient.
 
     Raises:
-        TryAgain, DataVectorError: it does not answer, or knows no such study.
+        TryAgain: there is no association with the PACS.
+        DataVectorError: the query has no match.
     """
     for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):  # it may refuse optional keys
         query = Dataset()
-        query.QueryRetrieveLevel, query.StudyInstanceUID = "STUDY", study
+        query.QueryRetrieveLevel = "STUDY"
+        query.StudyInstanceUID = study
         for keyword in keywords:
             setattr(query, keyword, None)
-        with _associated(settings, StudyRootQueryRetrieveInformationModelFind) as association:
+        with _associate(settings, StudyRootQueryRetrieveInformationModelFind) as association:
             responses = [*association.send_c_find(query, StudyRootQueryRetrieveInformationModelFind)]
         if matches := [identifier for _, identifier in responses if identifier]:
             return matches[0]
     raise DataVectorError(
-        f"{settings.results.title} has no study {study}, or does not tell {settings.title}",
-        remedy="let it answer queries (C-FIND) of this node, or mark the result by hand",
+        f"{settings.results.title} has no study {study}, or does not answer queries from {settings.title}",
+        remedy="allow C-FIND queries from this DICOM listener, or mark the result by hand",
     )
 
 
 @contextmanager
-def _associated(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Association]:
-    """An association with the archive."""
+def _associate(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Association]:
+    """Yield an association with the PACS, or raise TryAgain with the likely cause."""
     peer = settings.results
-    tls_failures, connections = list[str](), list[evt.Event]()
+    tls_failures = list[str]()
+    connections = list[evt.Event]()
     tls = tls_context(settings.tls, lambda _, cause: tls_failures.append(cause), server=False)
     entity = AE(settings.title)
     for sop_class in sop_classes:
         entity.add_requested_context(sop_class)
-    entity.acse_timeout = entity.dimse_timeout = entity.network_timeout = entity.connection_timeout = SECONDS
+    entity.acse_timeout = entity.dimse_timeout = entity.network_timeout = entity.connection_timeout = TIMEOUT_SECONDS
     host, _, port = peer.address.rpartition(":")
     host = host.strip("[]")
     handlers: Any = [(evt.EVT_CONN_OPEN, connections.append)]
@@ -227,20 +243,22 @@ def _associated(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Associ
     if tls_failures:
         raise TryAgain(
             f"TLS with {peer.title} at {peer.address} failed ({tls_failures[0]})",
-            remedy=f"it must use TLS on that port, trust this node's CA, and have a certificate of tls.ca for {host}",
+            remedy=f"it must use TLS on that port, trust the listener's CA, and have a tls.ca certificate for {host}",
         )
     if not association.is_established:
-        remedy = f"see whether it is there, and knows the AE title {settings.title}"
+        remedy = f"check that it is running, and knows the AE title {settings.title}"
         if association.is_rejected:
-            why = "refuses this node"
+            reason = "rejects the association"
         elif association.rejected_contexts:
-            why = "takes nothing of the kind that this node sends or asks"
+            reason = "accepts none of the proposed SOP classes"
         elif connections:
-            why = "takes the connection, but no association"
-            remedy += "; it may refuse this node's TLS certificate" if tls else "; if it requires TLS, set archive.tls"
+            reason = "accepts the connection, but no association"
+            remedy += (
+                "; it may refuse the listener's TLS certificate" if tls else "; if it requires TLS, set archive.tls"
+            )
         else:
-            why = "does not answer"
-        raise TryAgain(f"{peer.title} at {peer.address} {why}", remedy=remedy)
+            reason = "does not answer"
+        raise TryAgain(f"{peer.title} at {peer.address} {reason}", remedy=remedy)
     try:
         yield association
     finally:

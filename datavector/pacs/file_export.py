@@ -1,4 +1,4 @@
-"""Answers of `datavector predict` as DICOM files in a folder, two for each study."""
+"""Writes the predictions of `datavector predict --dicom` as DICOM files, two per study."""
 
 from __future__ import annotations
 
@@ -8,35 +8,36 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
-from datavector.pacs.predictions import Asked
-from datavector.pacs.result_objects import study_of, write_result
-from datavector.pacs.study_spool import Line, Results, digest, numbers_of
+from datavector.pacs.predictions import SamplePrediction
+from datavector.pacs.result_objects import build_result, read_study_uid
+from datavector.pacs.study_spool import Line, Results, digest, object_uids
 from datavector.release.prediction_types import FailedPrediction, Prediction
 
 
-def write_files(folder: Path, answers: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
-    """Writes a report and a page for each study, and a line about it into `results.jsonl`. Errors have none.
+def write_files(folder: Path, predictions: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
+    """Write a report and a page for each study, and record them in `results.jsonl`. Failed predictions are skipped.
 
     Args:
-        answers: as `predict` gives them.
-        input: how the model sees images.
+        input: the model's input specification.
     Raises:
-        DataError: an answer is about files that are no DICOM.
+        DataError: a prediction is for files that are not DICOM.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    studies, written = defaultdict[str, list[Asked]](list), list[Path]()
-    for said in answers:
-        if "error" not in said:
-            pictures = [(Path(each["image"]), each["frame"]) for each in said.get("pictures", [])]
-            asked = Asked(said, pictures or [(Path(said["image"]), 0)])
-            studies[study_of(asked.pictures[0][0])].append(asked)
-    for study, about in studies.items():
+    studies = defaultdict[str, list[SamplePrediction]](list)
+    written = list[Path]()
+    for prediction in predictions:
+        if "error" not in prediction:
+            images = [(Path(image["image"]), image["frame"]) for image in prediction.get("pictures", [])]
+            sample = SamplePrediction(prediction, images or [(Path(prediction["image"]), 0)])
+            studies[read_study_uid(sample.images[0][0])].append(sample)
+    for study, samples in studies.items():
         now = datetime.now(UTC)
-        result, version = write_result(about, input, now), about[0].said["version"]
-        for name, each in result._asdict().items():
+        result = build_result(samples, input, now)
+        version = samples[0].prediction["version"]
+        for name, dataset in result._asdict().items():
             written.append(folder / f"{study}-{name}.dcm")
-            each.save_as(written[-1], enforce_file_format=True)
-        files = sorted({path.name for asked in about for path, _ in asked.pictures})
-        objects = [numbers_of(each) for each in result]
+            dataset.save_as(written[-1], enforce_file_format=True)
+        files = sorted({path.name for sample in samples for path, _ in sample.images})
+        objects = [object_uids(dataset) for dataset in result]
         Results(folder).add(Line(now.isoformat(timespec="seconds"), version, study, digest(files), objects))
     return written

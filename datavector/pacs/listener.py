@@ -1,8 +1,9 @@
-"""The node: studies come from the archive, a model answers, and the answers go back into their studies."""
+"""The DICOM listener: receives studies from the PACS, classifies them, and stores the results in the same study."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,9 +13,9 @@ from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import DataError, DataVectorError, TryAgain
-from datavector.pacs.dimse import greet, listen, store
-from datavector.pacs.predictions import Answered, Asked
-from datavector.pacs.result_objects import Result, write_result
+from datavector.pacs.dimse import check_connection, listen, store
+from datavector.pacs.predictions import SamplePrediction, StudyPrediction
+from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import Outcome, Response
 from datavector.pacs.study_completeness import (
@@ -26,35 +27,37 @@ from datavector.pacs.study_completeness import (
     request_digest,
     start_inventories,
 )
-from datavector.pacs.study_spool import Files, Line, Studies, digest, files_of, numbers_of, open_studies
-from datavector.utils.console import format_count, print_line
+from datavector.pacs.study_spool import Files, Line, StudySpool, digest, list_files, object_uids, open_spool
+from datavector.utils.console import format_count
 
-AT_ONCE = 4  # studies
-LOOK_SECONDS = 0.5
-AGAIN_SECONDS = 30.0  # after which a study without an answer is tried again
-RETRY_FOR = timedelta(days=1)  # an object that the archive cannot store now
-MOST_DOUBLINGS = 5  # of AGAIN_SECONDS, between retries of such an object: each retry runs the model
+logger = logging.getLogger(__name__)
 
-# A report has room for 64 characters of these reasons.
+MAX_CONCURRENT_STUDIES = 4  # studies
+POLL_SECONDS = 0.5
+RETRY_SECONDS = 30.0  # after a study has failed
+MAX_RETRY_DURATION = timedelta(days=1)  # for an object that the PACS cannot store at the moment
+MAX_BACKOFF_DOUBLINGS = 5  # of RETRY_SECONDS, between retries of such an object: each retry runs the model
+
+# A report has room for 64 characters of these reasons. Their digest is their code in the report: do not reword them.
 INTERRUPTED = "the transfer broke off; send the whole study again"
 LATE_IMAGES = "images came after the last answer; send the whole study again"
 
 
 class _NotStoredYet(TryAgain):
-    """The archive cannot store an object now."""
+    """The PACS cannot store an object at the moment."""
 
 
 class _StillArriving(Exception):
-    """More files of a study came while the model looked at it."""
+    """More files of a study arrived during inference."""
 
 
-class Models(Protocol):
-    """Whom a node asks."""
+class Predictor(Protocol):
+    """What the listener needs of the server's models."""
 
     def version_of(self, name: str) -> str:
-        """The version of a model that answers now."""
+        """Return the version that is served under a name."""
 
-    async def ask_about(self, study: Path, settings: ArchiveSettings) -> Answered:
+    async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
         """What a model says of a study's files.
 
         Raises:
@@ -62,218 +65,233 @@ class Models(Protocol):
         """
 
 
-async def answer_studies(settings: ArchiveSettings, models: Models) -> None:
-    """Runs a node until this is cancelled."""
-    with open_studies(settings.folder) as studies:
+async def answer_studies(settings: ArchiveSettings, models: Predictor) -> None:
+    """Run the DICOM listener until it is cancelled."""
+    with open_spool(settings.folder) as studies:
         start_inventories(settings.folder, studies.results)
-        await _Node(settings, models, studies).run()
+        await _Listener(settings, models, studies).run()
 
 
-class _Node:
-    def __init__(self, settings: ArchiveSettings, models: Models, studies: Studies) -> None:
-        self._settings, self._models, self._studies = settings, models, studies
-        self._working = dict[Path, asyncio.Task[None]]()
-        self._again = dict[Path, tuple[float, str]]()  # when to try a study again, and what keeps it waiting
-        self._retries = dict[Path, int]()  # of studies whose result the archive could not store
+class _Listener:
+    """Polls the spool for complete studies, and processes them."""
+
+    def __init__(self, settings: ArchiveSettings, models: Predictor, studies: StudySpool) -> None:
+        self._settings = settings
+        self._models = models
+        self._studies = studies
+        self._tasks = dict[Path, asyncio.Task[None]]()
+        self._postponed = dict[Path, tuple[float, str]]()  # the time of the next attempt, and the last error
+        self._retries = dict[Path, int]()  # of studies whose result the PACS could not store
         self._settled = dict[Path, dict[str, Response]]()  # their objects that need no retry, by SOPInstanceUID
         self._unconfirmed = dict[Path, set[str]]()  # their objects that an earlier delivery may have stored
 
     async def run(self) -> None:
-        """Listens, and answers AT_ONCE studies at once."""
+        """Receive studies, and process up to MAX_CONCURRENT_STUDIES at a time."""
         server = listen(self._settings, self._studies)
-        print_line(f"taking studies for {self._settings.title} on {self._settings.listen}")
+        logger.info("receiving studies as %s on %s", self._settings.title, self._settings.listen)
         try:
             while True:
-                self._working = {study: task for study, task in self._working.items() if not task.done()}
+                self._tasks = {study: task for study, task in self._tasks.items() if not task.done()}
                 complete = await asyncio.to_thread(
-                    self._studies.complete, self._settings.quiet_seconds, require_release=self._settings.require_release
+                    self._studies.complete_studies,
+                    self._settings.quiet_seconds,
+                    require_release=self._settings.require_release,
                 )
-                for study in sorted(complete, key=self._again.__contains__):  # those first that nothing keeps waiting
-                    is_due = self._again.get(study, (0.0, ""))[0] < time.monotonic()
-                    if is_due and study not in self._working and len(self._working) < AT_ONCE:
-                        self._working[study] = asyncio.create_task(self._answer(study))
-                await asyncio.sleep(LOOK_SECONDS)
+                for study in sorted(complete, key=self._postponed.__contains__):  # new studies before retries
+                    is_due = self._postponed.get(study, (0.0, ""))[0] < time.monotonic()
+                    if is_due and study not in self._tasks and len(self._tasks) < MAX_CONCURRENT_STUDIES:
+                        self._tasks[study] = asyncio.create_task(self._handle(study))
+                await asyncio.sleep(POLL_SECONDS)
         finally:
             await asyncio.to_thread(server.ae.shutdown)
-            for task in self._working.values():
+            for task in self._tasks.values():
                 task.cancel()
-            await asyncio.gather(*self._working.values(), return_exceptions=True)
+            await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def _answer(self, study: Path) -> None:
-        """Has a study answered, and removes it. Whatever ends this, it begins anew."""
+    async def _handle(self, study: Path) -> None:
+        """Process a study and remove it from the spool. After any failure it is retried from the start."""
         try:
-            files = files_of(study)
-            await asyncio.to_thread(greet, self._settings)  # no model is asked in vain
+            files = list_files(study)
+            await asyncio.to_thread(check_connection, self._settings)  # no model is asked in vain
             await self._process(study, files)
-            await asyncio.to_thread(self._studies.end, study, files)
+            await asyncio.to_thread(self._studies.remove, study, files)
             self._retries.pop(study, None)
             self._settled.pop(study, None)
             self._unconfirmed.pop(study, None)
-            if self._again.pop(study, None) and not self._again:
-                print_line("all studies are answered again")
+            if self._postponed.pop(study, None) and not self._postponed:
+                logger.info("all postponed studies have been processed")
         except _StillArriving:
             return
-        except Exception as error:  # the others go on, whatever this one has
-            why = str(error) if isinstance(error, DataVectorError | OSError) else f"{type(error).__name__}: {error}"
-            if why not in {each for _, each in self._again.values()}:
-                print_line(f"a study waits, and is tried again: {why}")
-            delay = AGAIN_SECONDS
+        except Exception as error:  # one study's failure must not stop the others
+            reason = str(error) if isinstance(error, DataVectorError | OSError) else f"{type(error).__name__}: {error}"
+            if reason not in {last_reason for _, last_reason in self._postponed.values()}:
+                logger.warning("a study is postponed and will be retried: %s", reason)
+            delay = RETRY_SECONDS
             if isinstance(error, _NotStoredYet):
                 retries = self._retries.get(study, 0)
                 self._retries[study] = retries + 1
-                delay *= 2 ** min(retries, MOST_DOUBLINGS)
-            self._again[study] = time.monotonic() + delay, why
+                delay *= 2 ** min(retries, MAX_BACKOFF_DOUBLINGS)
+            self._postponed[study] = time.monotonic() + delay, reason
 
     async def _process(self, study: Path, files: Files) -> None:
-        """Answer a study if it is whole, and remember its images."""
+        """Classify a study if it is complete, and add its images to the inventory."""
         series = self._settings.series
         images = await asyncio.to_thread(read_images, files)
         primary = await asyncio.to_thread(primary_images, images, series)
         inventory = await asyncio.to_thread(Inventory.read, self._settings.folder, study.name)
-        earlier = inventory.instances(series)
-        present = {file.stem for file in primary}
-        lacks_series = bool(series and images and not earlier)  # the answer then says so
+        earlier_instances = inventory.instances(series)
+        present_instances = {file.stem for file in primary}
+        lacks_series = bool(series and images and not earlier_instances)  # the result then reports that
         if not primary and not lacks_series:
-            print_line(
-                "files without a study's own images, such as localizers, screen captures or reports, get no answer"
-            )
+            logger.info("skipped files without primary images, such as localizers, screen captures or reports")
             return
-        has_earlier = earlier <= {file.stem for file in files}  # one of them may count as a localizer by now
+        has_earlier = earlier_instances <= {file.stem for file in files}  # one of them may count as a localizer by now
         if not has_earlier or not await asyncio.to_thread(inventory.covers_requests, study, images):
-            print_line(
-                "a part of an answered study has come, and gets no score: send the whole study again; "
-                f"if images were deleted from it, remove {inventory.path} first"
+            logger.warning(
+                "part of an already processed study arrived, and gets no score: send the whole study again; "
+                "if images were deleted from it, remove %s first",
+                inventory.path,
             )
-            if present - earlier:
-                await self._write(study, files, images, refusal=LATE_IMAGES)
+            if present_instances - earlier_instances:
+                await self._send_result(study, files, images, refusal=LATE_IMAGES)
         elif self._settings.require_release and self._studies.is_interrupted(study):
-            if present != earlier:
-                await self._write(study, files, images, refusal=INTERRUPTED)
+            if present_instances != earlier_instances:
+                await self._send_result(study, files, images, refusal=INTERRUPTED)
         else:
-            await self._write(study, files, images)
+            await self._send_result(study, files, images)
             inventory.requests.clear()
         inventory.add(primary)
         await asyncio.to_thread(inventory.write)
 
-    async def _write(self, study: Path, files: Files, images: Headers, refusal: str = "") -> None:
-        """Send the model's answer, or "no answer" for the reason `refusal`, unless the archive has it already."""
+    async def _send_result(self, study: Path, files: Files, images: Headers, refusal: str = "") -> None:
+        """Send the prediction, or "no answer" for the reason `refusal`, unless the PACS already has that result."""
         results = self._studies.results
         version = self._models.version_of(self._settings.model)
         await self._require_valid(version)
         request = request_digest(study, images)
-        line = await asyncio.to_thread(results.find, request, version)
-        if not _has_page(line):
-            answered = _no_answer(refusal, version, images) if refusal else await self._ask(study, images, version)
-            # An answer with a defect gets a digest of its own, so that it does not block the repaired study.
-            if defects := _defects(answered):
+        record = await asyncio.to_thread(results.find, request, version)
+        if not _has_page(record):
+            study_prediction = (
+                _no_prediction(refusal, version, images) if refusal else await self._predict(study, images, version)
+            )
+            # A result with a defect gets a digest of its own, so that it does not block the repaired study.
+            if defects := _defects(study_prediction):
                 request = digest([request, *defects])
-            line = await asyncio.to_thread(results.find, request, answered.version)
-        if _has_page(line):
-            print_line(f"a study has come again, and {version} has answered before")
+            record = await asyncio.to_thread(results.find, request, study_prediction.version)
+        if _has_page(record):
+            logger.info("skipped a study that %s has already classified", version)
             return
-        if await asyncio.to_thread(files_of, study) != files:
+        if await asyncio.to_thread(list_files, study) != files:
             raise _StillArriving
-        if line and line.state == "sent":  # the archive has the report, and needs only the page
-            self._settled.setdefault(study, {}).update({uid: Response(Outcome.STORED) for _, _, uid in line.objects})
-        if line and line.state == "unconfirmed":
-            self._unconfirmed[study] = {uid for _, _, uid in line.objects}
-        # What was on its way when this program ended may have arrived, and says when it was asked for.
-        resumed = line if line and line.state == "sending" else None
+        if record and record.state == "sent":  # the PACS has the report, and needs only the page
+            self._settled.setdefault(study, {}).update({uid: Response(Outcome.STORED) for _, _, uid in record.objects})
+        if record and record.state == "unconfirmed":
+            self._unconfirmed[study] = {uid for _, _, uid in record.objects}
+        # A result that was in transit at a crash may have arrived, so it is resent with the same timestamp.
+        resumed = record if record and record.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
-        size = format_count(len(images), "picture")
-        partial = _why_partial(answered, images)
+        size = format_count(len(images), "image")
+        partial = _partial_reason(study_prediction, images)
         try:
-            result = await asyncio.to_thread(write_result, answered.asked, answered.input, now, request, partial)
+            result = await asyncio.to_thread(
+                build_result, study_prediction.samples, study_prediction.input, now, request, partial
+            )
         except DataError as error:
-            print_line(f"a study of {size} gets no answer: {error}")
+            logger.error("no result can be written for a study of %s: %s", size, error)
             return
-        objects, study_uid = [numbers_of(dataset) for dataset in result], str(result.page.StudyInstanceUID)
-        line = Line(now.isoformat(timespec="seconds"), answered.version, study_uid, request, objects, "sending")
+        objects = [object_uids(dataset) for dataset in result]
+        study_uid = str(result.page.StudyInstanceUID)
+        record = Line(
+            now.isoformat(timespec="seconds"), study_prediction.version, study_uid, request, objects, "sending"
+        )
         if not resumed:
-            await asyncio.to_thread(results.add, line)  # what may be in the archive can be found, whatever ends this
-        await self._require_valid(answered.version)  # who revokes it now finds the line
-        line = await asyncio.to_thread(self._deliver, study, result, line, retry=datetime.now(UTC) - now < RETRY_FOR)
-        await asyncio.to_thread(results.add, line)
-        prediction = answered.asked[0].said
+            await asyncio.to_thread(results.add, record)  # write-ahead, so that a crash loses no record
+        await self._require_valid(study_prediction.version)  # a later revocation finds the record
+        record = await asyncio.to_thread(
+            self._deliver, study, result, record, retry=datetime.now(UTC) - now < MAX_RETRY_DURATION
+        )
+        await asyncio.to_thread(results.add, record)
+        prediction = study_prediction.samples[0].prediction
         if "error" in prediction:
-            print_line(f"a study of {size} gets no score: {prediction['error']}")
-        elif line.state == "sent":
-            print_line(f"{answered.version} has answered about a study of {size}")
+            logger.warning("a study of %s gets no score: %s", size, prediction["error"])
+        elif record.state == "sent":
+            logger.info("%s classified a study of %s", study_prediction.version, size)
 
-    async def _ask(self, study: Path, images: Headers, version: str) -> Answered:
+    async def _predict(self, study: Path, images: Headers, version: str) -> StudyPrediction:
         try:
-            return await self._models.ask_about(study, self._settings)
+            return await self._models.classify_study(study, self._settings)
         except DataError as error:
             if error.may_pass:
                 raise
-            return _no_answer(error.describe("an image"), version, images)
+            return _no_prediction(error.describe("an image"), version, images)
 
-    def _deliver(self, study: Path, result: Result, line: Line, *, retry: bool) -> Line:
-        """Store the page, then the report. Returns the line with the objects that the archive has, or may have.
+    def _deliver(self, study: Path, result: Result, record: Line, *, retry: bool) -> Line:
+        """Store the page, then the report. Return the record with the objects that the PACS has, or may have.
 
         Raises:
-            TryAgain: the archive is away, or, if `retry` is set, cannot store an object now.
+            TryAgain: the PACS is unreachable, or, if `retry` is set, cannot store an object at the moment.
         """
-        title, settled = self._settings.results.title, self._settled.setdefault(study, {})
+        title = self._settings.results.title
+        settled = self._settled.setdefault(study, {})
         pending = list[str]()
         for name, dataset in (("page", result.page), ("report", result.report)):
             if dataset.SOPInstanceUID in settled:
                 continue
             response = store(dataset, self._settings)
-            # Some archives fail on every report without saying why. People need the page, so only that is retried.
-            may_pass = response.outcome is Outcome.BUSY or (response.outcome is Outcome.FAILED and name == "page")
-            if may_pass and retry:
+            # Some PACS fail on every report without saying why. People need the page, so only that is retried.
+            is_transient = response.outcome is Outcome.BUSY or (response.outcome is Outcome.FAILED and name == "page")
+            if is_transient and retry:
                 pending.append(f"the {name} ({response.reason})")
                 continue
             settled[dataset.SOPInstanceUID] = response
             if response.outcome is not Outcome.STORED:
-                print_line(f"{title} does not take the {name} ({response.reason}), which is given up; see its log")
+                logger.error("%s did not store the %s (%s); giving up, see its log", title, name, response.reason)
         if pending:
             raise _NotStoredYet(f"{title} cannot store {' and '.join(pending)} now", remedy="see its log")
         stored = {uid for uid, response in settled.items() if response.outcome is Outcome.STORED}
         failed = {uid for uid, response in settled.items() if response.outcome is Outcome.FAILED}
         unconfirmed = (failed | self._unconfirmed.get(study, set())) - stored
-        objects = [uids for uids in line.objects if uids[2] in stored | unconfirmed]
+        objects = [uids for uids in record.objects if uids[2] in stored | unconfirmed]
         if not objects:
-            return line._replace(state="refused")
-        return line._replace(
+            return record._replace(state="refused")
+        return record._replace(
             objects=objects, state="unconfirmed" if result.page.SOPInstanceUID in unconfirmed else "sent"
         )
 
     async def _require_valid(self, version: str) -> None:
-        """Raises TryAgain if a version no longer counts."""
+        """Raise TryAgain if a version has been revoked."""
         if await asyncio.to_thread(self._studies.results.is_revoked, version):
-            raise TryAgain(f"the answers of {version} were revoked", remedy="give `datavector serve` another release")
+            raise TryAgain(f"the results of {version} were revoked", remedy="give `datavector serve` another release")
 
 
-def _has_page(line: Line | None) -> bool:
-    """True if the archive has the page of an answer."""
-    if line is None or line.state != "sent":
+def _has_page(record: Line | None) -> bool:
+    """Return whether the PACS has a result's page."""
+    if record is None or record.state != "sent":
         return False
-    return any(sop_class == SecondaryCaptureImageStorage for sop_class, _, _ in line.objects)
+    return any(sop_class == SecondaryCaptureImageStorage for sop_class, _, _ in record.objects)
 
 
-def _no_answer(reason: str, version: str, images: Headers) -> Answered:
-    about = Asked({"error": reason, "version": version}, [(min(images), 0)])
-    return Answered([about], Input(1, (0, 0, 0), (1, 1, 1)))
+def _no_prediction(reason: str, version: str, images: Headers) -> StudyPrediction:
+    sample = SamplePrediction({"error": reason, "version": version}, [(min(images), 0)])
+    return StudyPrediction([sample], Input(1, (0, 0, 0), (1, 1, 1)))
 
 
-def _defects(answered: Answered) -> list[str]:
-    """What keeps an answer from having scores for all its images; empty if nothing does."""
-    defects = [f"{answered.unreadable} unreadable"] if answered.unreadable else []
-    for index, asked in enumerate(answered.asked):
-        if "error" in asked.said:
-            defects.append(asked.said["error"])
-        elif asked.said["unfamiliar"]:
+def _defects(study_prediction: StudyPrediction) -> list[str]:
+    """List the reasons why some images have no scores; empty if all have."""
+    defects = [f"{study_prediction.unreadable} unreadable"] if study_prediction.unreadable else []
+    for index, sample in enumerate(study_prediction.samples):
+        if "error" in sample.prediction:
+            defects.append(sample.prediction["error"])
+        elif sample.prediction["unfamiliar"]:
             defects.append(f"{index} out of distribution")
     return defects
 
 
-def _why_partial(answered: Answered, images: Headers) -> str:
-    """Why scores may rest on a part of the study; "" if nothing suggests that."""
-    if "error" in answered.asked[0].said:
+def _partial_reason(study_prediction: StudyPrediction, images: Headers) -> str:
+    """Explain why the scores may be based on only part of the study; "" if nothing suggests that."""
+    if "error" in study_prediction.samples[0].prediction:
         return ""
-    if answered.unreadable:
-        return f"{format_count(answered.unreadable, 'image')} could not be read."
-    used = {file for asked in answered.asked for file, _ in asked.pictures}
+    if study_prediction.unreadable:
+        return f"{format_count(study_prediction.unreadable, 'image')} could not be read."
+    used = {file for sample in study_prediction.samples for file, _ in sample.images}
     return "the instance numbers have gaps, so images may be missing." if has_gaps(images, used) else ""

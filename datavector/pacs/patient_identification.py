@@ -17,7 +17,7 @@ from pydicom.tag import BaseTag, Tag
 from pydicom.valuerep import CUSTOMIZABLE_CHARSET_VR, DA, TM
 
 UTF8 = "ISO_IR 192"
-# Type 2 attributes of the Patient and General Study modules: present in every object, if need be empty.
+# Type 2 attributes of the Patient and General Study modules: present in every object, even if empty.
 REQUIRED = (
     "PatientName", "PatientID", "PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime",
     "AccessionNumber", "ReferringPhysicianName",
@@ -70,6 +70,7 @@ def copy_identification(source: Dataset, result: Dataset) -> None:
 
 
 def _texts(dataset: Dataset) -> list[DataElement]:
+    """Return the non-empty elements whose encoding depends on the Specific Character Set."""
     return [element for element in dataset if element.VR in CUSTOMIZABLE_CHARSET_VR and element.value]
 
 
@@ -103,7 +104,7 @@ def _decoded(source: Dataset, identification: Dataset, terms: list[str]) -> Data
 
 
 def _repair(identification: Dataset) -> None:
-    """Write dates and times as the standard wants them, and empty the values that it does not allow."""
+    """Convert dates and times to the standard's format, and empty the values that it does not allow."""
     for keyword in ("PatientBirthDate", "StudyDate", "StudyTime"):
         text = str(identification.pop(keyword).value) if keyword in identification else ""
         try:

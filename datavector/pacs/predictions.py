@@ -1,4 +1,4 @@
-"""What a model is asked about a study, and says."""
+"""The predictions for a DICOM study, with the images that they are based on."""
 
 from __future__ import annotations
 
@@ -18,39 +18,39 @@ class NoPrediction(TypedDict):
     version: str
 
 
-class Asked(NamedTuple):
-    """An answer, and what it is about.
+class SamplePrediction(NamedTuple):
+    """The prediction for one sample: a case, or a single image.
 
     Attributes:
-        said: the prediction, or the reason why there is none.
-        pictures: of a case in the order of `said["pictures"]`; else the only one.
+        prediction: the prediction, or the reason why there is none.
+        images: for a case, in the order of `prediction["pictures"]`; else the only image.
     """
 
-    said: Prediction | NoPrediction
-    pictures: Sequence[Picture]
+    prediction: Prediction | NoPrediction
+    images: Sequence[Picture]
 
-    def decisive(self, label: str) -> Picture:
-        """The picture on which the answer about a class rests most."""
-        if "error" in self.said or "pictures" not in self.said:
-            return self.pictures[0]
-        decisive = self.said["decided_by"][label]
-        sources = [(image["image"], image["frame"]) for image in self.said["pictures"]]
-        return self.pictures[sources.index((decisive["image"], decisive["frame"]))]
+    def decisive_image(self, label: str) -> Picture:
+        """Return the image that contributes most to a class's probability."""
+        if "error" in self.prediction or "pictures" not in self.prediction:
+            return self.images[0]
+        decisive = self.prediction["decided_by"][label]
+        sources = [(image["image"], image["frame"]) for image in self.prediction["pictures"]]
+        return self.images[sources.index((decisive["image"], decisive["frame"]))]
 
 
-class Answered(NamedTuple):
-    """A model's answers about a study: one if it answers about cases, else one for each picture.
+class StudyPrediction(NamedTuple):
+    """A model's predictions for a study: one from a case-level model, else one per image.
 
     Attributes:
-        input: how the model sees images.
-        unreadable: the number of images that the model should have seen, and that could not be decoded.
+        input: the model's input specification.
+        unreadable: the number of selected images that could not be decoded.
     """
 
-    asked: Sequence[Asked]
+    samples: Sequence[SamplePrediction]
     input: Input
     unreadable: int = 0
 
     @property
     def version(self) -> str:
-        """The model's."""
-        return self.asked[0].said["version"]
+        """The model's version."""
+        return self.samples[0].prediction["version"]

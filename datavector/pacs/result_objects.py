@@ -1,7 +1,7 @@
-"""A model's answer about a study as two DICOM objects: a report for programs, and a page for people.
+"""A study's predictions as two DICOM objects: a structured report for programs, and a secondary capture for people.
 
-Both are needed: most viewers show no report whose findings have no place in the picture. The report follows TID 1500.
-Its codes for classes and thresholds are our own (99DATAVECTOR), as no standard has any.
+Both are needed, because most viewers do not show a report whose findings have no image coordinates. The report follows
+TID 1500. Classes and thresholds have private codes (99DATAVECTOR), since no standard defines any.
 """
 
 from __future__ import annotations
@@ -44,54 +44,60 @@ from datavector.artifacts.base_model import Input
 from datavector.data import MAKER, Images, Picture, Record, file_error
 from datavector.errors import DataErrorCode
 from datavector.pacs.patient_identification import KEYWORDS, copy_identification, placeholder_identification
-from datavector.pacs.predictions import Asked
-from datavector.pacs.result_page import PICTURE, Block, draw_page, thresholds
+from datavector.pacs.predictions import SamplePrediction
+from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page, reached_thresholds
 
 SCHEME = "99DATAVECTOR"
-YES, NO = Code("373066001", "SCT", "Yes"), Code("373067005", "SCT", "No")
+YES = Code("373066001", "SCT", "Yes")
+NO = Code("373067005", "SCT", "No")
 UNKNOWN = Code("261665006", "SCT", "Unknown")
-NEEDED = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "StudyInstanceUID")
-SHOWN = ("SeriesNumber", "InstanceNumber", "NumberOfFrames", "BurnedInAnnotation")
+REQUIRED_UIDS = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "StudyInstanceUID")
+DISPLAY_ATTRIBUTES = ("SeriesNumber", "InstanceNumber", "NumberOfFrames", "BurnedInAnnotation")
 
-warnings.filterwarnings("ignore", module="pydicom|highdicom")  # which quote headers
+warnings.filterwarnings("ignore", module="pydicom|highdicom")  # their warnings quote patient data
 
 
 class Result(NamedTuple):
-    """What is written into a study."""
+    """The two objects that are added to a study. The field names are part of file names and UIDs."""
 
     report: Dataset
     page: Dataset
 
 
-def write_result(asked: Sequence[Asked], input: Input, now: datetime, name: str = "", partial: str = "") -> Result:
-    """The report and the page about a study.
+def build_result(
+    samples: Sequence[SamplePrediction], input: Input, now: datetime, request_digest: str = "", partial_reason: str = ""
+) -> Result:
+    """Build the report and the page for a study.
 
     Args:
-        asked: one answer about a case, or one about each picture.
-        input: how the model sees images.
-        now: in UTC. Both say it, as a study may get several answers.
-        name: of what was asked. Written again for the same model, both objects have the same UIDs, so that an archive
-            has them once. Without a name these are new.
-        partial: a sentence on why the answer may rest on a part of the study; "" if nothing suggests that.
+        samples: one prediction for a case, or one per image.
+        input: the model's input specification.
+        now: in UTC. Both objects show it, because a study may get several results.
+        request_digest: identifies the input. The same digest and model give the same UIDs, so the PACS stores a
+            repeated result only once. If it is empty, the UIDs are random.
+        partial_reason: why the result may be based on only part of the study; "" if nothing suggests that.
     Raises:
-        DataError: a file is no DICOM, or says not to which study it belongs.
+        DataError: a file is not DICOM, or lacks its UIDs.
     """
-    headers = {path: _header(path) for each in asked for path, _ in each.pictures}
-    kinds = {header.SOPInstanceUID: header.SOPClassUID for header in headers.values()}
+    headers = {path: _read_header(path) for sample in samples for path, _ in sample.images}
+    sop_classes = {header.SOPInstanceUID: header.SOPClassUID for header in headers.values()}
     for header in headers.values():
-        header.SOPClassUID = SecondaryCaptureImageStorage  # highdicom raises for private and retired kinds
+        header.SOPClassUID = SecondaryCaptureImageStorage  # highdicom raises for private and retired SOP classes
 
-    def put_back(item: Dataset, element: DataElement) -> None:
+    def restore_sop_class(item: Dataset, element: DataElement) -> None:
         if element.keyword == "ReferencedSOPInstanceUID":
-            item.ReferencedSOPClassUID = kinds[element.value]
+            item.ReferencedSOPClassUID = sop_classes[element.value]
 
-    result = Result(_report(asked, headers, partial=bool(partial)), _page(asked, headers, input, now, partial))
-    result.report.walk(put_back)
+    result = Result(
+        _build_report(samples, headers, is_partial=bool(partial_reason)),
+        _build_page(samples, headers, input, now, partial_reason),
+    )
+    result.report.walk(restore_sop_class)
     for kind, dataset in result._asdict().items():
         dataset.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
-        if name:
-            make_repeatable(dataset, now, name, asked[0].said["version"], kind)
-        source = dcmread(asked[0].pictures[0][0], force=True, stop_before_pixels=True, specific_tags=list(KEYWORDS))
+        if request_digest:
+            make_repeatable(dataset, now, request_digest, samples[0].prediction["version"], kind)
+        source = dcmread(samples[0].images[0][0], force=True, stop_before_pixels=True, specific_tags=list(KEYWORDS))
         copy_identification(source, dataset)
     return result
 
@@ -101,7 +107,7 @@ def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
     dataset.SeriesInstanceUID = _uid(*names, "series")
     dataset.SOPInstanceUID = _uid(*names, "instance")
     dataset.file_meta.MediaStorageSOPInstanceUID = dataset.SOPInstanceUID
-    generated = (element for element in dataset.iterall() if element.keyword == "UID")  # of tracking and the observer
+    generated = (element for element in dataset.iterall() if element.keyword == "UID")  # tracking and observer UIDs
     for index, element in enumerate(generated):
         element.value = _uid(*names, str(index))
     local = created.astimezone()
@@ -112,26 +118,26 @@ def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
 
 
 def _uid(*names: str) -> str:
-    """The same UID for the same names."""
+    """Derive a UID deterministically from names."""
     return f"2.25.{uuid5(NAMESPACE_OID, ' '.join((SCHEME, *names))).int}"
 
 
-def _header(path: Path) -> Dataset:
-    """What a file says of itself, without its patient.
+def _read_header(path: Path) -> Dataset:
+    """Read the attributes needed to reference an image, without those that identify the patient.
 
     Raises:
-        DataError: it does not say to which study it belongs.
+        DataError: the file is not DICOM, or lacks its UIDs.
     """
     try:
-        given = dcmread(path, force=True, stop_before_pixels=True, specific_tags=[*NEEDED, *SHOWN])
+        source = dcmread(path, force=True, stop_before_pixels=True, specific_tags=[*REQUIRED_UIDS, *DISPLAY_ATTRIBUTES])
         header = placeholder_identification()
-        for name in NEEDED:
-            setattr(header, name, given[name].value)
-        for name in SHOWN:
+        for keyword in REQUIRED_UIDS:
+            setattr(header, keyword, source[keyword].value)
+        for keyword in DISPLAY_ATTRIBUTES:
             with suppress(Exception):  # absent or damaged
-                setattr(header, name, str(given[name].value))
+                setattr(header, keyword, str(source[keyword].value))
         return header
-    except Exception as error:  # no DICOM, or a damaged file: pydicom raises nearly anything
+    except Exception as error:  # not DICOM, or a damaged file: pydicom raises nearly anything
         raise file_error(
             path,
             DataErrorCode.DICOM_NO_STUDY,
@@ -140,100 +146,119 @@ def _header(path: Path) -> Dataset:
         ) from error
 
 
-def study_of(path: Path) -> str:
-    """The UID of a file's study; raises a DataError as `write_result` does."""
-    return str(_header(path).StudyInstanceUID)
+def read_study_uid(path: Path) -> str:
+    """Return a file's StudyInstanceUID. Raise DataError if the file is not DICOM, or lacks its UIDs."""
+    return str(_read_header(path).StudyInstanceUID)
 
 
-def _report(asked: Sequence[Asked], headers: Mapping[Path, Dataset], *, partial: bool) -> Dataset:
-    model = asked[0].said["version"]
+def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset], *, is_partial: bool) -> Dataset:
+    model = samples[0].prediction["version"]
     device = DeviceObserverIdentifyingAttributes(uid=UID(), name=MAKER, manufacturer_name=MAKER, model_name=model)
     content = MeasurementReport(
         observation_context=ObservationContext(observer_device_context=ObserverContext(codes.DCM.Device, device)),
         procedure_reported=CodedConcept("363679005", "SCT", "Imaging procedure"),
-        imaging_measurements=[group for each in asked for group in _groups(each, headers, partial=partial)],
+        imaging_measurements=[
+            group for sample in samples for group in _measurement_groups(sample, headers, is_partial=is_partial)
+        ],
         title=codes.DCM.ImagingMeasurementReport,
     )
     return EnhancedSR(
         evidence=[*headers.values()],
         content=content[0],
-        **made(model, series=9001),
+        **common_attributes(model, series=9001),
         is_complete=True,
         is_verified=False,
     )
 
 
-def _groups(
-    asked: Asked, headers: Mapping[Path, Dataset], *, partial: bool
+def _measurement_groups(
+    sample: SamplePrediction, headers: Mapping[Path, Dataset], *, is_partial: bool
 ) -> list[MeasurementsAndQualitativeEvaluations]:
-    """A group for each class, with the picture that decided about it. Of an unfamiliar study only that is said."""
-    said, use = asked.said, _code("research", "Research only, no medical device")
-    unfamiliar = {True: YES, False: NO, None: UNKNOWN}[None if "error" in said else said["unfamiliar"]]
-    about = [
-        QualitativeEvaluation(_code("use", "Use of this answer"), use),
-        QualitativeEvaluation(_code("unfamiliar", "Unlike all that the model knows"), unfamiliar),
+    """Build one group per class, with its decisive image. An error or OOD input gives one group without scores."""
+    prediction = sample.prediction
+    use = _private_code("research", "Research only, no medical device")
+    unfamiliar = {True: YES, False: NO, None: UNKNOWN}[None if "error" in prediction else prediction["unfamiliar"]]
+    common_evaluations = [
+        QualitativeEvaluation(_private_code("use", "Use of this answer"), use),
+        QualitativeEvaluation(_private_code("unfamiliar", "Unlike all that the model knows"), unfamiliar),
     ]
-    if partial:
-        about.append(QualitativeEvaluation(_code("partial", "Partial study"), YES))
+    if is_partial:
+        common_evaluations.append(QualitativeEvaluation(_private_code("partial", "Partial study"), YES))
 
-    def group(name: str, picture: Picture, **found: Any) -> MeasurementsAndQualitativeEvaluations:
-        path, frame = picture
+    def group(name: str, image: Picture, **content: Any) -> MeasurementsAndQualitativeEvaluations:
+        path, frame = image
         source = headers[path].SOPClassUID, headers[path].SOPInstanceUID, [frame] if frame else None
         return MeasurementsAndQualitativeEvaluations(
             tracking_identifier=TrackingIdentifier(UID(), name[:64]),
-            finding_type=_code("answer", "Answer of a program, confirmed by nobody"),
-            algorithm_id=AlgorithmIdentification(MAKER, said["version"][:64]),
+            finding_type=_private_code("answer", "Answer of a program, confirmed by nobody"),
+            algorithm_id=AlgorithmIdentification(MAKER, prediction["version"][:64]),
             source_images=[SourceImageForMeasurementGroup(*source)],
-            **found,
+            **content,
         )
 
-    if "error" in said:
-        about[1] = QualitativeEvaluation(_code("error", "No answer"), _code(said["error"], said["error"]))
-    if "error" in said or said["unfamiliar"]:
-        return [group("no answer", asked.pictures[0], qualitative_evaluations=about)]
-    found = []
-    for label, score in said["probabilities"].items():
-        measured = [Measurement(_code(f"score {label}", f"Score for {label}"), round(score, 4), codes.UCUM.NoUnits)]
-        if (known := (said["calibrated"] or {}).get(label)) is not None:
-            name = _code(f"calibrated {label}", f"Share with such a score who have {label}")
-            measured.append(Measurement(name, round(known, 4), codes.UCUM.NoUnits))
-        names, reaches = thresholds(said, label), _code(f"reaches {label}", f"Reaches a threshold for {label}")
-        answers: Sequence[Code | CodedConcept]
-        answers = [UNKNOWN] if names is None else [_code(name, name) for name in names] or [NO]
-        evaluations = [*about, *(QualitativeEvaluation(reaches, answer) for answer in answers)]
-        found.append(group(label, asked.decisive(label), measurements=measured, qualitative_evaluations=evaluations))
-    return found
+    if "error" in prediction:
+        common_evaluations[1] = QualitativeEvaluation(
+            _private_code("error", "No answer"), _private_code(prediction["error"], prediction["error"])
+        )
+    if "error" in prediction or prediction["unfamiliar"]:
+        return [group("no answer", sample.images[0], qualitative_evaluations=common_evaluations)]
+    groups = []
+    for label, score in prediction["probabilities"].items():
+        measurements = [
+            Measurement(_private_code(f"score {label}", f"Score for {label}"), round(score, 4), codes.UCUM.NoUnits)
+        ]
+        if (calibrated := (prediction["calibrated"] or {}).get(label)) is not None:
+            name = _private_code(f"calibrated {label}", f"Share with such a score who have {label}")
+            measurements.append(Measurement(name, round(calibrated, 4), codes.UCUM.NoUnits))
+        names = reached_thresholds(prediction, label)
+        reaches_code = _private_code(f"reaches {label}", f"Reaches a threshold for {label}")
+        threshold_codes: Sequence[Code | CodedConcept] = [UNKNOWN]
+        if names is not None:
+            threshold_codes = [_private_code(name, name) for name in names] or [NO]
+        evaluations = [
+            *common_evaluations,
+            *(QualitativeEvaluation(reaches_code, answer) for answer in threshold_codes),
+        ]
+        groups.append(
+            group(label, sample.decisive_image(label), measurements=measurements, qualitative_evaluations=evaluations)
+        )
+    return groups
 
 
-def _code(name: str, meaning: str) -> CodedConcept:
-    """A code of our own: the same for the same name, whatever the model."""
+def _private_code(name: str, meaning: str) -> CodedConcept:
+    """Create a private code, whose value depends only on `name`, not on the model."""
     return CodedConcept(hashlib.sha256(name.encode()).hexdigest()[:16], SCHEME, meaning[:64])
 
 
-def _page(
-    asked: Sequence[Asked], headers: Mapping[Path, Dataset], input: Input, now: datetime, partial: str
+def _build_page(
+    samples: Sequence[SamplePrediction],
+    headers: Mapping[Path, Dataset],
+    input: Input,
+    now: datetime,
+    partial_reason: str,
 ) -> Dataset:
     blocks = []
     notes = []
-    for each in asked:
-        (path, frame), seen = each.pictures[0], np.zeros((3, PICTURE, PICTURE), np.uint8)
-        if "error" not in each.said:
+    for sample in samples:
+        (path, frame) = sample.images[0]
+        thumbnail = np.zeros((3, THUMBNAIL_SIZE, THUMBNAIL_SIZE), np.uint8)
+        if "error" not in sample.prediction:
             # Everyone who may open the study sees the page, so it has only summaries: details name files.
-            notes += [note.summary for note in each.said.get("left_out", ())]
-            scores = each.said["probabilities"]
-            if not each.said["unfamiliar"]:
-                path, frame = each.decisive(max(scores, key=scores.__getitem__))
-            seen = Images([Record(path, (), frame=frame)]).case(replace(input, size=PICTURE)).seen[0]
-        blocks.append(Block(each.said, seen, _place(headers[path], frame)))
-    model = asked[0].said["version"]
-    page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial), model)
+            notes += [note.summary for note in sample.prediction.get("left_out", ())]
+            scores = sample.prediction["probabilities"]
+            if not sample.prediction["unfamiliar"]:
+                path, frame = sample.decisive_image(max(scores, key=scores.__getitem__))
+            thumbnail = Images([Record(path, (), frame=frame)]).case(replace(input, size=THUMBNAIL_SIZE)).seen[0]
+        blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame)))
+    model = samples[0].prediction["version"]
+    page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial_reason), model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
-        page.BurnedInAnnotation = "YES"  # it shows pictures that may name the patient
+        page.BurnedInAnnotation = "YES"  # the source images may show the patient's name
     return page
 
 
-def made(model: str, *, series: int) -> dict[str, Any]:
-    """What each of our objects says of itself, as highdicom's classes take it. It has a series of its own."""
+def common_attributes(model: str, *, series: int) -> dict[str, Any]:
+    """Return the highdicom arguments that all result objects share. Each object gets a new series."""
     return {
         "series_instance_uid": UID(),
         "series_number": series,
@@ -246,25 +271,25 @@ def made(model: str, *, series: int) -> dict[str, Any]:
 
 
 def make_page(study: Dataset, pixels: NDArray[np.uint8], model: str) -> Dataset:
-    """A page as a picture of a study."""
+    """Wrap a rendered page as a secondary capture of a study."""
     page = SCImage.from_ref_dataset(
         study,
         np.ascontiguousarray(pixels),
         photometric_interpretation="RGB",
         bits_allocated=8,
         coordinate_system="PATIENT",
-        **made(model, series=9002),
+        **common_attributes(model, series=9002),
         patient_orientation=("L", "P"),
     )
-    page.PatientOrientation, page.Laterality = [], ""  # a page has no sides
+    page.PatientOrientation = []
+    page.Laterality = ""  # a page has no sides
     page.BurnedInAnnotation = "NO"
     return page
 
 
-def _place(header: Dataset, frame: int) -> str:
-    """The picture, as viewers number it."""
-    series, number = header.get("SeriesNumber"), header.get("InstanceNumber")
-    found = (
-        [f"series {series}"] * bool(series) + [f"picture {number}"] * bool(number) + [f"frame {frame}"] * bool(frame)
-    )
-    return ", ".join(found) or "the picture shown"
+def _describe_position(header: Dataset, frame: int) -> str:
+    """Describe an image by the numbers that viewers show."""
+    series = header.get("SeriesNumber")
+    number = header.get("InstanceNumber")
+    numbers = {"series": series, "image": number, "frame": frame}
+    return ", ".join(f"{name} {value}" for name, value in numbers.items() if value) or "the image shown"

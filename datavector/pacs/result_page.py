@@ -1,4 +1,4 @@
-"""The page for people: what a model says of a study, beside the pictures on which that rests."""
+"""Renders the result page for people: a study's predictions, each beside its decisive image."""
 
 from __future__ import annotations
 
@@ -18,30 +18,34 @@ from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import shown_points
 from datavector.release.prediction_types import Prediction
 
-CAUTION = "For research only. This is no medical device, and must not decide about a patient."
+DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."
 FONT = Path(get_data_path(), "fonts", "ttf", "DejaVuSans.ttf")  # Pillow's own font has no accents
-WIDTH, MARGIN, PICTURE = 1000, 24, 256
-COLUMNS = (PICTURE + 2 * MARGIN, 640, 720)  # where a class, its score and its thresholds begin
-WHITE, GREY, YELLOW = (255, 255, 255), (170, 170, 170), (255, 210, 80)
-MOST_BLOCKS = 40  # that a page has
-MOST_CLASSES = 12  # of a picture; those with the highest scores
+WIDTH = 1000
+MARGIN = 24
+THUMBNAIL_SIZE = 256
+COLUMNS = (THUMBNAIL_SIZE + 2 * MARGIN, 640, 720)  # left edges of class, score and thresholds
+WHITE = (255, 255, 255)
+GREY = (170, 170, 170)
+YELLOW = (255, 210, 80)
+MAX_BLOCKS = 40  # per page
+MAX_CLASSES = 12  # per block; those with the highest scores
 
 
 class Block(NamedTuple):
-    """An answer, beside the picture on which it rests most.
+    """A prediction and its decisive image.
 
     Attributes:
-        seen: uint8, shape (3, PICTURE, PICTURE).
-        place: says which picture that is.
+        thumbnail: uint8, shape (3, THUMBNAIL_SIZE, THUMBNAIL_SIZE).
+        position: the image's series and number, as text.
     """
 
-    said: Prediction | NoPrediction
-    seen: NDArray[np.uint8]
-    place: str
+    prediction: Prediction | NoPrediction
+    thumbnail: NDArray[np.uint8]
+    position: str
 
 
 class Text(NamedTuple):
-    """Text at a place in a line, in a colour."""
+    """A piece of text in a line, starting at the x coordinate `left`."""
 
     left: int
     text: str
@@ -50,114 +54,127 @@ class Text(NamedTuple):
 
 
 def draw_page(
-    version: str, now: datetime, blocks: Sequence[Block], notes: Sequence[str], partial: str = ""
+    version: str, now: datetime, blocks: Sequence[Block], notes: Sequence[str], partial_reason: str = ""
 ) -> NDArray[np.uint8]:
-    """The page: uint8, shape (height, width, 3).
+    """Render the page: uint8, shape (height, width, 3).
 
     Args:
-        notes: sentences about what was left out.
-        partial: why the scores may rest on a part of the study; it stands above them.
+        notes: sentences about what was left out. They must not name files.
+        partial_reason: why the scores may be based on only part of the study; shown above them.
     """
-    lines = [*_head(version), (Text(MARGIN, f"Asked on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
-    if partial:
-        lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial}", YELLOW),), ()]
-    pictures = dict[int, NDArray[np.uint8]]()
-    for block in blocks[:MOST_BLOCKS]:
-        pictures[len(lines)] = block.seen
-        begin = len(lines)
-        lines += _about(block)
-        while _height(lines[begin:]) < PICTURE + MARGIN:
+    lines = [*_heading(version), (Text(MARGIN, f"Computed on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
+    if partial_reason:
+        lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial_reason}", YELLOW),), ()]
+    thumbnails = dict[int, NDArray[np.uint8]]()
+    for block in blocks[:MAX_BLOCKS]:
+        thumbnails[len(lines)] = block.thumbnail
+        first_line = len(lines)
+        lines += _block_lines(block)
+        while _height(lines[first_line:]) < THUMBNAIL_SIZE + MARGIN:
             lines.append(())
-    if (left := len(blocks) - MOST_BLOCKS) > 0:
-        notes = [f"The report has {left} further answers.", *notes]
+    if (omitted := len(blocks) - MAX_BLOCKS) > 0:
+        notes = [f"The report has {omitted} further predictions.", *notes]
     lines += [(Text(MARGIN, note, GREY, 15),) for note in notes]
-    return _drawn(lines, pictures)
+    return _render(lines, thumbnails)
 
 
-def draw_note(version: str, said: str) -> NDArray[np.uint8]:
-    """A page with a single sentence."""
-    return _drawn([*_head(version), (Text(MARGIN, said, YELLOW, 24),)], {})
+def draw_note(version: str, message: str) -> NDArray[np.uint8]:
+    """Render a page with a single message."""
+    return _render([*_heading(version), (Text(MARGIN, message, YELLOW, 24),)], {})
 
 
-def _head(version: str) -> list[Sequence[Text]]:
+def _heading(version: str) -> list[Sequence[Text]]:
     title = f"DataVector, model {version}" if version else "DataVector"
-    return [(Text(MARGIN, title, size=24),), (Text(MARGIN, CAUTION, YELLOW),), ()]
+    return [(Text(MARGIN, title, size=24),), (Text(MARGIN, DISCLAIMER, YELLOW),), ()]
 
 
-def _drawn(lines: Sequence[Sequence[Text]], pictures: Mapping[int, NDArray[np.uint8]]) -> NDArray[np.uint8]:
-    """Lines below each other, with pictures at the left of some."""
+def _render(lines: Sequence[Sequence[Text]], thumbnails: Mapping[int, NDArray[np.uint8]]) -> NDArray[np.uint8]:
+    """Draw the lines from top to bottom. `thumbnails` maps a line's index to the image at its left."""
     page = Image.new("RGB", (WIDTH, 2 * MARGIN + _height(lines)))
-    draw, top = ImageDraw.Draw(page), MARGIN
+    draw = ImageDraw.Draw(page)
+    top = MARGIN
     for number, line in enumerate(lines):
-        if number in pictures:
-            page.paste(Image.fromarray(pictures[number].transpose(1, 2, 0)), (MARGIN, top))
-        for (left, _, colour, size), text in zip(line, _wrapped(line), strict=True):
+        if number in thumbnails:
+            page.paste(Image.fromarray(thumbnails[number].transpose(1, 2, 0)), (MARGIN, top))
+        for (left, _, colour, size), text in zip(line, _wrap_line(line), strict=True):
             draw.multiline_text((left, top), text, colour, _font(size), spacing=4)
         top += _height([line])
     return np.asarray(page)
 
 
-def _about(block: Block) -> Iterator[Sequence[Text]]:
-    """The lines beside a picture. Of an unfamiliar one no score is told, and what is unknown is never "no"."""
-    said, (first, second, third) = block.said, COLUMNS
-    if "error" in said:
-        yield from _no_scores(said["error"], block.place)
+def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
+    """Yield the lines beside an image. OOD input gets no scores, and an unknown is never shown as "no"."""
+    prediction = block.prediction
+    class_x, score_x, thresholds_x = COLUMNS
+    if "error" in prediction:
+        yield from _no_scores(prediction["error"], block.position)
         return
-    if said["unfamiliar"]:
-        yield from _no_scores("this is unlike all that the model knows", block.place)
+    if prediction["unfamiliar"]:
+        yield from _no_scores("this is unlike all that the model knows", block.position)
         return
-    yield (Text(first, "class", GREY, 15), Text(second, "score", GREY, 15), Text(third, "thresholds", GREY, 15))
-    highest = sorted(said["probabilities"].items(), key=lambda each: -each[1])
-    for label, score in highest[:MOST_CLASSES]:
-        yield (Text(first, label), Text(second, f"{score:.2f}"), Text(third, reached(said, label), size=15))
-    if (left := len(highest) - MOST_CLASSES) > 0:
-        yield (Text(first, f"and {left} others with lower scores", GREY, 15),)
-    if said["unfamiliar"] is None:
-        yield (Text(first, "This model cannot tell whether it knows such pictures.", YELLOW, 15),)
-    yield (Text(first, f"The score for {highest[0][0]} rests most on {block.place}.", GREY, 15),)
+    yield (
+        Text(class_x, "class", GREY, 15),
+        Text(score_x, "score", GREY, 15),
+        Text(thresholds_x, "thresholds", GREY, 15),
+    )
+    highest = sorted(prediction["probabilities"].items(), key=lambda entry: -entry[1])
+    for label, score in highest[:MAX_CLASSES]:
+        yield (
+            Text(class_x, label),
+            Text(score_x, f"{score:.2f}"),
+            Text(thresholds_x, describe_thresholds(prediction, label), size=15),
+        )
+    if (omitted := len(highest) - MAX_CLASSES) > 0:
+        yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
+    if prediction["unfamiliar"] is None:
+        yield (Text(class_x, "This model cannot tell whether it knows such images.", YELLOW, 15),)
+    yield (Text(class_x, f"The score for {highest[0][0]} rests most on {block.position}.", GREY, 15),)
 
 
-def _no_scores(reason: str, place: str) -> Iterator[Sequence[Text]]:
+def _no_scores(reason: str, position: str) -> Iterator[Sequence[Text]]:
     yield (Text(COLUMNS[0], f"NO ANSWER: {reason}.", YELLOW),)
-    yield (Text(COLUMNS[0], place, GREY, 15),)
+    yield (Text(COLUMNS[0], position, GREY, 15),)
 
 
-def reached(said: Prediction, label: str) -> str:
-    """The thresholds that a score reaches, in words."""
-    names = thresholds(said, label)
+def describe_thresholds(prediction: Prediction, label: str) -> str:
+    """Describe the thresholds that a class's score reaches."""
+    names = reached_thresholds(prediction, label)
     if names is None:
-        return "unknown: too few patients have told which score is high"
+        return "unknown: evaluated on too few patients to set thresholds"
     return f"reaches {', '.join(names)}" if names else "reaches none"
 
 
-def thresholds(said: Prediction, label: str) -> Sequence[str] | None:
-    """Their names, each once; None if nobody knows yet which score is high. An answer leaves out who reaches none."""
-    names = None if said["above"] is None else said["above"].get(label, ())
+def reached_thresholds(prediction: Prediction, label: str) -> Sequence[str] | None:
+    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet."""
+    names = None if prediction["above"] is None else prediction["above"].get(label, ())
     return None if names is None else [*shown_points({name: {} for name in names})]
 
 
 def _height(lines: Sequence[Sequence[Text]]) -> int:
-    """The height of lines; an empty one is half as high as others."""
-    return sum(
-        max(
-            (8 + (size + 5) * (1 + text.count("\n")) for (*_, size), text in zip(line, _wrapped(line), strict=True)),
-            default=14,
-        )
-        for line in lines
-    )
+    """Return the height of lines in pixels. An empty line is half as high as others."""
+    total = 0
+    for line in lines:
+        heights = []
+        for text, wrapped in zip(line, _wrap_line(line), strict=True):
+            row_count = 1 + wrapped.count("\n")
+            heights.append(8 + (text.size + 5) * row_count)
+        total += max(heights, default=14)
+    return total
 
 
-def _wrapped(line: Sequence[Text]) -> list[str]:
-    """The texts of a line, broken so that each ends before the next begins."""
+def _wrap_line(line: Sequence[Text]) -> list[str]:
+    """Wrap each text of a line so that it ends before the next one begins."""
     ends = [*(text.left for text in line[1:]), WIDTH]
-    return [_broken(text.text, end - text.left - MARGIN, text.size) for text, end in zip(line, ends, strict=False)]
+    return [_wrap_text(text.text, end - text.left - MARGIN, text.size) for text, end in zip(line, ends, strict=False)]
 
 
 @cache
-def _broken(text: str, width: int, size: int) -> str:
-    """Text in lines of this width. Letters that the font lacks become question marks."""
-    known, measure, lines = _letters(), _font(size).getlength, [""]
-    for word in "".join(letter if ord(letter) in known else "?" for letter in text).split():
+def _wrap_text(text: str, width: int, size: int) -> str:
+    """Wrap text to a width in pixels. Characters that the font lacks become question marks."""
+    supported = _supported_characters()
+    measure = _font(size).getlength
+    lines = [""]
+    for word in "".join(letter if ord(letter) in supported else "?" for letter in text).split():
         while measure(word) > width:
             end = next(end for end in range(len(word), 0, -1) if measure(word[:end]) <= width or end == 1)
             lines.append(word[:end])
@@ -168,7 +185,7 @@ def _broken(text: str, width: int, size: int) -> str:
 
 
 @cache
-def _letters() -> frozenset[int]:
+def _supported_characters() -> frozenset[int]:
     return frozenset(TTFont(FONT).getBestCmap())
 
 

@@ -1,7 +1,7 @@
-"""Marks results in the archive whose model no longer counts.
+"""Marks the results of a revoked model in the PACS.
 
-Nothing can be taken back from an archive. So each study gets two more objects: a note that rejects the result, which
-archives with IHE's Imaging Object Change Management follow, and a page that says so to people.
+Objects cannot be deleted from a PACS, so each study gets two more: a rejection note, which a PACS with IHE Imaging
+Object Change Management honours, and a page that tells people.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pydicom import Dataset
 from pydicom.sr.codedict import codes
 
 from datavector.errors import DataVectorError, TryAgain, UsageError
-from datavector.pacs.dimse import find_study, greet, store
+from datavector.pacs.dimse import check_connection, find_study, store
 from datavector.pacs.patient_identification import copy_identification, placeholder_identification
-from datavector.pacs.result_objects import made, make_page, make_repeatable
+from datavector.pacs.result_objects import common_attributes, make_page, make_repeatable
 from datavector.pacs.result_page import draw_note
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import Outcome
@@ -24,37 +24,42 @@ from datavector.pacs.study_spool import Line, Results
 
 
 def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
-    """Marks all answers of a model's version that are not marked yet. Yields a sentence for each study.
+    """Mark all results of a version that are not marked yet, and yield one status line per study.
 
-    The node's next studies wait for another version.
+    From then on, the listener postpones new studies until another version is served.
 
     Raises:
-        UsageError: nothing is known of such a version.
-        TryAgain: the archive does not take the marks, or does not tell of some studies. The next call goes on there.
+        UsageError: there are no results of that version.
+        TryAgain: some results could not be marked. The next call resumes with those.
     """
-    results, left = Results(settings.folder), 0
-    if not any(line.version == version for line in results.answers()):
+    results = Results(settings.folder)
+    failures = 0
+    if not any(record.version == version for record in results.answers()):
         raise UsageError(
-            f"{results.path} has no answer of {version}", remedy="see `datavector results` for the versions"
+            f"{results.path} has no result of {version}", remedy="see `datavector results` for the versions"
         )
     if not results.is_revoked(version):
         results.add(Line(_now(), version, "", "", [], "revoked"))
-    lines = [line for line in results.answers() if line.version == version and line.state not in ("revoked", "refused")]
-    if lines:
-        greet(settings)
-    for line in lines:
+    records = [
+        record
+        for record in results.answers()
+        if record.version == version and record.state not in ("revoked", "refused")
+    ]
+    if records:
+        check_connection(settings)
+    for record in records:
         try:
-            remark = _mark(line, settings)
+            remark = _mark(record, settings)
         except DataVectorError as error:
-            yield f"{line.study} is not marked: {error.message}"
-            left += 1
+            yield f"{record.study} is not marked: {error.message}"
+            failures += 1
         else:
-            results.add(line._replace(time=_now(), state="revoked"))
-            yield f"{line.study} is marked{remark}"
-    if left:
+            results.add(record._replace(time=_now(), state="revoked"))
+            yield f"{record.study} is marked{remark}"
+    if failures:
         raise TryAgain(
-            f"{left} of {len(lines)} answers are not marked",
-            remedy="mark by hand what is still in the archive, or call this again",
+            f"{failures} of {len(records)} results are not marked",
+            remedy="mark by hand what is still in the PACS, or run this again",
         )
 
 
@@ -62,39 +67,39 @@ def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
-def _mark(line: Line, settings: ArchiveSettings) -> str:
-    """Send the page and the rejection note for an answer. Returns a remark if the archive takes only the page.
+def _mark(record: Line, settings: ArchiveSettings) -> str:
+    """Send the page and the rejection note for a result. Return a remark if the PACS stores only the page.
 
     Raises:
         DataVectorError: the page is not stored, or the note is worth a retry.
     """
-    identification = find_study(line.study, settings)
-    written = [_reference(line.study, uids) for uids in line.objects]
+    identification = find_study(record.study, settings)
+    references = [_reference(record.study, uids) for uids in record.objects]
     note = KeyObjectSelectionDocument(
-        evidence=written,
-        content=KeyObjectSelection(codes.DCM.RejectedForPatientSafetyReasons, written),
-        **made(line.version, series=9003),
+        evidence=references,
+        content=KeyObjectSelection(codes.DCM.RejectedForPatientSafetyReasons, references),
+        **common_attributes(record.version, series=9003),
     )
-    text = f"The answer of {line.time[:16].replace('T', ' ')} UTC no longer counts: its model was revoked."
-    page = make_page(written[0], draw_note(line.version, text), line.version)
+    text = f"The answer of {record.time[:16].replace('T', ' ')} UTC no longer counts: its model was revoked."
+    page = make_page(references[0], draw_note(record.version, text), record.version)
     for dataset in (page, note):
         dataset.SeriesDescription = "DataVector: an answer no longer counts"
-        make_repeatable(dataset, datetime.now(UTC), written[0].SOPInstanceUID, "revocation", dataset.Modality)
+        make_repeatable(dataset, datetime.now(UTC), references[0].SOPInstanceUID, "revocation", dataset.Modality)
         copy_identification(identification, dataset)
     page_response = store(page, settings)
     note_response = store(note, settings)
     title = settings.results.title
     if page_response.outcome is not Outcome.STORED:
-        raise TryAgain(f"{title} does not take the page ({page_response.reason})", remedy="see its log")
+        raise TryAgain(f"{title} did not store the page ({page_response.reason})", remedy="see its log")
     if note_response.outcome is Outcome.BUSY:
         raise TryAgain(f"{title} has the page, but not the note ({note_response.reason})", remedy="see its log")
     if note_response.outcome is Outcome.STORED:
         return ""
-    return f" by the page alone: {title} does not take the rejection note ({note_response.reason})"
+    return f" by the page alone: {title} did not store the rejection note ({note_response.reason})"
 
 
 def _reference(study: str, uids: Sequence[str]) -> Dataset:
-    """What is needed of an earlier result to refer to it."""
+    """Create the minimal dataset that refers to an earlier result object."""
     reference = placeholder_identification()
     reference.StudyInstanceUID = study
     reference.SOPClassUID, reference.SeriesInstanceUID, reference.SOPInstanceUID = uids

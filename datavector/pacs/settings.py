@@ -1,4 +1,4 @@
-"""The settings of a node for an archive. Nobody may send, and nothing is sent, but where they say so."""
+"""The settings of the DICOM listener. It accepts only the configured senders, and sends only to the configured PACS."""
 
 from __future__ import annotations
 
@@ -18,35 +18,41 @@ PREFIX = "DATAVECTOR_ARCHIVE_"
 
 
 class Tls(Section):
-    """TLS in both directions: whoever sends must have a certificate of the authority, too."""
+    """Mutual TLS: senders must also present a certificate from the CA."""
 
-    certificate: Path = Field(description="PEM file of the node's certificate.")
+    certificate: Path = Field(description="PEM file of the DICOM listener's certificate.")
     key: Path = Field(description="PEM file of its private key.")
-    ca: Path = Field(description="PEM file of the authority that has signed the archive's certificate.")
+    ca: Path = Field(description="PEM file of the CA that signed the certificate of the PACS.")
 
 
 class Peer(Section):
-    """Where results go."""
+    """The PACS that receives the results."""
 
-    title: Title = Field(description="The archive's AE title.")
+    title: Title = Field(description="AE title of the PACS.")
     address: HostPort = Field(description="Its host:port, such as pacs.example.org:104.")
 
 
 class ArchiveSettings(Section):
-    """The settings of a node."""
+    """The settings of the DICOM listener."""
 
-    folder: Path = Field(description="Folder of this node alone, where studies wait until they are answered.")
+    folder: Path = Field(
+        description="Spool folder for this DICOM listener alone, where studies wait for their results."
+    )
     results: Peer
     senders: Mapping[Title, str] = Field(
-        min_length=1, description='Who may send studies: AE titles, each with its address, such as PACS = "10.0.0.7".'
+        min_length=1, description='Allowed senders: AE titles, each with its address, such as PACS = "10.0.0.7".'
     )
-    title: Title = Field(default="DATAVECTOR", description="The node's own AE title.")
-    listen: HostPort = Field(default="127.0.0.1:11112", description="Where it takes studies, as host:port.")
+    title: Title = Field(default="DATAVECTOR", description="AE title of the DICOM listener.")
+    listen: HostPort = Field(
+        default="127.0.0.1:11112", description="Address at which to receive studies, as host:port."
+    )
     tls: Tls | None = None
-    model: str = Field(default="", description="The model to ask, where `datavector serve` has several.")
-    series: str = Field(default="", description="SeriesDescription to take of each study; see `datavector predict`.")
+    model: str = Field(default="", description="The model to use, if `datavector serve` has several.")
+    series: str = Field(
+        default="", description="SeriesDescription of the series to classify; see `datavector predict`."
+    )
     quiet_seconds: float = Field(
-        default=60, gt=0, description="A study is complete when nothing of it has come for so long."
+        default=60, gt=0, description="A study is complete when none of its files has arrived for this long."
     )
     require_release: bool = Field(
         default=True, description="A transfer that ends without A-RELEASE is incomplete, and its study gets no score."

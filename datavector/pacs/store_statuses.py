@@ -5,14 +5,17 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
-SUCCESS, OUT_OF_RESOURCES = 0x0000, 0xA700
+SUCCESS = 0x0000
+OUT_OF_RESOURCES = 0xA700
 WARNINGS = (0x0001, 0x0107, 0x0116)  # besides Bxxx
-PROCESSING_FAILURE, DUPLICATE_INSTANCE, RESOURCE_LIMITATION = 0x0110, 0x0111, 0x0213
+PROCESSING_FAILURE = 0x0110
+DUPLICATE_INSTANCE = 0x0111
+RESOURCE_LIMITATION = 0x0213
 DCM4CHEE_REFUSALS = range(0xA770, 0xA780)  # permanent, such as A772: a rejection note names an unknown instance
 
 
 class Outcome(Enum):
-    """What became of an object."""
+    """The result of trying to store an object."""
 
     STORED = auto()
     BUSY = auto()  # out of resources: worth a retry
@@ -28,7 +31,7 @@ class Response(NamedTuple):
 
 
 def classify(status: int | None) -> Response:
-    """The meaning of a status; None stands for an abort or a timeout."""
+    """Interpret a C-STORE status; None stands for an abort or a timeout."""
     if status is None:
         return Response(Outcome.FAILED, "no response")
     if status in (SUCCESS, DUPLICATE_INSTANCE, *WARNINGS) or status >> 12 == 0xB:

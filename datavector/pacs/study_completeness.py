@@ -1,7 +1,7 @@
 """Tells whether the files at hand are a whole study, as far as the listener can know.
 
-Images are deleted once a study is answered. `received/<study>.json` remembers their digests, so that images that come
-later are not mistaken for the study.
+Images are deleted once a study has been processed. `received/<study>.json` remembers their digests, so that
+images that arrive later are not mistaken for the study.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from datavector.utils.names import plain
 FORMAT = "datavector-received/1"
 LOCALIZER = re.compile(r"(?<![a-z])(locali[sz]er|scout|survey|surview|topogram|scanogram)(?![a-z])", re.IGNORECASE)
 CROSS_SECTIONAL = ("CT", "MR", "PT")
-MOST_LOCALIZER_SLICES = 15  # in each plane of a three-plane localizer
+MAX_LOCALIZER_SLICES = 15  # in each plane of a three-plane localizer
 
 Headers = Mapping[Path, Identity]
 
 
 def read_images(files: Iterable[Path]) -> Headers:
-    """The headers of the files that a model may look at, without reports, masks and the like.
+    """Read the headers of the files that a model can use, omitting reports, segmentations and the like.
 
     Raises:
-        UnreadableData: a file cannot be read now.
+        UnreadableData: a file cannot be read at the moment.
     """
     headers = dict[Path, Identity]()
     for file in files:
@@ -45,8 +45,8 @@ def read_images(files: Iterable[Path]) -> Headers:
         except UnreadableData as error:
             if error.may_pass:
                 raise
-    others = no_pictures(headers)
-    return {file: header for file, header in headers.items() if header.frames and file not in others}
+    non_images = no_pictures(headers)
+    return {file: header for file, header in headers.items() if header.frames and file not in non_images}
 
 
 def primary_images(images: Headers, series: str) -> Headers:
@@ -57,11 +57,12 @@ def primary_images(images: Headers, series: str) -> Headers:
     return {
         file: header
         for file, header in images.items()
-        if header.series not in localizers and not _accompanies(file, header)
+        if header.series not in localizers and not _is_auxiliary(file, header)
     }
 
 
-def _accompanies(file: Path, header: Identity) -> bool:
+def _is_auxiliary(file: Path, header: Identity) -> bool:
+    """Return whether an image is a localizer or a screen capture."""
     if header.kind in (SCOUTS, SCREENS):
         return True
     if header.kind != CAPTURES:
@@ -77,8 +78,8 @@ def _three_plane_series(images: Headers) -> set[str]:
     for header in images.values():
         if header.normal and header.modality in CROSS_SECTIONAL:
             axes[header.series].append(max(range(3), key=lambda axis: abs(header.normal[axis])))
-    counts = {series: [along.count(axis) for axis in range(3)] for series, along in axes.items()}
-    return {series for series, count in counts.items() if min(count) and max(count) <= MOST_LOCALIZER_SLICES}
+    counts = {series: [slice_axes.count(axis) for axis in range(3)] for series, slice_axes in axes.items()}
+    return {series for series, count in counts.items() if min(count) and max(count) <= MAX_LOCALIZER_SLICES}
 
 
 def has_gaps(images: Headers, used: Collection[Path]) -> bool:
@@ -87,7 +88,7 @@ def has_gaps(images: Headers, used: Collection[Path]) -> bool:
     for name in series:
         texts = [header.number for header in images.values() if header.series == name]
         numbers = sorted({int(text) for text in texts if text.isdecimal()})
-        if len({after - before for before, after in pairwise(numbers)}) > 1:
+        if len({following - previous for previous, following in pairwise(numbers)}) > 1:
             return True
     return False
 
@@ -107,11 +108,11 @@ def _series_names(series: str) -> set[str]:
 
 @dataclass
 class Inventory:
-    """The images of a study that the listener has finished with.
+    """The images of a study that the listener has already processed.
 
     Attributes:
         images: the digests of their SOPInstanceUIDs, by the digest of their SeriesDescription.
-        requests: of a study that version 0.13 answered, nothing is known but these values of `request_digest`.
+        requests: the `request_digest` values of results from release 0.13, which kept no inventory.
     """
 
     path: Path
@@ -139,13 +140,13 @@ class Inventory:
         return {instance for name in wanted for instance in self.images.get(name, ())}
 
     def add(self, images: Headers) -> None:
-        known = self.instances("")
+        instances = self.instances("")
         for file, header in images.items():
-            if file.stem not in known:
+            if file.stem not in instances:
                 self.images.setdefault(_series_name(header.description), []).append(file.stem)
 
     def covers_requests(self, study: Path, images: Headers) -> bool:
-        """True unless 0.13 answered about images that cannot be shown to be here, as the first ones of these."""
+        """Return whether the images that release 0.13 classified are all present, as the earliest of `images`."""
         if not self.requests:
             return True
         ordered: Sequence[Path] = sorted(images, key=lambda file: (file.stat().st_mtime_ns, file.stat().st_ino))
@@ -153,15 +154,15 @@ class Inventory:
 
 
 def start_inventories(folder: Path, results: Results) -> None:
-    """Create `received/` if it is absent, with the studies that were answered without it."""
+    """Create `received/` if it is absent, with an inventory for each study in the results log."""
     if (folder / "received").is_dir():
         return
     draft = folder / "received.new"
     shutil.rmtree(draft, ignore_errors=True)
     draft.mkdir()
     requests = defaultdict[str, list[str]](list)
-    for line in results.answers():
-        requests[digest([line.study])].append(line.asked)
+    for record in results.answers():
+        requests[digest([record.study])].append(record.asked)
     for study, digests in requests.items():
         Inventory(draft / f"{study}.json", requests=digests).write()
     draft.rename(folder / "received")

@@ -1,13 +1,13 @@
-"""The studies of a node on disk, from their first file until the archive has the answer.
+"""The DICOM listener's spool: studies on disk, from their first file until the PACS has the result.
 
-    arriving/           files that have not arrived as a whole
+    arriving/           partly received files
     waiting/<study>/    the files of a study
-    transfers/          empty files, <study>.<time>-<series>, for transfers that are under way or broke off
-    received/           digests of the images of answered studies (`datavector.pacs.study_completeness`)
+    transfers/          empty markers, <study>.<time>-<series>, for transfers that are in progress or were interrupted
+    received/           digests of the images of processed studies (`datavector.pacs.study_completeness`)
     ended/              studies that are being removed
-    results.jsonl       what became of each answer: no patient, but numbers that the archive knows
+    results.jsonl       the state of each result: UIDs, but no patient attributes
 
-Nothing else stays. A file is on the disk before its sender is told so.
+Nothing else is kept. A file is flushed to disk before its C-STORE is acknowledged.
 """
 
 from __future__ import annotations
@@ -34,22 +34,24 @@ if TYPE_CHECKING:
     from pynetdicom.association import Association
 
 FORMAT = "datavector-results/1"
-LONGEST_SECONDS = 600.0  # that a file of a study takes while its association is open
-NAMES = ("StudyInstanceUID", "SOPInstanceUID", "Manufacturer", "SOPClassUID", "SeriesInstanceUID", "Rows")
+MAX_IDLE_SECONDS = 600.0  # between two files of a study on an open association
+HEADER_KEYWORDS = ("StudyInstanceUID", "SOPInstanceUID", "Manufacturer", "SOPClassUID", "SeriesInstanceUID", "Rows")
 ANY_SERIES = ""  # of a transfer that has brought no image yet
 
 Files = Mapping[Path, int]
-"""The files of a study, each with its inode: one that has come again has another."""
+"""The files of a study, each with its inode, which changes when the file is sent again."""
 
 
 @contextmanager
-def open_studies(folder: Path) -> Iterator[Studies]:
-    """A node's folder, which it alone has while the block runs."""
+def open_spool(folder: Path) -> Iterator[StudySpool]:
+    """Open a spool folder, and lock it for the duration of the block."""
     folder.mkdir(parents=True, exist_ok=True)
     claim_folder(folder, "archive")
-    taken = UsageError(f"{folder} belongs to a node that runs", remedy="end that, or give this one another folder")
-    with locked(folder / "lock", taken):
-        yield Studies(folder)
+    in_use_error = UsageError(
+        f"{folder} is in use by another DICOM listener", remedy="stop that one, or give this one another folder"
+    )
+    with locked(folder / "lock", in_use_error):
+        yield StudySpool(folder)
 
 
 @dataclass
@@ -88,29 +90,32 @@ class _Transfer:
             self.markers.pop(series).unlink(missing_ok=True)
 
 
-class Studies:
-    """The folder of a node."""
+class StudySpool:
+    """The spool folder, and the transfers into it."""
 
     def __init__(self, folder: Path) -> None:
-        self._waiting, self._ended, self.results = folder / "waiting", folder / "ended", Results(folder)
+        self._waiting = folder / "waiting"
+        self._ended = folder / "ended"
+        self.results = Results(folder)
         self._markers = folder / "transfers"
         shutil.rmtree(self._ended, ignore_errors=True)
         for subfolder in (self._waiting, self._ended, self._markers):
             subfolder.mkdir(exist_ok=True)
         for study in self._waiting.iterdir():
-            os.utime(study)  # if its sender was interrupted, the rest may come now
+            os.utime(study)  # restart the quiet period: an interrupted sender may resume
         self._transfers: dict[Association, _Transfer] = {}  # the latest one of each open association
-        self._lock = Lock()  # no study ends while a file of it comes
+        self._lock = Lock()  # no study is removed while one of its files is added
 
-    def keep(self, arrived: Path, association: Association) -> None:
-        """Takes a file that has arrived. Answers that the archive sends back are none to answer."""
-        header = dcmread(arrived, stop_before_pixels=True, specific_tags=list(NAMES))
+    def add_file(self, arrived: Path, association: Association) -> None:
+        """Move a received file into its study. DataVector's own results, which a PACS may forward, are ignored."""
+        header = dcmread(arrived, stop_before_pixels=True, specific_tags=list(HEADER_KEYWORDS))
         if header.get("Manufacturer") == MAKER:
             return
-        study, name = (digest([str(header.get(keyword, ""))]) for keyword in NAMES[:2])
+        study, name = (digest([str(header.get(keyword, ""))]) for keyword in HEADER_KEYWORDS[:2])
         # Some scanners put other objects into a series of images, so the SOP class is a part of its name.
         series = digest([str(header.get(keyword, "")) for keyword in ("SOPClassUID", "SeriesInstanceUID")])
-        folder, is_image = self._waiting / study, "Rows" in header
+        folder = self._waiting / study
+        is_image = "Rows" in header
         with self._lock:
             transfer = self._transfer_of(association, folder)
             transfer.refused[name] = series
@@ -154,71 +159,72 @@ class Studies:
             return lost_file or bool(self._broken_markers(study))
 
     def release(self, association: Association) -> None:
-        """Notes that a sender has ended its association in order."""
+        """Record that a sender has released its association normally."""
         with self._lock:
             if transfer := self._transfers.get(association):
                 transfer.finish()
 
     def close(self, association: Association) -> None:
-        """Notes that nothing more comes over an association, and removes a file of which a part has come."""
-        if (left := getattr(association.dimse.message, "_data_set_file", None)) is not None:
-            left.close()
-            Path(left.name).unlink(missing_ok=True)
+        """Record that an association is closed, and delete any partly received file."""
+        if (partial_file := getattr(association.dimse.message, "_data_set_file", None)) is not None:
+            partial_file.close()
+            Path(partial_file.name).unlink(missing_ok=True)
         with self._lock:
             if (transfer := self._transfers.pop(association, None)) is None:
                 return
-            if left is None and time.monotonic() - transfer.last_file > LONGEST_SECONDS:
+            if partial_file is None and time.monotonic() - transfer.last_file > MAX_IDLE_SECONDS:
                 transfer.finish()  # the sender only kept its association open
             with suppress(FileNotFoundError):
                 os.utime(transfer.study)  # the study is quiet from now on
 
-    def complete(self, quiet_seconds: float, *, require_release: bool = True) -> list[Path]:
-        """The studies of which nothing has come for so long, the oldest first.
+    def complete_studies(self, quiet_seconds: float, *, require_release: bool = True) -> list[Path]:
+        """Return the studies that have received no file for `quiet_seconds`, oldest first.
 
-        A sender that is still connected, or whose transfer broke off, has LONGEST_SECONDS to go on.
+        A sender that is still connected, or whose transfer was interrupted, has MAX_IDLE_SECONDS to continue.
         """
         for association in [candidate for candidate in self._transfers.copy() if not candidate.is_alive()]:
-            self.close(association)  # it has ended in the middle of a file for which there was no room
+            self.close(association)  # it died in the middle of a file, on a full disk
         unfinished = {transfer.study.name for transfer in self._transfers.copy().values()}
         if require_release:
             unfinished |= {marker.stem for marker in self._markers.iterdir()}
-        now, quiet = time.time(), []
+        now = time.time()
+        quiet = []
         for folder in self._waiting.iterdir():
             with suppress(FileNotFoundError):
-                came = folder.stat().st_mtime
-                needed = max(LONGEST_SECONDS, quiet_seconds) if folder.name in unfinished else quiet_seconds
-                if abs(now - came) > needed:  # the clock may jump
-                    quiet.append((came, folder))
+                last_arrival = folder.stat().st_mtime
+                required_seconds = max(MAX_IDLE_SECONDS, quiet_seconds) if folder.name in unfinished else quiet_seconds
+                if abs(now - last_arrival) > required_seconds:  # the clock may jump
+                    quiet.append((last_arrival, folder))
         return [folder for _, folder in sorted(quiet)]
 
-    def end(self, study: Path, files: Files) -> None:
-        """Removes a study, unless others than these files are there by now: then all are answered together."""
+    def remove(self, study: Path, files: Files) -> None:
+        """Remove a study, unless its files differ from `files` by now; then it is processed again as a whole."""
         ended = self._ended / f"{study.name}-{time.monotonic_ns()}"
         with self._lock:
-            if files_of(study) == files:
-                study.rename(ended)  # at once: of half a study nobody must be asked
+            if list_files(study) == files:
+                study.rename(ended)  # atomically, so that a half-deleted study is never classified
                 for marker in self._broken_markers(study):
                     marker.unlink()
         shutil.rmtree(ended, ignore_errors=True)
 
 
-def files_of(study: Path) -> Files:
-    """The files of a study that have come."""
+def list_files(study: Path) -> Files:
+    """Return the received files of a study, with their inodes."""
     return {file: file.stat().st_ino for file in sorted(study.glob("*.dcm"))}
 
 
 class Line(NamedTuple):
-    """An answer about a study.
+    """One line of `results.jsonl`. The field names are its JSON keys. Do not rename them.
 
     Attributes:
         time: RFC 3339, UTC.
-        version: of the model.
-        study: its StudyInstanceUID.
-        asked: the digest of the pictures that the answer is about.
-        objects: the UIDs of what was written: class, series and instance of each.
-        state: "written" into a folder; or "sending" before anything leaves, "sent" once the archive has it, and
-            "revoked" once it is marked there; "refused" if the archive took no object; "unconfirmed" if the
-            page was given up, but may have arrived. A revoked line without objects is about the version as a whole.
+        version: the model's version.
+        study: the StudyInstanceUID.
+        asked: the digest of the input images.
+        objects: the SOP class, series and instance UID of each result object.
+        state: "written" to a folder; "sending" before the first C-STORE; "sent" once the PACS has the result;
+            "refused" if it stored no object; "unconfirmed" if the page was given up, but may have arrived; "revoked"
+            once the result is marked in the PACS. A revoked record without objects revokes the whole version.
     """
 
     time: str
@@ -230,40 +236,42 @@ class Line(NamedTuple):
 
 
 class Results:
-    """The list of answers: `results.jsonl` in a folder."""
+    """The append-only log of results: `results.jsonl` in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "results.jsonl"
-        self._end = 0  # as far as the list was read
-        self._asked, self._revoked = dict[tuple[str, str], Line](), set[str]()
+        self._offset = 0  # up to which the log has been read
+        self._by_request = dict[tuple[str, str], Line]()
+        self._revoked = set[str]()
 
-    def _lines(self, begin: int = 0) -> Iterator[tuple[int, Line]]:
-        """The lines from a place on, each with the place where it ends. Half a line, after a power cut, is none."""
+    def _read_records(self, offset: int = 0) -> Iterator[tuple[int, Line]]:
+        """Yield each record after `offset`, with its end offset. Lines torn by a power cut are skipped."""
         if not self.path.is_file():
             return
         with self.path.open("rb") as file:
-            file.seek(begin)
+            file.seek(offset)
             for text in file:
-                begin += len(text)
+                offset += len(text)
                 with suppress(ValueError, TypeError, AttributeError):
-                    told = json.loads(text)
-                    if told.pop("format") != FORMAT:
-                        raise ReleaseError(f"{self.path} is of a newer version", remedy="upgrade this DataVector")
-                    yield begin, Line(**told)
+                    fields = json.loads(text)
+                    if fields.pop("format") != FORMAT:
+                        raise ReleaseError(f"{self.path} is of a newer version", remedy="upgrade DataVector")
+                    yield offset, Line(**fields)
 
     def answers(self) -> list[Line]:
-        """The last line about each answer. Lines of one answer share an object, but may omit a refused one."""
-        latest, first_uid = dict[str, Line](), dict[str, str]()
-        for _, line in self._lines():
-            if uids := [instance for _, _, instance in line.objects]:
+        """Return the latest record of each result. Its records share an object, but may omit a refused one."""
+        latest = dict[str, Line]()
+        first_uid = dict[str, str]()
+        for _, record in self._read_records():
+            if uids := [instance for _, _, instance in record.objects]:
                 key = next((first_uid[uid] for uid in uids if uid in first_uid), uids[0])
                 first_uid |= dict.fromkeys(uids, key)
-                latest[key] = line
+                latest[key] = record
         return [*latest.values()]
 
-    def add(self, line: Line) -> None:
-        """Appends a line, which is on the disk when this returns."""
-        text = json.dumps({"format": FORMAT, **line._asdict()})
+    def add(self, record: Line) -> None:
+        """Append a record, and flush it to disk."""
+        text = json.dumps({"format": FORMAT, **record._asdict()})
         with self.path.open("ab+") as file:
             if file.tell():
                 file.seek(-1, os.SEEK_END)
@@ -272,28 +280,28 @@ class Results:
             file.write(f"{text}\n".encode())
         fsync(self.path)
 
-    def find(self, asked: str, version: str) -> Line | None:
-        """The last line about a version's answer to these very pictures."""
-        self._read_on()
-        return self._asked.get((asked, version))
+    def find(self, request_digest: str, version: str) -> Line | None:
+        """Return the latest record of a version's result for exactly these images."""
+        self._read_new_records()
+        return self._by_request.get((request_digest, version))
 
     def is_revoked(self, version: str) -> bool:
-        """True if a version no longer counts, also if another process has said so."""
-        self._read_on()
+        """Return whether a version has been revoked, possibly by another process."""
+        self._read_new_records()
         return version in self._revoked
 
-    def _read_on(self) -> None:
-        for end, line in self._lines(self._end):
-            self._end = end
-            if line.state == "revoked":
-                self._revoked.add(line.version)
+    def _read_new_records(self) -> None:
+        for end, record in self._read_records(self._offset):
+            self._offset = end
+            if record.state == "revoked":
+                self._revoked.add(record.version)
             else:
-                self._asked[line.asked, line.version] = line
+                self._by_request[record.asked, record.version] = record
 
 
-def numbers_of(each: Dataset) -> list[str]:
-    """The numbers by which an archive finds an object."""
-    return [str(each.SOPClassUID), str(each.SeriesInstanceUID), str(each.SOPInstanceUID)]
+def object_uids(dataset: Dataset) -> list[str]:
+    """Return the SOP class, series and instance UID of an object."""
+    return [str(dataset.SOPClassUID), str(dataset.SeriesInstanceUID), str(dataset.SOPInstanceUID)]
 
 
 def digest(texts: Sequence[str]) -> str:

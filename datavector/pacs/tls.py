@@ -15,7 +15,7 @@ OnFailure = Callable[[str, str], None]
 
 
 def tls_context(tls: Tls | None, on_failure: OnFailure, *, server: bool) -> ssl.SSLContext | None:
-    """A context that demands the peer's certificate; None without TLS settings."""
+    """Create a context that requires the peer's certificate; None without TLS settings."""
     if tls is None:
         return None
     try:
@@ -59,7 +59,7 @@ class _Socket(ssl.SSLSocket):
 
 
 class _Context(ssl.SSLContext):
-    """A server's context shakes hands when data come, so that one slow sender does not block the others."""
+    """A server's context defers the handshake to the first read, so that one slow sender does not block the others."""
 
     sslsocket_class = _Socket
     on_failure: OnFailure

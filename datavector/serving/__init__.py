@@ -1,15 +1,14 @@
-"""`datavector serve`: answers with releases, over the v2 inference protocol and for plain image files.
+"""`datavector serve`: an inference server for releases, over the v2 inference protocol and for plain image files.
 
-| module | what it does |
+| module | purpose |
 |---|---|
-| `models` | the releases that answer now, and the batches that they answer together |
-| `files` | the files of a request while they are read, and those in a zip |
-| `memory` | the memory that requests share, and wait for |
-| `follow` | notices new and revoked releases in a folder |
-| `protocol` | the tensors of the v2 protocol, as JSON, in binary and in gRPC's messages |
-| `http`, `rpc` | the addresses, over HTTP and gRPC |
-| `web`, `overview` | the page for people, and what the aggregation site tells there |
 | `server` | the process |
-
-uvicorn and grpcio are the servers; Starlette finds the function for an address.
+| `model_pool` | the loaded models, and dynamic batching |
+| `release_watcher` | polls a folder for new and revoked releases |
+| `http`, `grpc_service` | the endpoints (Starlette on uvicorn, and grpcio) |
+| `v2_protocol` | tensors and metadata of the v2 protocol |
+| `middleware`, `auth` | upload queues, timeouts and cancellation; tokens and TLS |
+| `request_files`, `memory_budget` | uploaded files and zip archives; the memory that requests share |
+| `web_ui`, `status_overview`, `thumbnails`, `occlusion` | the web UI and its content |
+| `metrics` | Prometheus metrics |
 """

@@ -1,4 +1,4 @@
-"""Tokens that let clients in, and the certificate that clients see."""
+"""Bearer tokens for clients, and the server's TLS certificate."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import grpc
 from datavector.errors import CertificateError, UsageError
 from datavector.utils.fs import read_text
 
-NO_TOKEN = "this address wants a token: send `Authorization: Bearer TOKEN`"  # noqa: S105  no token, but a sentence
+TOKEN_REQUIRED_MESSAGE = "this endpoint requires a token: send `Authorization: Bearer TOKEN`"  # noqa: S105  a message, not a secret
 
 
 class Tokens:
-    """The tokens in a file, one a line. A changed file counts at once."""
+    """The valid tokens: one per line of a file, which is read again for every request."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -28,49 +28,49 @@ class Tokens:
     def _read(self) -> list[bytes]:
         return read_text(self._path).encode().split()
 
-    def admit(self, authorization: str) -> bool:
-        """True if the header `Authorization` has a token, after `Bearer` or as the password that a browser sends."""
-        scheme, _, given = authorization.partition(" ")
+    def is_authorized(self, authorization: str) -> bool:
+        """Check an `Authorization` header: a bearer token, or a token as the password of HTTP Basic."""
+        scheme, _, credential = authorization.partition(" ")
         if scheme.lower() == "basic":
             try:
-                given = b64decode(given).decode().partition(":")[2]
+                credential = b64decode(credential).decode().partition(":")[2]
             except ValueError:  # neither Base64 nor UTF-8
                 return False
-        with suppress(OSError, ValueError):  # while the file is away, the tokens read last count
+        with suppress(OSError, ValueError):  # while the file is unreadable, the last tokens read stay valid
             self._tokens = self._read()
-        return any(hmac.compare_digest(given.encode(), token) for token in self._tokens)
+        return any(hmac.compare_digest(credential.encode(), token) for token in self._tokens)
 
 
 class Certificate:
-    """A server's certificate and its key, as PEM files. Renewed files count for new connections, if they fit.
+    """The server's certificate and key, as PEM files. Renewed files apply to new connections.
 
     Attributes:
-        context: for HTTP.
+        context: the TLS context for HTTP.
     """
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = (certificate, key)
         self.context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        self._loaded = 0
+        self._loaded_mtime_ns = 0
         self.renew()
 
     def renew(self) -> None:
-        """Loads the files if they have changed."""
+        """Reload the files if they have changed."""
         try:
-            changed = max(path.stat().st_mtime_ns for path in self._files)
-            if changed != self._loaded:
-                # A pair that does not fit is refused here: in `context` it would end TLS.
+            mtime_ns = max(path.stat().st_mtime_ns for path in self._files)
+            if mtime_ns != self._loaded_mtime_ns:
+                # Try the pair on a scratch context first: a mismatched one would break the live context.
                 ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(*self._files)
                 self.context.load_cert_chain(*self._files)
-                self._loaded = changed
+                self._loaded_mtime_ns = mtime_ns
         except OSError as error:  # ssl.SSLError is one
             raise CertificateError(
                 f"{self._files[0]} and {self._files[1]} cannot be used ({error.strerror or error})",
                 remedy="give a certificate with its chain, and its key without a password, as PEM files",
             ) from error
 
-    def for_grpc(self) -> grpc.ServerCredentials:
-        """Credentials for gRPC, which asks before each handshake for the present ones."""
+    def grpc_credentials(self) -> grpc.ServerCredentials:
+        """Return gRPC credentials that read the files again before every handshake."""
         return grpc.dynamic_ssl_server_credentials(self._pair(), self._pair)
 
     def _pair(self) -> grpc.ServerCertificateConfiguration:

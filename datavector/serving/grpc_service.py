@@ -1,7 +1,8 @@
-"""The v2 inference protocol over gRPC. Its messages are those of Triton's client."""
+"""The v2 inference protocol over gRPC, with the protobuf messages of Triton's client."""
 
 from __future__ import annotations
 
+import logging
 from importlib.metadata import version
 from typing import Any
 
@@ -10,27 +11,28 @@ import numpy as np
 from tritonclient.grpc import service_pb2 as messages
 
 from datavector.errors import DataVectorError, NotFound, NotReady, UsageError
-from datavector.serving.auth import NO_TOKEN, Certificate, Tokens
+from datavector.serving.auth import TOKEN_REQUIRED_MESSAGE, Certificate, Tokens
 from datavector.serving.memory_budget import MEBIBYTE
 from datavector.serving.model_pool import Models
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
-    choose,
-    configure,
-    describe,
     describe_output,
-    images_of,
-    in_binary,
-    index,
+    model_config,
+    model_metadata,
     only_input,
     parameters,
+    parse_images,
+    repository_index,
+    resolve_outputs,
+    select_outputs,
+    serialize_tensor,
     statistics,
-    wanted_outputs,
 )
-from datavector.utils.console import print_line
 
-INFERENCE = "inference.GRPCInferenceService"
-CALLS = (
+logger = logging.getLogger(__name__)
+
+SERVICE_NAME = "inference.GRPCInferenceService"
+RPC_NAMES = (
     "ServerLive",
     "ServerReady",
     "ServerMetadata",
@@ -41,58 +43,58 @@ CALLS = (
     "ModelStatistics",
     "ModelInfer",
 )
-HEALTH_CALLS = ("ServerLive", "ServerReady")  # probes ask without a token
+HEALTH_CALLS = ("ServerLive", "ServerReady")  # probes need no token
 GRPC_CODES: dict[type[DataVectorError], grpc.StatusCode] = {
     NotFound: grpc.StatusCode.NOT_FOUND,
     NotReady: grpc.StatusCode.UNAVAILABLE,
 }
-CONTENTS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}  # where a request has numbers that are not raw bytes
+CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}  # the field with a tensor's values, if not raw
 
 
 async def start_grpc(
-    models: Models, address: str, *, largest: int, tokens: Tokens | None, certificate: Certificate | None
+    models: Models, address: str, *, max_request_mib: int, tokens: Tokens | None, certificate: Certificate | None
 ) -> grpc.aio.Server:
-    """A running server; the arguments are as for `datavector.serving.http.make_app`."""
-    limit = largest * MEBIBYTE
+    """Start the gRPC server at `address` (HOST:PORT), with TLS if there is a certificate."""
+    limit = max_request_mib * MEBIBYTE
     options = [
         ("grpc.max_receive_message_length", limit),
         ("grpc.max_send_message_length", limit),
         ("grpc.so_reuseport", 0),  # else two servers share a port, and each gets some of the calls
     ]
     server = grpc.aio.server(options=options)
-    calls = {name: _handler(name, models, tokens) for name in CALLS}
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(INFERENCE, calls)])
+    calls = {name: _handler(name, models, tokens) for name in RPC_NAMES}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE_NAME, calls)])
     try:
         if certificate:
-            port = server.add_secure_port(address, certificate.for_grpc())
+            port = server.add_secure_port(address, certificate.grpc_credentials())
         else:
             port = server.add_insecure_port(address)
     except RuntimeError as error:
         raise UsageError(f"{address} cannot be listened on", remedy="give a free HOST:PORT with --grpc") from error
     await server.start()
-    print_line(f"gRPC on {address.rpartition(':')[0]}:{port}")
+    logger.info("gRPC on %s:%d", address.rpartition(":")[0], port)
     return server
 
 
 def _handler(name: str, models: Models, tokens: Tokens | None) -> grpc.RpcMethodHandler:
-    """A call of the protocol. It refuses who brings no token, and says errors as the protocol does."""
-    reply = getattr(messages, f"{name}Response")
+    """Create the handler of one RPC. It checks the token, and maps errors to status codes."""
+    response_type = getattr(messages, f"{name}Response")
 
     async def call(request: Any, context: Any) -> Any:
-        sent = dict(context.invocation_metadata())
-        if tokens and name not in HEALTH_CALLS and not tokens.admit(str(sent.get("authorization", ""))):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, f"{NO_TOKEN} as metadata")
+        metadata = dict(context.invocation_metadata())
+        if tokens and name not in HEALTH_CALLS and not tokens.is_authorized(str(metadata.get("authorization", ""))):
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, f"{TOKEN_REQUIRED_MESSAGE} as metadata")
         try:
-            return reply(**await _answer(models, name, request))
+            return response_type(**await _dispatch(models, name, request))
         except DataVectorError as error:
             await context.abort(GRPC_CODES.get(type(error), grpc.StatusCode.INVALID_ARGUMENT), str(error))
 
     request = getattr(messages, f"{name}Request")
-    return grpc.unary_unary_rpc_method_handler(call, request.FromString, reply.SerializeToString)
+    return grpc.unary_unary_rpc_method_handler(call, request.FromString, response_type.SerializeToString)
 
 
-async def _answer(models: Models, name: str, request: Any) -> dict[str, Any]:
-    """The fields of the reply to a call of CALLS."""
+async def _dispatch(models: Models, name: str, request: Any) -> dict[str, Any]:
+    """Return the fields of the response to the RPC `name`."""
     match name:
         case "ServerLive":
             return {"live": True}
@@ -101,26 +103,26 @@ async def _answer(models: Models, name: str, request: Any) -> dict[str, Any]:
         case "ServerMetadata":
             return {"name": "datavector", "version": version("datavector"), "extensions": EXTENSIONS}
         case "RepositoryIndex":
-            return {"models": index(models)}
+            return {"models": repository_index(models)}
         case "ModelInfer":
             return await _infer(models, request)
         case "ModelStatistics":
             return {"model_stats": statistics(models, request.name, request.version)}
     served = models.find(request.name, request.version)
     if name == "ModelConfig":
-        return {"config": configure(served.name, served.model)}
-    return {"ready": True} if name == "ModelReady" else describe(served.name, served.model)
+        return {"config": model_config(served.name, served.model)}
+    return {"ready": True} if name == "ModelReady" else model_metadata(served.name, served.model)
 
 
 async def _infer(models: Models, request: Any) -> dict[str, Any]:
     served = models.find(request.model_name, request.model_version)
     tensor = only_input(request.inputs)
-    numbers = getattr(tensor.contents, CONTENTS.get(tensor.datatype, "uint_contents"))
+    numbers = getattr(tensor.contents, CONTENT_FIELDS.get(tensor.datatype, "uint_contents"))
     data = memoryview(request.raw_input_contents[0]) if request.raw_input_contents else np.array(numbers)
-    images = images_of(tensor.name, tensor.datatype, list(tensor.shape), data, served.model.input)
-    named = {each.name: each.parameters["classification"].int64_param for each in request.outputs}
-    wanted = wanted_outputs(named, served.model)
-    outputs = choose(await models.ask(served, images), wanted, served.model)
+    images = parse_images(tensor.name, tensor.datatype, list(tensor.shape), data, served.model.input)
+    class_counts = {output.name: output.parameters["classification"].int64_param for output in request.outputs}
+    requested = resolve_outputs(class_counts, served.model)
+    outputs = select_outputs(await models.infer(served, images), requested, served.model)
     return {
         "model_name": served.name,
         "model_version": served.version,
@@ -129,5 +131,5 @@ async def _infer(models: Models, request: Any) -> dict[str, Any]:
             name: messages.InferParameter(string_param=text) for name, text in parameters(served.model).items()
         },
         "outputs": [describe_output(name, values) for name, values in outputs.items()],
-        "raw_output_contents": [in_binary(values) for values in outputs.values()],
+        "raw_output_contents": [serialize_tensor(values) for values in outputs.values()],
     }

@@ -1,4 +1,4 @@
-"""The addresses over HTTP: the v2 inference protocol, and /predict for plain image files."""
+"""The HTTP API: the v2 inference protocol, and /predict for plain image files."""
 
 from __future__ import annotations
 
@@ -23,57 +23,59 @@ from starlette.types import ASGIApp
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import DataVectorError, NotFound, NotReady
-from datavector.pacs.predictions import Asked
+from datavector.pacs.predictions import SamplePrediction
 from datavector.release.prediction_types import Prediction
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
-from datavector.serving.middleware import LineResponse, RequestGate
-from datavector.serving.model_pool import Models, explained
-from datavector.serving.request_files import MOST_FILES, Sent, as_files, unpack
+from datavector.serving.middleware import JsonLineResponse, RequestGate
+from datavector.serving.model_pool import Models, client_errors
+from datavector.serving.request_files import MAX_FILES_PER_REQUEST, UploadedFile, as_files, unpack
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
     HEADER_LENGTH,
-    configure,
-    describe,
-    index,
+    encode_response,
+    model_config,
+    model_metadata,
     parameters,
-    read_question,
+    parse_request,
+    repository_index,
     statistics,
-    write_answer,
 )
 from datavector.utils.console import format_count
 
-GZIP_OR_ZLIB = 32  # has zlib find out which of them it is
-SEND = "send an image file, as `curl --data-binary @image.jpg` does"
-CODES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503}
+GZIP_OR_ZLIB = 32  # added to wbits, makes zlib detect the format
+SEND_IMAGE_HINT = "send an image file, as `curl --data-binary @image.jpg` does"
+HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503}
 
 
-def make_app(models: Models, *, largest: int, tokens: Tokens | None, pages: Sequence[BaseRoute] = ()) -> ASGIApp:
-    """All addresses.
+def make_app(
+    models: Models, *, max_request_mib: int, tokens: Tokens | None, pages: Sequence[BaseRoute] = ()
+) -> ASGIApp:
+    """Create the ASGI application.
 
     Args:
-        largest: MiB that a request may have.
-        tokens: one of which each request must bring, but for `datavector.serving.middleware.HEALTH`.
-        pages: further addresses, for people.
+        tokens: the valid tokens; None disables authentication. Health probes never need one.
+        pages: the routes of the web UI.
     """
-    api = Handlers(models, largest)
+    api = ApiHandlers(models, max_request_mib)
     errors: dict[Any, Callable[..., Any]] = {
-        DataVectorError: _explain,
-        HTTPException: _refuse,
-        ClientDisconnect: _stop,
+        DataVectorError: _handle_error,
+        HTTPException: _handle_http_error,
+        ClientDisconnect: _handle_disconnect,
     }
     return RequestGate(Starlette(routes=[*api.routes(), *pages], exception_handlers=errors), tokens)
 
 
-class Handlers:
-    """The functions behind the addresses for programs."""
+class ApiHandlers:
+    """The request handlers of the API."""
 
-    def __init__(self, models: Models, largest: int) -> None:
+    def __init__(self, models: Models, max_request_mib: int) -> None:
         self._models = models
-        self._largest = largest
+        self._max_request_mib = max_request_mib
 
     def routes(self) -> list[Route]:
-        model, versioned = "/v2/models/{name}", "/v2/models/{name}/versions/{version}"
+        model = "/v2/models/{name}"
+        versioned = "/v2/models/{name}/versions/{version}"
         return [
             *(Route(path, self.predict, methods=["GET", "POST", "PUT"]) for path in ("/predict", "/predict/{name}")),
             Route("/v2", self.server),
@@ -90,201 +92,208 @@ class Handlers:
         ]
 
     async def predict(self, request: Request) -> Response:
-        """The answer of a model for an image file, or a case. GET has no image, and is told how to send one.
+        """Classify an image file or a case. GET is routed here so that it gets a usage hint.
 
-        A model of single pictures takes the first file, and says so. A model of cases takes all.
+        An image-level model takes the first file, and notes the others in `left_out`.
         """
-        frame = read_number(request.query_params.get("frame"), "frame is the number of a picture in the file, from 1")
-        files, name = await read_files(request, self._largest), request.path_params.get("name", "")
+        frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
+        files = await read_files(request, self._max_request_mib)
+        name = request.path_params.get("name", "")
         served = self._models.find(name)
         if not served.model.classes.is_case_level:
-            said = await self._models.classify(files[0].content, name, frame)
+            prediction = await self._models.classify(files[0].content, name, frame)
             if wants_dicom(request):
-                return await in_thread(write_dicom, files[:1], said, served.model.input, frame)
-            others = f"{format_count(len(files) - 1, 'file')} left out: this model looks at one picture."
-            return LineResponse({**said, "left_out": [others]} if len(files) > 1 else said)
+                return await in_thread(write_dicom, files[:1], prediction, served.model.input, frame)
+            note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
+            return JsonLineResponse({**prediction, "left_out": [note]} if len(files) > 1 else prediction)
         if frame:
-            raise HTTPException(400, f"{served.name} answers about a whole case; leave the frame out")
+            raise HTTPException(400, f"{served.name} classifies a whole case; omit the frame")
         series = request.query_params.get("series", "")
-        said = (await self._models.study(served, files, self._largest, series)).said
+        prediction = (await self._models.classify_case(served, files, self._max_request_mib, series)).prediction
         if wants_dicom(request):
-            return await in_thread(write_dicom, await in_thread(unpack, files, self._largest), said, served.model.input)
-        return LineResponse(said)
+            return await in_thread(
+                write_dicom, await in_thread(unpack, files, self._max_request_mib), prediction, served.model.input
+            )
+        return JsonLineResponse(prediction)
 
     async def infer(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)
         length = read_number(request.headers.get(HEADER_LENGTH), f"{HEADER_LENGTH} is a number of bytes")
-        body = await read_body(request, self._largest)
-        question = await to_thread(read_question, body, length or None, served.model)
-        answers = await self._models.ask(served, question.images)
-        content, headers = write_answer(served.name, served.model, question, answers)
+        body = await read_body(request, self._max_request_mib)
+        inference_request = await to_thread(parse_request, body, length or None, served.model)
+        outputs = await self._models.infer(served, inference_request.images)
+        content, headers = encode_response(served.name, served.model, inference_request, outputs)
         return Response(content, headers=headers)
 
     async def model(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)
-        return LineResponse({**describe(served.name, served.model), "parameters": parameters(served.model)})
+        return JsonLineResponse({**model_metadata(served.name, served.model), "parameters": parameters(served.model)})
 
     async def model_ready(self, request: Request) -> Response:
-        return LineResponse({"name": self._models.find(**request.path_params).name, "ready": True})
+        return JsonLineResponse({"name": self._models.find(**request.path_params).name, "ready": True})
 
     async def configuration(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)
-        return LineResponse(configure(served.name, served.model))
+        return JsonLineResponse(model_config(served.name, served.model))
 
     async def statistics(self, request: Request) -> Response:
-        return LineResponse({"model_stats": statistics(self._models, **request.path_params)})
+        return JsonLineResponse({"model_stats": statistics(self._models, **request.path_params)})
 
     async def index(self, _: Request) -> Response:
-        return LineResponse(index(self._models))
+        return JsonLineResponse(repository_index(self._models))
 
     async def names(self, _: Request) -> Response:
-        return LineResponse({"models": sorted(self._models.served)})
+        return JsonLineResponse({"models": sorted(self._models.served)})
 
     async def server(self, _: Request) -> Response:
-        return LineResponse({"name": "datavector", "version": version("datavector"), "extensions": EXTENSIONS})
+        return JsonLineResponse({"name": "datavector", "version": version("datavector"), "extensions": EXTENSIONS})
 
     async def live(self, _: Request) -> Response:
-        return LineResponse({"live": True})
+        return JsonLineResponse({"live": True})
 
     async def ready(self, _: Request) -> Response:
         ready = self._models.ready
-        return LineResponse({"ready": ready}, 200 if ready else 503)
+        return JsonLineResponse({"ready": ready}, 200 if ready else 503)
 
 
 def wants_dicom(request: Request) -> bool:
-    """True if a client wants the answer as DICOM objects of the study."""
+    """Return whether the client asks for the prediction as DICOM objects."""
     return "application/dicom" in request.headers.get("accept", "")
 
 
-def write_dicom(files: Sequence[Sent], said: Prediction, input: Input, frame: int = 0) -> Response:
-    """The report and the page about a study, as DICOMweb sends several objects.
+def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, input: Input, frame: int = 0) -> Response:
+    """Return the structured report and the result page as a multipart response, like DICOMweb.
 
     Raises:
-        HTTPException: this server cannot write DICOM.
-        DataError: the files are no DICOM.
+        HTTPException: the packages for writing DICOM are not installed.
+        DataError: the files are not DICOM.
     """
     try:
-        from datavector.pacs.result_objects import write_result
+        from datavector.pacs.result_objects import build_result
     except ImportError as error:
-        why = f"the package {error.name} is missing; run: pip install 'datavector[archive]'"
-        raise HTTPException(406, f"this server answers in JSON alone: {why}") from error
+        reason = f"the package {error.name} is missing; run: pip install 'datavector[archive]'"
+        raise HTTPException(406, f"this server can only return JSON: {reason}") from error
     with as_files(files) as names:
         paths = {name: path for path, name in names.items()}
-        pictures = [(paths[each["image"]], each["frame"]) for each in said.get("pictures", [])]
-        with explained(names):
-            result = write_result([Asked(said, pictures or [(next(iter(names)), frame)])], input, datetime.now(UTC))
-    body, boundary = BytesIO(), uuid4().hex
-    for each in result:
+        images = [(paths[entry["image"]], entry["frame"]) for entry in prediction.get("pictures", [])]
+        with client_errors(names):
+            result = build_result(
+                [SamplePrediction(prediction, images or [(next(iter(names)), frame)])], input, datetime.now(UTC)
+            )
+    body = BytesIO()
+    boundary = uuid4().hex
+    for entry in result:
         body.write(f"--{boundary}\r\nContent-Type: application/dicom\r\n\r\n".encode())
-        each.save_as(body, enforce_file_format=True)
+        entry.save_as(body, enforce_file_format=True)
         body.write(b"\r\n")
     body.write(f"--{boundary}--\r\n".encode())
-    kind = f'multipart/related; type="application/dicom"; boundary={boundary}'
-    return Response(body.getvalue(), headers={"Content-Type": kind})
+    content_type = f'multipart/related; type="application/dicom"; boundary={boundary}'
+    return Response(body.getvalue(), headers={"Content-Type": content_type})
 
 
-def read_number(text: str | None, refusal: str) -> int:
-    """A number in a request, from 1; 0 if the request does not have it.
+def read_number(text: str | None, error_message: str) -> int:
+    """Parse an optional positive integer of up to 9 digits; 0 if it is absent.
 
     Raises:
-        HTTPException: it is none, or has more than 9 digits.
+        HTTPException: it is invalid, with `error_message`.
     """
     if text is None:
         return 0
     if not re.fullmatch("[0-9]{1,9}", text) or not int(text):
-        raise HTTPException(400, refusal)
+        raise HTTPException(400, error_message)
     return int(text)
 
 
-async def read_parts(request: Request, largest: int, refusal: str) -> AsyncGenerator[bytes, None]:
-    """The body of a request, unpacked. One of more than `largest` MiB is refused with a sentence, without keeping it.
+async def stream_body(request: Request, max_request_mib: int, too_large_message: str) -> AsyncGenerator[bytes, None]:
+    """Yield a request's body in decompressed chunks.
 
     Raises:
-        HTTPException: it is too large, or compressed in another way than with gzip or deflate.
+        HTTPException: it exceeds `max_request_mib`, or its compression is unsupported or damaged.
     """
-    too_large, most = HTTPException(413, refusal), largest * MEBIBYTE
-    if int(request.headers.get("content-length", 0)) > most:
+    too_large = HTTPException(413, too_large_message)
+    max_bytes = max_request_mib * MEBIBYTE
+    if int(request.headers.get("content-length", 0)) > max_bytes:
         raise too_large
     encoding = request.headers.get("content-encoding", "identity").lower()
     if encoding not in ("identity", "gzip", "x-gzip", "deflate"):
         raise HTTPException(415, f"the request is compressed with {encoding}; use gzip or deflate, or send it as it is")
-    unpacker = None if encoding == "identity" else zlib.decompressobj(zlib.MAX_WBITS | GZIP_OR_ZLIB)
-    arrived = size = 0
+    decompressor = None if encoding == "identity" else zlib.decompressobj(zlib.MAX_WBITS | GZIP_OR_ZLIB)
+    received = size = 0
     try:
-        async for part in request.stream():
-            arrived += len(part)
-            unpacked = unpacker.decompress(part, most + 1 - size) if unpacker else part
+        async for chunk in request.stream():
+            received += len(chunk)
+            unpacked = decompressor.decompress(chunk, max_bytes + 1 - size) if decompressor else chunk
             size += len(unpacked)
-            if max(arrived, size) > most:
+            if max(received, size) > max_bytes:
                 raise too_large
             yield unpacked
-        if unpacker and arrived and not unpacker.eof:
+        if decompressor and received and not decompressor.eof:
             raise zlib.error
     except zlib.error as error:
         raise HTTPException(400, f"the request is not compressed with {encoding}, as its header says") from error
 
 
-async def read_body(request: Request, largest: int) -> bytearray:
-    """The body of a request.
+async def read_body(request: Request, max_request_mib: int) -> bytearray:
+    """Read a request's whole body.
 
     Raises:
-        HTTPException: as `read_parts`, or it is empty.
+        HTTPException: it is empty, too large, or cannot be decompressed.
     """
     body = bytearray()
-    refusal = f"a request may have {largest} MiB; send fewer images, or smaller ones"
-    async for part in read_parts(request, largest, refusal):
-        body += part
+    too_large_message = f"a request may have {max_request_mib} MiB; send fewer images, or smaller ones"
+    async for chunk in stream_body(request, max_request_mib, too_large_message):
+        body += chunk
     if not body:
-        raise HTTPException(400, f"the request is empty; {SEND}")
+        raise HTTPException(400, f"the request is empty; {SEND_IMAGE_HINT}")
     return body
 
 
-async def read_files(request: Request, largest: int) -> list[Sent]:
-    """The files that a request has, at least one: its whole body, or those in a form."""
+async def read_files(request: Request, max_request_mib: int) -> list[UploadedFile]:
+    """Read a request's files, at least one: those of a multipart form, or else the body."""
     if not request.headers.get("content-type", "").startswith("multipart/"):
-        return [Sent("", await read_body(request, largest))]
-    found = await files_in(await read_form(request, largest))
-    if not found:
-        raise HTTPException(400, f"the form has no file; {SEND}")
-    return found
+        return [UploadedFile("", await read_body(request, max_request_mib))]
+    files = await read_form_files(await read_form(request, max_request_mib))
+    if not files:
+        raise HTTPException(400, f"the form has no file; {SEND_IMAGE_HINT}")
+    return files
 
 
-async def files_in(form: FormData) -> list[Sent]:
-    """The files in a form."""
+async def read_form_files(form: FormData) -> list[UploadedFile]:
+    """Return the files of a parsed form."""
     parts = [part for _, part in form.multi_items() if isinstance(part, UploadFile)]
-    return [Sent(part.filename or "", await part.read()) for part in parts]
+    return [UploadedFile(part.filename or "", await part.read()) for part in parts]
 
 
-class InMemory(MultiPartParser):
-    """Keeps the files of a form in memory, whatever their size."""
+class InMemoryFormParser(MultiPartParser):
+    """A form parser that never spools files to disk."""
 
     spool_max_size = 0
 
 
-async def read_form(request: Request, largest: int) -> FormData:
-    """The form of a request; empty if there is none.
+async def read_form(request: Request, max_request_mib: int) -> FormData:
+    """Parse a request's multipart form; empty if there is none.
 
     Raises:
-        HTTPException: as `read_parts`, or it has too many files.
+        HTTPException: it is too large, cannot be decompressed, or has too many files.
     """
-    parts = read_parts(request, largest, f"The file is too large: at most {largest} MiB can be sent.")
+    chunks = stream_body(request, max_request_mib, f"The file is too large: at most {max_request_mib} MiB can be sent.")
     try:
-        return await InMemory(request.headers, parts, max_files=MOST_FILES).parse()
+        return await InMemoryFormParser(request.headers, chunks, max_files=MAX_FILES_PER_REQUEST).parse()
     except (MultiPartException, KeyError) as error:  # KeyError: no Content-Type
         if "Too many files" in str(error):
-            raise HTTPException(413, f"A request may have {MOST_FILES:,} files; send one series.") from error
+            raise HTTPException(413, f"A request may have {MAX_FILES_PER_REQUEST:,} files; send one series.") from error
         return FormData()
 
 
-def _stop(_: Request, __: ClientDisconnect) -> Response:
-    """The answer to a request that has stopped to arrive. A client that has gone does not get it."""
-    why = "the request did not arrive as a whole: its line was silent, or slow while others waited for the memory"
-    return LineResponse({"error": why}, 408, {"Connection": "close"})
+def _handle_disconnect(_: Request, __: ClientDisconnect) -> Response:
+    """Respond to an aborted upload. A client that has disconnected never sees this."""
+    reason = "the upload was aborted: it was idle for too long, or slow while it blocked other requests"
+    return JsonLineResponse({"error": reason}, 408, {"Connection": "close"})
 
 
-def _explain(_: Request, error: DataVectorError) -> Response:
-    return LineResponse({"error": str(error)}, CODES.get(type(error), 400))
+def _handle_error(_: Request, error: DataVectorError) -> Response:
+    return JsonLineResponse({"error": str(error)}, HTTP_STATUSES.get(type(error), 400))
 
 
-def _refuse(_: Request, error: HTTPException) -> Response:
-    return LineResponse({"error": error.detail}, error.status_code, error.headers)
+def _handle_http_error(_: Request, error: HTTPException) -> Response:
+    return JsonLineResponse({"error": error.detail}, error.status_code, error.headers)

@@ -1,4 +1,4 @@
-"""The memory that requests share. Large ones wait for it, and one that could never have enough is refused."""
+"""The memory budget that requests share. A request waits for its share, and is refused if it can never fit."""
 
 from __future__ import annotations
 
@@ -13,82 +13,83 @@ from datavector.errors import UnreadableData
 from datavector.utils.cpu_memory import available_memory
 
 MEBIBYTE = 2**20
-OWN = 512 * MEBIBYTE  # for the program, its models, and requests that arrive
-TOGETHER = 32  # images that a model answers at once
-PIXELS_TOGETHER = 2**24  # that those may have, their margins included
-LAYERS = 200  # bytes that a network's layers take for each pixel that it sees; OWN has them for TOGETHER images
-DECODED = 12  # bytes that decoding takes for each pixel of a picture
-M_MMAP_THRESHOLD, LARGE_BLOCK = -3, 8 * MEBIBYTE  # Pillow's blocks have 16 MiB
+RESERVED_BYTES = 512 * MEBIBYTE  # for the process, its models, and uploads in progress
+MAX_BATCH_SIZE = 32  # images
+MAX_BATCH_PIXELS = 2**24  # including padding
+ACTIVATION_BYTES_PER_PIXEL = 200  # RESERVED_BYTES covers those of MAX_BATCH_SIZE images
+DECODE_BYTES_PER_PIXEL = 12
+M_MMAP_THRESHOLD = -3
+LARGE_BLOCK = 8 * MEBIBYTE  # Pillow's blocks have 16 MiB
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def how_many_together(height: int, width: int, input: Input) -> int:
-    """The number of images of one size that a model answers at once."""
-    return max(1, min(TOGETHER, PIXELS_TOGETHER // _with_margins(height, width, input)))
+def max_batch_size(height: int, width: int, input: Input) -> int:
+    """Return the largest batch size for images of this size."""
+    return max(1, min(MAX_BATCH_SIZE, MAX_BATCH_PIXELS // _padded_pixels(height, width, input)))
 
 
-def needed_for(images: int, height: int, width: int, input: Input, *, one_case: bool = False) -> int:
-    """Bytes that images of one size take until they are answered.
+def estimate_bytes(image_count: int, height: int, width: int, input: Input, *, is_case: bool = False) -> int:
+    """Estimate the peak bytes of running inference on images of one size.
 
-    A model turns images into three numbers of 4 bytes a pixel, and once more when it has added the margins.
+    The graph converts each pixel to three float32 values, and copies them once more when it pads.
 
     Args:
-        one_case: True if the images are one case, which is answered as a whole.
+        is_case: the images are one case, and so cannot be split into batches.
     """
     pixels = height * width
-    together = images if one_case else min(images, how_many_together(height, width, input))
-    layers = LAYERS * max(0, together - TOGETHER) * input.size**2
-    return 4 * images * pixels + 12 * together * (pixels + _with_margins(height, width, input)) + layers
+    batch_size = image_count if is_case else min(image_count, max_batch_size(height, width, input))
+    activations = ACTIVATION_BYTES_PER_PIXEL * max(0, batch_size - MAX_BATCH_SIZE) * input.size**2
+    return 4 * image_count * pixels + 12 * batch_size * (pixels + _padded_pixels(height, width, input)) + activations
 
 
-def _with_margins(height: int, width: int, input: Input) -> int:
-    """The pixels of an image once it is as the model wants it: some models add margins that make it square."""
+def _padded_pixels(height: int, width: int, input: Input) -> int:
+    """Return the number of pixels after padding, for models that pad images to a square."""
     return max(height, width) ** 2 if input.fit == "pad" else height * width
 
 
-def give_back_at_once() -> None:
-    """Makes glibc give large blocks back to the system when they are freed. Other C libraries do so."""
+def release_freed_memory_early() -> None:
+    """Make glibc return large blocks to the system as soon as they are freed, as other C libraries do."""
     with suppress(AttributeError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK)
 
 
-async def in_thread(function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
-    """The result of a function that runs in a thread.
+async def in_thread(function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    """Run a function in a thread.
 
-    If this is cancelled, the function ends first, so that nobody else gets its memory before.
+    If the caller is cancelled, wait for the function anyway, so that its memory is not handed out while still in use.
     """
-    work = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **named))
+    task = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **keywords))
     try:
-        return await asyncio.shield(work)
+        return await asyncio.shield(task)
     except asyncio.CancelledError:
-        await asyncio.wait((work,))
+        await asyncio.wait((task,))
         raise
 
 
-class Memory:
-    """Memory that is lent to requests, in the order in which they ask."""
+class MemoryBudget:
+    """A number of bytes that requests reserve, first come, first served."""
 
     def __init__(self, size: int | None = None) -> None:
         available = available_memory()
-        self._size = size or max(available - OWN, available // 4)
+        self._size = size or max(available - RESERVED_BYTES, available // 4)
         self._free = self._size
-        self._turn = asyncio.Lock()
+        self._queue_lock = asyncio.Lock()
         self._returned = asyncio.Event()
 
     @asynccontextmanager
-    async def lend(self, size: int) -> AsyncIterator[None]:
-        """Waits until `size` bytes are free, and keeps them for the block. Who has some must not ask for more.
+    async def reserve(self, size: int) -> AsyncIterator[None]:
+        """Wait until `size` bytes are free, and hold them for the block. Nested reservations can deadlock.
 
         Raises:
-            UnreadableData: there will never be so many.
+            UnreadableData: `size` exceeds the whole budget.
         """
         if size > self._size:
             raise UnreadableData(
                 f"this needs {size / 2**30:.1f} GiB of memory, and the server has {self._size / 2**30:.1f} GiB for it",
                 remedy="send smaller images, or fewer, or give the server more memory",
             )
-        async with self._turn:
+        async with self._queue_lock:
             while size > self._free:
                 self._returned.clear()
                 await self._returned.wait()

@@ -5,22 +5,22 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 METRICS = CollectorRegistry()
-ANSWERS = Counter("datavector_serving_answers", "Answers over HTTP, by status code.", ["code"], registry=METRICS)
-IMAGES = Counter("datavector_serving_images", "Images that a model answered.", ["model"], registry=METRICS)
+RESPONSES = Counter("datavector_serving_answers", "HTTP responses, by status code.", ["code"], registry=METRICS)
+IMAGES = Counter("datavector_serving_images", "Images that a model has processed.", ["model"], registry=METRICS)
 MODEL_SECONDS = Histogram(
     "datavector_serving_model_seconds",
-    "Time that a model took for the images that it answered together.",
+    "Inference time per batch.",
     ["model"],
     registry=METRICS,
 )
 CONFIRMED = Gauge(
     "datavector_serving_confirmed_timestamp_seconds",
-    "When the aggregation site last confirmed the version that answers, in Unix time.",
+    "When the aggregator last confirmed the served version, in Unix time.",
     ["model"],
     registry=METRICS,
 )
-LOOKED = Gauge(
+LAST_POLL = Gauge(
     "datavector_serving_look_timestamp_seconds",
-    "When the releases were looked at last, in Unix time; a revoked one may answer until then.",
+    "When the release folder was last polled, in Unix time. A revocation takes effect at the next poll.",
     registry=METRICS,
 )

@@ -1,6 +1,6 @@
-"""The way into the server: who may ask, how requests arrive, and what ends when a client leaves.
+"""ASGI middleware: authentication, upload queues, timeouts, and cancellation when a client disconnects.
 
-Nobody waits for strangers with slow lines, and nothing is computed for clients that have gone.
+A slow upload cannot block other clients for long, and nothing is computed for a client that has disconnected.
 """
 
 from __future__ import annotations
@@ -16,227 +16,236 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from datavector.serving.auth import NO_TOKEN, Tokens
+from datavector.serving.auth import TOKEN_REQUIRED_MESSAGE, Tokens
 from datavector.serving.memory_budget import MEBIBYTE
-from datavector.serving.metrics import ANSWERS
+from datavector.serving.metrics import RESPONSES
 
-MOST_DROPPED = 1024 * MEBIBYTE
-SILENCE_SECONDS = 30  # after which a request that does not go on arriving ends
-LOOKS = 6  # at a silent request, to see whether others wait for it
-HEALTH = ("/v2/health/live", "/v2/health/ready")  # probes ask without a token
-# Bytes that a request may have, and that all such requests may have before they wait for each other: lesions never wait
-# for photographs, nor these for studies.
-LANES = ((MEBIBYTE, 32 * MEBIBYTE), (16 * MEBIBYTE, 48 * MEBIBYTE), (math.inf, 64 * MEBIBYTE))
-SLOW = MEBIBYTE / 2  # bytes a second: a line that others wait for must be faster
-PATIENCE_SECONDS = 5  # for a line to show how fast it is
+MAX_DISCARDED_BYTES = 1024 * MEBIBYTE
+IDLE_TIMEOUT_SECONDS = 30  # an upload that is idle for so long is aborted
+IDLE_CHECKS = 6  # per idle timeout, to see whether an upload blocks others
+HEALTH_PATHS = ("/v2/health/live", "/v2/health/ready")  # probes need no token
+# One queue per size class: (largest request, bytes buffered before uploads take turns). So a small image never waits
+# for a photograph, nor a photograph for a study.
+UPLOAD_QUEUES = ((MEBIBYTE, 32 * MEBIBYTE), (16 * MEBIBYTE, 48 * MEBIBYTE), (math.inf, 64 * MEBIBYTE))
+MIN_BYTES_PER_SECOND = MEBIBYTE / 2  # for an upload that blocks others
+SPEED_GRACE_SECONDS = 5  # before an upload's speed is judged
 
 
-class LineResponse(JSONResponse):
-    """JSON that ends its line, as programs want it that read line by line."""
+class JsonLineResponse(JSONResponse):
+    """A JSON response that ends with a newline, for clients that read line by line."""
 
     def render(self, content: object) -> bytes:
         return super().render(content) + b"\n"
 
 
-class Lane:
-    """Requests of about one size that have come and are not answered.
+class UploadQueue:
+    """The requests of one size class that are being uploaded or processed.
 
-    Beyond `most` bytes only one at a time goes on arriving, and it must be fast enough while others wait.
+    Once they buffer more than `max_bytes`, only one upload at a time proceeds, and it must be fast while others wait.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._bytes = 0
-        self._first: Arrival | None = None
+        self._active: Upload | None = None
         self._waiting = 0
-        self._left = asyncio.Event()
+        self._request_ended = asyncio.Event()
 
     @contextmanager
-    def request(self) -> Iterator[Arrival]:
-        """A request, answered when the block ends."""
-        arrival = Arrival(self)
+    def request(self) -> Iterator[Upload]:
+        """Track one request until the block ends."""
+        upload = Upload(self)
         try:
-            yield arrival
+            yield upload
         finally:
-            self._bytes -= arrival.size
-            if self._first is arrival:
-                self._first = None
-            self._left.set()
+            self._bytes -= upload.size
+            if self._active is upload:
+                self._active = None
+            self._request_ended.set()
 
-    async def count(self, arrival: Arrival, part: bytes) -> None:
-        """Counts a part of a request, and waits for its turn to go on."""
-        arrival.size += len(part)
-        self._bytes += len(part)
-        while self._bytes > self._most and self._first not in (None, arrival):
+    async def count(self, upload: Upload, chunk: bytes) -> None:
+        """Account for a chunk of an upload, and wait until that upload may proceed."""
+        upload.size += len(chunk)
+        self._bytes += len(chunk)
+        while self._bytes > self._max_bytes and self._active not in (None, upload):
             self._waiting += 1
-            self._left.clear()
+            self._request_ended.clear()
             try:
-                await self._left.wait()
+                await self._request_ended.wait()
             finally:
                 self._waiting -= 1
-        if self._bytes > self._most and self._first is None:
-            self._first = arrival
-            arrival.since, arrival.before = asyncio.get_running_loop().time(), arrival.size
+        if self._bytes > self._max_bytes and self._active is None:
+            self._active = upload
+            upload.turn_started = asyncio.get_running_loop().time()
+            upload.size_at_turn = upload.size
 
-    def is_slow(self, arrival: Arrival) -> bool:
-        """True if others wait for a request whose line is slow."""
-        seconds = asyncio.get_running_loop().time() - arrival.since
-        is_awaited = self._first is arrival and self._waiting > 0
-        return is_awaited and seconds >= PATIENCE_SECONDS and arrival.size - arrival.before < SLOW * seconds
+    def is_slow(self, upload: Upload) -> bool:
+        """Return whether an upload is too slow and blocks others."""
+        seconds = asyncio.get_running_loop().time() - upload.turn_started
+        blocks_others = self._active is upload and self._waiting > 0
+        return (
+            blocks_others
+            and seconds >= SPEED_GRACE_SECONDS
+            and upload.size - upload.size_at_turn < MIN_BYTES_PER_SECOND * seconds
+        )
 
 
-class Arrival:
-    """A request while it arrives.
+class Upload:
+    """The progress of one request's body.
 
     Attributes:
-        size: bytes that have come.
-        since, before: when it began to arrive alone, and what had come before.
+        size: bytes received so far.
+        turn_started, size_at_turn: the time and `size` when it became the only upload to proceed in its queue.
     """
 
-    def __init__(self, lane: Lane) -> None:
-        self.lane = lane
-        self.size = self.before = 0
-        self.since = 0.0
+    def __init__(self, queue: UploadQueue) -> None:
+        self.queue = queue
+        self.size = 0
+        self.size_at_turn = 0
+        self.turn_started = 0.0
 
 
 class RequestGate:
-    """Lets in who brings a token, and counts the answers. Around the whole application.
+    """Wraps the whole application: checks tokens, queues uploads, and counts responses.
 
-    A request of which nothing comes for SILENCE_SECONDS ends as if its client had gone, and so does a slow one that
-    others wait for. The work for a client that has gone ends, too.
+    An upload that is idle for IDLE_TIMEOUT_SECONDS, or slow while it blocks others, is treated as a disconnect. A
+    disconnect cancels the request's handler.
 
-    An answer waits until its request has arrived: a client that still sends would see a broken connection instead. Of a
-    request that does not end, no more than MOST_DROPPED bytes are awaited.
+    A response is held back until the body has arrived, because a client that is still sending would see a broken
+    connection instead. At most MAX_DISCARDED_BYTES are read for that purpose.
     """
 
     def __init__(self, app: ASGIApp, tokens: Tokens | None) -> None:
         self._app = app
         self._tokens = tokens
-        self._lanes = [(largest, Lane(most)) for largest, most in LANES]
+        self._queues = [(max_size, UploadQueue(max_bytes)) for max_size, max_bytes in UPLOAD_QUEUES]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        headers, app = Headers(scope=scope), self._app
-        if self._tokens and scope["path"] not in HEALTH and not self._tokens.admit(headers.get("authorization", "")):
+        headers = Headers(scope=scope)
+        app = self._app
+        if (
+            self._tokens
+            and scope["path"] not in HEALTH_PATHS
+            and not self._tokens.is_authorized(headers.get("authorization", ""))
+        ):
             app = UNAUTHORIZED
         length = headers.get("content-length", "")
         size = int(length) if length.isdecimal() else math.inf
-        lane = next(lane for largest, lane in self._lanes if size <= largest)
-        with lane.request() as arrival:
-            await _Exchange(arrival, scope, receive, send).run(app)
+        queue = next(queue for max_size, queue in self._queues if size <= max_size)
+        with queue.request() as upload:
+            await _Exchange(upload, scope, receive, send).run(app)
 
 
 class _Exchange:
-    """A request and its answer.
+    """One request and its response.
 
     Attributes:
-        arriving: True while more may come; False for a client that waits for leave to send.
-        whole: set when all has come.
-        answered: True once an answer has begun.
+        expects_body: more of the body may come. False while a client waits for `100 Continue`.
     """
 
-    def __init__(self, arrival: Arrival, scope: Scope, receive: Receive, send: Send) -> None:
-        self._arrival = arrival
+    def __init__(self, upload: Upload, scope: Scope, receive: Receive, send: Send) -> None:
+        self._upload = upload
         self._scope = scope
         self._receive = receive
         self._send = send
-        self.arriving = "expect" not in Headers(scope=scope)
-        self.whole = asyncio.Event()
-        self.answered = False
+        self.expects_body = "expect" not in Headers(scope=scope)
+        self.body_received = asyncio.Event()
+        self.response_started = False
 
     async def run(self, app: ASGIApp) -> None:
-        """Has an application answer, unless the client leaves before."""
-        work = asyncio.ensure_future(app(self._scope, self._read, self._answer))
-        leaving = asyncio.ensure_future(self._leave())
-        leaving.add_done_callback(lambda left: left.cancelled() or work.cancel())
+        """Run the application, and cancel it if the client disconnects."""
+        handler = asyncio.ensure_future(app(self._scope, self._read, self._send_response))
+        disconnect = asyncio.ensure_future(self._wait_for_disconnect())
+        disconnect.add_done_callback(lambda task: task.cancelled() or handler.cancel())
         try:
-            await asyncio.wait((work,))
-            if not work.cancelled():
-                work.result()
+            await asyncio.wait((handler,))
+            if not handler.cancelled():
+                handler.result()
         except asyncio.CancelledError:  # the server stops
-            work.cancel()
-            self.arriving = False
-            if not self.answered:
-                await STOPPING(self._scope, self._receive, self._answer)
+            handler.cancel()
+            self.expects_body = False
+            if not self.response_started:
+                await STOPPING(self._scope, self._receive, self._send_response)
         finally:
-            leaving.cancel()
+            disconnect.cancel()
 
-    async def _leave(self) -> None:
-        """Ends when the client has gone, which shows once its request has come."""
-        await self.whole.wait()
-        await self._receive()  # nothing else comes any more
+    async def _wait_for_disconnect(self) -> None:
+        """Return when the client disconnects after sending its whole request."""
+        await self.body_received.wait()
+        await self._receive()  # only a disconnect can follow the body
 
     async def _read(self) -> Message:
-        if self.whole.is_set():
-            await asyncio.Event().wait()  # `_leave` notices what would come
+        if self.body_received.is_set():
+            await asyncio.Event().wait()  # `_wait_for_disconnect` receives the only remaining message
         message = await self._next_part()
-        await self._arrival.lane.count(self._arrival, message.get("body", b""))
+        await self._upload.queue.count(self._upload, message.get("body", b""))
         return message
 
     async def _next_part(self) -> Message:
         message: Message = {"type": "http.disconnect"}
-        for _ in range(LOOKS):  # one may pass while the server stands still, and what came then counts
+        for _ in range(IDLE_CHECKS):  # one wait may expire while the server itself is stalled
             with suppress(TimeoutError):
-                async with timeout(SILENCE_SECONDS / LOOKS):
+                async with timeout(IDLE_TIMEOUT_SECONDS / IDLE_CHECKS):
                     message = await self._receive()
                     break
-            if self._arrival.lane.is_slow(self._arrival):
+            if self._upload.queue.is_slow(self._upload):
                 break
-        if self._arrival.lane.is_slow(self._arrival):
+        if self._upload.queue.is_slow(self._upload):
             message = {"type": "http.disconnect"}
-        self.arriving = message.get("more_body", False)
-        if message["type"] == "http.request" and not self.arriving:
-            self.whole.set()
+        self.expects_body = message.get("more_body", False)
+        if message["type"] == "http.request" and not self.expects_body:
+            self.body_received.set()
         return message
 
-    async def _answer(self, message: Message) -> None:
+    async def _send_response(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             dropped = 0
-            while self.arriving and dropped < MOST_DROPPED:
+            while self.expects_body and dropped < MAX_DISCARDED_BYTES:
                 dropped += len((await self._next_part()).get("body", b""))
-            self.answered = True
-            if self._scope["path"] not in HEALTH:
-                ANSWERS.labels(str(message["status"])).inc()
+            self.response_started = True
+            if self._scope["path"] not in HEALTH_PATHS:
+                RESPONSES.labels(str(message["status"])).inc()
         await self._send(message)
 
 
 class ClientConnection(HttpToolsProtocol):
-    """A client's connection. It ends if a request's header has not come in SILENCE_SECONDS."""
+    """An HTTP connection that is closed if a request's header takes longer than IDLE_TIMEOUT_SECONDS."""
 
-    _late: TimerHandle | None = None
+    _header_timer: TimerHandle | None = None
 
     def connection_made(self, transport: Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._expect_header()
+        self._start_header_timer()
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        self._expect_header()
+        self._start_header_timer()
 
     def on_headers_complete(self) -> None:
-        self._expect_nothing()
+        self._cancel_header_timer()
         super().on_headers_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._expect_nothing()
+        self._cancel_header_timer()
         super().connection_lost(exc)
 
-    def _expect_header(self) -> None:
-        self._expect_nothing()
-        self._late = self.loop.call_later(SILENCE_SECONDS, self.transport.close)
+    def _start_header_timer(self) -> None:
+        self._cancel_header_timer()
+        self._header_timer = self.loop.call_later(IDLE_TIMEOUT_SECONDS, self.transport.close)
 
-    def _expect_nothing(self) -> None:
-        if self._late:
-            self._late.cancel()
+    def _cancel_header_timer(self) -> None:
+        if self._header_timer:
+            self._header_timer.cancel()
 
 
-UNAUTHORIZED = LineResponse(
-    {"error": NO_TOKEN},
+UNAUTHORIZED = JsonLineResponse(
+    {"error": TOKEN_REQUIRED_MESSAGE},
     401,
     {"WWW-Authenticate": 'Basic realm="DataVector", charset="UTF-8"'},
 )
-STOPPING = LineResponse(
-    {"error": "the server stops; ask again, as another one may answer"}, 503, {"Connection": "close"}
+STOPPING = JsonLineResponse(
+    {"error": "the server is shutting down; retry, as another replica may be available"}, 503, {"Connection": "close"}
 )

@@ -1,4 +1,4 @@
-"""The releases that answer now. Requests that wait for a model are answered together."""
+"""The served models, with dynamic batching: requests that wait for the same model run as one batch."""
 
 from __future__ import annotations
 
@@ -20,25 +20,31 @@ from datavector.data import Case, Images, Note, Record, is_dicom
 from datavector.data.decode import decode, stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.labels import Classes
-from datavector.pacs.predictions import Answered, Asked
+from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import SHARES
 from datavector.release.predict import Model, adjust_for_prevalence
 from datavector.release.prediction_types import Prediction
 from datavector.release.prevalence import Frequencies
-from datavector.serving.memory_budget import DECODED, Memory, how_many_together, in_thread, needed_for
+from datavector.serving.memory_budget import (
+    DECODE_BYTES_PER_PIXEL,
+    MemoryBudget,
+    estimate_bytes,
+    in_thread,
+    max_batch_size,
+)
 from datavector.serving.metrics import IMAGES, MODEL_SECONDS
-from datavector.serving.request_files import Sent, as_file, as_files, unpack
+from datavector.serving.request_files import UploadedFile, as_file, as_files, unpack
 from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
 
 if TYPE_CHECKING:
     from datavector.pacs.settings import ArchiveSettings
 
-MOST_SINGLE = 16  # pictures of a study about which a model of single ones is asked
-OUTPUTS = ("logits", "probabilities")  # that all models have; of a case they have one row
-KNOWN_KINDS = "send a PNG, JPEG, TIFF or DICOM file; of several pictures name one, as in `?frame=1`"
-KINDS_OF_CASES = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
-ASK_LATER = "ask again later: the next version takes over by itself"
+MAX_IMAGES_PER_STUDY = 16  # that an image-level model gets of one PACS study
+COMMON_OUTPUTS = ("logits", "probabilities")  # of every model; one row for a whole case
+IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
+CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
+RETRY_LATER = "retry later: the next version is loaded automatically"
 
 # The remedies of the data layer address people who prepare a training set. Clients get these instead.
 _UNUSABLE_FILE_CODES = (
@@ -52,354 +58,370 @@ _UNUSABLE_FILE_CODES = (
     DataErrorCode.EMPTY_CASE,
 )
 IMAGE_REMEDIES = {
-    **dict.fromkeys(_UNUSABLE_FILE_CODES, KNOWN_KINDS),
-    DataErrorCode.NO_SUCH_FRAME: KNOWN_KINDS,
-    DataErrorCode.FRAME_REQUIRED: KNOWN_KINDS,
+    **dict.fromkeys(_UNUSABLE_FILE_CODES, IMAGE_FORMATS_HINT),
+    DataErrorCode.NO_SUCH_FRAME: IMAGE_FORMATS_HINT,
+    DataErrorCode.FRAME_REQUIRED: IMAGE_FORMATS_HINT,
     DataErrorCode.TOO_MANY_BITS: "export it with 8 bits, through the window that people look through",
     DataErrorCode.DICOM_NO_WINDOW: "export it with a window",
 }
-CASE_REMEDIES = IMAGE_REMEDIES | dict.fromkeys(_UNUSABLE_FILE_CODES, KINDS_OF_CASES)
+CASE_REMEDIES = IMAGE_REMEDIES | dict.fromkeys(_UNUSABLE_FILE_CODES, CASE_FORMATS_HINT)
 
 Outputs = Mapping[str, FloatArray]
-"""An array with a row for each image, for each output of a model."""
+"""A model's output arrays by name, with one row per image or case."""
 
 
-class Study(NamedTuple):
-    """A model's answer about a case.
+class CaseResult(NamedTuple):
+    """A case-level prediction, with what the web UI needs to explain it.
 
     Attributes:
-        said: the answer of `datavector predict`, as `Models.classify` gives it.
-        case: its pictures.
-        shares: how much each probability of the case rests on each picture: shape (pictures, classes).
+        shares: each image's share of each class's probability, shape (images, classes).
     """
 
-    said: Prediction
+    prediction: Prediction
     case: Case
     shares: FloatArray
 
 
 @dataclass(eq=False)
-class Served:
-    """A release that answers.
+class ServedModel:
+    """A loaded release, and its queue of requests.
 
     Attributes:
-        name: the model's name for clients; it stays when another version takes over.
-        folder: the release.
-        here: the frequencies of the patients about whom it is asked, if they are known.
-        ended: why it answers no more, as "brain-1 was revoked"; "" while it does. Requests that wait are refused.
+        name: the model's name for clients, which stays the same across versions.
+        folder: the release folder.
+        prevalence: the local class prevalence, if it is known.
+        end_reason: why it is no longer served, such as "brain-1 was revoked"; "" while it is.
     """
 
     name: str
     folder: Path
     model: Model
-    here: Frequencies | None = None
-    ended: str = ""
+    prevalence: Frequencies | None = None
+    end_reason: str = ""
     _waiting: deque[tuple[NDArray[Any], asyncio.Future[Outputs]]] = field(default_factory=deque)
-    _work: asyncio.Task[None] | None = None
+    _batch_task: asyncio.Task[None] | None = None
 
     @property
     def version(self) -> str:
         return self.model.version
 
-    async def ask(self, images: NDArray[Any]) -> Outputs:
-        """The model's answers for images of one shape. While others are answered, requests wait and gather.
+    async def infer(self, images: NDArray[Any]) -> Outputs:
+        """Queue images of one shape for the next batch, and return the model's outputs for them.
 
         Raises:
-            NotReady: the release has ended meanwhile.
-            UsageError: ONNX Runtime refuses the images.
+            NotReady: the model was unloaded in the meantime.
+            UsageError: ONNX Runtime rejects the images.
         """
-        answered = asyncio.get_running_loop().create_future()
-        self._waiting.append((images, answered))
-        if self._work is None or self._work.done():
-            self._work = asyncio.create_task(self._answer())
+        future = asyncio.get_running_loop().create_future()
+        self._waiting.append((images, future))
+        if self._batch_task is None or self._batch_task.done():
+            self._batch_task = asyncio.create_task(self._run_batches())
         try:
-            found: Outputs = await answered
+            outputs: Outputs = await future
         finally:
-            if answered.cancelled():  # its client has gone
-                self._waiting = deque(each for each in self._waiting if each[1] is not answered)
-        if self.ended:
-            raise NotReady(self.ended, remedy=ASK_LATER)
-        return found
+            if future.cancelled():  # the client has disconnected
+                self._waiting = deque(entry for entry in self._waiting if entry[1] is not future)
+        if self.end_reason:
+            raise NotReady(self.end_reason, remedy=RETRY_LATER)
+        return outputs
 
-    async def _answer(self) -> None:
+    async def _run_batches(self) -> None:
+        """Run batches of consecutive requests with the same image shape, until the queue is empty."""
         while self._waiting:
             batch = [self._waiting.popleft()]
-            room = self._together(batch[0][0]) - len(batch[0][0])
+            capacity = self._max_batch_size(batch[0][0]) - len(batch[0][0])
             while self._waiting and self._waiting[0][0].shape[1:] == batch[0][0].shape[1:]:
-                room -= len(self._waiting[0][0])
-                if room < 0:
+                capacity -= len(self._waiting[0][0])
+                if capacity < 0:
                     break
                 batch.append(self._waiting.popleft())
             try:
-                found = await asyncio.to_thread(self._run, [images for images, _ in batch])
-            except Exception as error:  # ONNX Runtime's own have no common base but this
-                for _, answered in batch:
-                    if not answered.done():
-                        answered.set_exception(
-                            UsageError(f"the model refuses the images ({error})", remedy="send them as its input says")
+                results = await asyncio.to_thread(self._run, [images for images, _ in batch])
+            except Exception as error:  # ONNX Runtime's errors have no narrower base class
+                for _, future in batch:
+                    if not future.done():
+                        future.set_exception(
+                            UsageError(
+                                f"the model rejects the images ({error})",
+                                remedy="send them in the type and shape of its input",
+                            )
                         )
                 continue
-            for (_, answered), answers in zip(batch, found, strict=True):
-                if not answered.done():  # else its client is gone
-                    answered.set_result(answers)
+            for (_, future), outputs in zip(batch, results, strict=True):
+                if not future.done():  # else the client has disconnected
+                    future.set_result(outputs)
 
     def _run(self, requests: list[NDArray[Any]]) -> list[Outputs]:
+        """Run the model on the images of several requests, and split its outputs by request."""
         images = requests[0] if len(requests) == 1 else np.concatenate(requests)
-        most = self._together(images)
+        batch_size = self._max_batch_size(images)
         with MODEL_SECONDS.labels(self.name).time():
-            parts = [self.model.answer(images[start : start + most]) for start in range(0, len(images), most)]
+            parts = [
+                self.model.answer(images[start : start + batch_size]) for start in range(0, len(images), batch_size)
+            ]
         IMAGES.labels(self.name).inc(len(images))
-        ends = np.cumsum([len(each) for each in requests])[:-1]
-        found = {name: np.split(np.concatenate([each[name] for each in parts]), ends) for name in parts[0]}
-        return [dict(zip(found, answers, strict=True)) for answers in zip(*found.values(), strict=True)]
+        ends = np.cumsum([len(part) for part in requests])[:-1]
+        split_outputs = {name: np.split(np.concatenate([part[name] for part in parts]), ends) for name in parts[0]}
+        return [dict(zip(split_outputs, arrays, strict=True)) for arrays in zip(*split_outputs.values(), strict=True)]
 
-    def _together(self, images: NDArray[Any]) -> int:
-        """The number of images that the model may answer at once: those of a case, and no others."""
+    def _max_batch_size(self, images: NDArray[Any]) -> int:
+        """Return the batch size limit. A case is always exactly one batch."""
         if self.model.classes.is_case_level:
             return len(images)
-        return how_many_together(images.shape[1], images.shape[2], self.model.input)
+        return max_batch_size(images.shape[1], images.shape[2], self.model.input)
 
 
 class Models:
-    """The releases that answer.
+    """The models that the server offers.
 
     Attributes:
-        served: by the model's name.
-        ended: why the last version ended, by the names that have no model now.
-        usual: the name of the model that is meant where several are served and none is named; "" if there is none.
-        confirmed: the time when the aggregation site last confirmed what is served; None if nothing says so.
+        served: the loaded models, by name.
+        ended: for each name that has lost its model, the reason.
+        default_name: the model for requests that name none; "" if there is no default.
+        confirmed: when the aggregator last confirmed the served versions; None if that is unknown.
 
     Args:
-        at_most: how long that may be ago; then no model answers. By default any time.
+        max_staleness: refuse requests once `confirmed` is older than this; by default never.
     """
 
-    def __init__(self, at_most: timedelta | None = None) -> None:
-        self._at_most = at_most
+    def __init__(self, max_staleness: timedelta | None = None) -> None:
+        self._max_staleness = max_staleness
         self.confirmed: datetime | None = None
-        self.usual = ""
-        self.served: dict[str, Served] = {}
+        self.default_name = ""
+        self.served: dict[str, ServedModel] = {}
         self.ended: dict[str, str] = {}
-        self._memory = Memory()
+        self._memory = MemoryBudget()
         self._decoding = asyncio.Semaphore(available_cores())  # further threads would only slow the models
-        self._opening = asyncio.Lock()  # so that of all cases one at most has files in memory that was not lent
+        self._opening = asyncio.Lock()  # at most one case holds files outside the memory budget
 
     @property
     def ready(self) -> bool:
-        """True if there is a model that answers."""
-        return bool(self.served) and not self._too_old()
+        """Whether at least one model accepts requests."""
+        return bool(self.served) and not self._is_stale()
 
-    def _too_old(self) -> bool:
-        """True if the site has not confirmed for too long what is served."""
-        if self._at_most is None:
+    def _is_stale(self) -> bool:
+        """Return whether the aggregator's last confirmation is missing or older than the limit."""
+        if self._max_staleness is None:
             return False
-        return self.confirmed is None or datetime.now(UTC) - self.confirmed > self._at_most
+        return self.confirmed is None or datetime.now(UTC) - self.confirmed > self._max_staleness
 
-    def find(self, name: str = "", version: str = "") -> Served:
-        """The model of that name; without a name the usual one, or else the only one.
+    def find(self, name: str = "", version: str = "") -> ServedModel:
+        """Return the model of that name; without a name, the default model or else the only one.
 
         Args:
-            version: that it must have; any if empty.
+            version: the required version; any if empty.
         Raises:
-            NotReady: there is none now, or the site has not confirmed it for too long.
+            NotFound: there is no such model or version.
+            NotReady: the model has no version now, or its confirmation is stale.
         """
-        known = ", ".join(sorted(self.served))
-        if not name and self.usual:
-            name = self.usual
+        names = ", ".join(sorted(self.served))
+        if not name and self.default_name:
+            name = self.default_name
             if name not in (*self.served, *self.ended):
-                raise NotReady(f"{name} has no model now", remedy=ASK_LATER)
+                raise NotReady(f"{name} has no model now", remedy=RETRY_LATER)
         if not name:
             if len(self.served) > 1:
-                raise UsageError(f"there are several models: {known}", remedy="name one in the address")
+                raise UsageError(f"there are several models: {names}", remedy="name one in the URL")
             if not (self.served or self.ended):
-                raise NotReady("there is no model yet", remedy=ASK_LATER)
+                raise NotReady("there is no model yet", remedy=RETRY_LATER)
             name = list(self.served or self.ended)[-1]  # the only model, or the one that ended last
         if name in self.ended:
-            raise NotReady(f"{self.ended[name]}, and {name} has no other version", remedy=ASK_LATER)
+            raise NotReady(f"{self.ended[name]}, and {name} has no other version", remedy=RETRY_LATER)
         if name not in self.served:
-            raise NotFound(f"there is no model {name!r}", remedy=f"ask for one of these: {known or 'none yet'}")
-        found = self.served[name]
-        if version not in ("", found.version):
-            raise NotFound(f"{name} is {found.version}, and not {version}", remedy="leave the version out")
-        if self._too_old():
+            raise NotFound(f"there is no model {name!r}", remedy=f"ask for one of these: {names or 'none yet'}")
+        served = self.served[name]
+        if version not in ("", served.version):
+            raise NotFound(f"{name} is {served.version}, and not {version}", remedy="leave the version out")
+        if self._is_stale():
             last = f"since {self.confirmed:%Y-%m-%d %H:%M}Z" if self.confirmed else "yet"
             raise NotReady(
-                f"the aggregation site has not confirmed {found.version} {last}, longer than this server may go on",
-                remedy="see why nobody reaches the site; then it answers again by itself",
+                f"the aggregator has not confirmed {served.version} {last}, which exceeds --max-stale-days",
+                remedy="restore the connection to the aggregator; serving then resumes automatically",
             )
-        return found
+        return served
 
-    def take_over(self, served: Served) -> None:
-        """Lets a release answer from now on. Requests that wait for the one before are still answered by it."""
+    def activate(self, served: ServedModel) -> None:
+        """Serve a release from now on. Requests that are queued for the previous version still run on that one."""
         self.served[served.name] = served
         self.ended.pop(served.name, None)
 
-    def end(self, name: str, reason: str) -> None:
-        """Ends a model at once: also requests that wait for it are refused.
+    def unload(self, name: str, reason: str) -> None:
+        """Stop serving a model immediately, and refuse its queued requests.
 
         Args:
             reason: what happened to its version, such as "was revoked".
         """
         served = self.served.pop(name)
-        served.ended = self.ended[name] = f"{served.version} {reason}"
+        served.end_reason = self.ended[name] = f"{served.version} {reason}"
 
     async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> Prediction:
-        """The answer of `datavector predict` for an image file, with the model's thresholds, and `confirmed` as text.
+        """Classify one image file with an image-level model.
 
         Raises:
-            UnreadableData: the file is no image that the model takes.
+            UnreadableData: the file is not an image that the model accepts.
         """
         served = self.find(name)
-        async with self._opened(served, image, frame) as path:
+        async with self._open_image(served, image, frame) as path:
             async with self._decoding:
                 pixels = await in_thread(_decode, path, served.model.input, frame)
-            answers = await served.ask(pixels[None])
-        return self._told(served, served.model.tell(answers))
+            outputs = await served.infer(pixels[None])
+        return self._add_server_fields(served, served.model.tell(outputs))
 
-    async def look(self, served: Served, image: bytes | bytearray, frame: int = 0) -> Case:
-        """The picture of an image file as the model sees it."""
-        async with self._opened(served, image, frame) as path, self._decoding:
+    async def load_thumbnail(self, served: ServedModel, image: bytes | bytearray, frame: int = 0) -> Case:
+        """Decode an image file at the model's input size."""
+        async with self._open_image(served, image, frame) as path, self._decoding:
             return await in_thread(Images([Record(path, (), frame=frame)]).case, served.model.input)
 
     @asynccontextmanager
-    async def _opened(self, served: Served, image: bytes | bytearray, frame: int) -> AsyncIterator[Path]:
-        """An image as a file, with the memory that its picture takes until it is answered."""
+    async def _open_image(self, served: ServedModel, image: bytes | bytearray, frame: int) -> AsyncIterator[Path]:
+        """Yield an upload as a file, while holding the memory that decoding and inference need."""
         with as_file(image) as path:
-            async with self._decoding:  # of some kinds of files, the pictures before are decoded, too
+            async with self._decoding:  # seeking in some formats decodes the earlier frames
                 width, height = await in_thread(_size, path, frame)
-            async with self._memory.lend(needed_for(1, height, width, served.model.input)):
+            async with self._memory.reserve(estimate_bytes(1, height, width, served.model.input)):
                 yield path
 
-    async def study(self, served: Served, sent: Sequence[Sent], largest: int, series: str = "") -> Study:
-        """The answer of `datavector predict` about a case, with the names of the sent files.
+    async def classify_case(
+        self, served: ServedModel, uploads: Sequence[UploadedFile], max_request_mib: int, series: str = ""
+    ) -> CaseResult:
+        """Classify uploaded files as one case. The prediction calls files by their uploaded names.
 
         Args:
-            served: a model of cases.
-            largest: as for `unpack`.
-            series: as for `Images.find`.
+            served: a case-level model.
+            max_request_mib: the limit for the unpacked files.
+            series: the SeriesDescription of the series to use; by default the largest.
         Raises:
-            DataVectorError: the files are no case that the model takes.
+            DataVectorError: the files are not a case that the model accepts.
         """
         model = served.model
-        async with AsyncExitStack() as lent:
-            with ExitStack() as lying:
+        async with AsyncExitStack() as reservation:
+            with ExitStack() as temporary_files:
                 async with self._opening:
-                    files = await in_thread(unpack, sent, largest)
-                    names = await in_thread(lying.enter_context, as_files(files))
-                    with explained(names):
-                        # A single file must be readable. Among several there may be others, as in a folder.
-                        places = {path.parent for path in names} if len(names) > 1 else names
-                        found = await in_thread(Images.find_sent, places, model.classes, series)
-                        pixels = await in_thread(found.most_pixels, model.input)
-                        found = replace(found, left_out=[*found.left_out, *await in_thread(_odd, names)])
-                    side = found.largest_side(model.input)
-                    size = 2 * sum(len(content) for _, content in files) + DECODED * pixels
-                    size += needed_for(len(found.pictures), side, side, model.input, one_case=True)
-                    await lent.enter_async_context(self._memory.lend(size))
-                with explained(names):
+                    files = await in_thread(unpack, uploads, max_request_mib)
+                    names = await in_thread(temporary_files.enter_context, as_files(files))
+                    with client_errors(names):
+                        # A single file must be readable. Several are treated as a folder, which may hold other files.
+                        paths = {path.parent for path in names} if len(names) > 1 else names
+                        dataset = await in_thread(Images.find_sent, paths, model.classes, series)
+                        pixels = await in_thread(dataset.most_pixels, model.input)
+                        dataset = replace(
+                            dataset, left_out=[*dataset.left_out, *await in_thread(_note_non_images, names)]
+                        )
+                    side = dataset.largest_side(model.input)
+                    size = 2 * sum(len(content) for _, content in files) + DECODE_BYTES_PER_PIXEL * pixels
+                    size += estimate_bytes(len(dataset.pictures), side, side, model.input, is_case=True)
+                    await reservation.enter_async_context(self._memory.reserve(size))
+                with client_errors(names):
                     async with self._decoding:
-                        case = await in_thread(found.case, model.input)
-            answers = await served.ask(case.images)
-        told = model.tell(answers, [(names[path], frame) for path, frame in case.pictures])
+                        case = await in_thread(dataset.case, model.input)
+            outputs = await served.infer(case.images)
+        prediction = model.tell(outputs, [(names[path], frame) for path, frame in case.pictures])
         client_names = {path: name or "the file" for path, name in names.items()}
-        told["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
-        return Study(self._told(served, told), case, answers[SHARES])
+        prediction["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
+        return CaseResult(self._add_server_fields(served, prediction), case, outputs[SHARES])
 
     def version_of(self, name: str) -> str:
-        """The version of a model that answers now."""
+        """Return the version that is served under a name."""
         return self.find(name).version
 
-    async def ask_about(self, study: Path, settings: ArchiveSettings) -> Answered:
-        """The answers about a study on disk, for `datavector.pacs.listener`.
+    async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
+        """Classify a study folder for the DICOM listener.
 
-        A model that looks at single pictures is asked about up to MOST_SINGLE, taken evenly.
+        An image-level model gets up to MAX_IMAGES_PER_STUDY images, sampled evenly.
         """
         served = self.find(settings.model)
-        model, of_cases = served.model, served.model.classes.is_case_level
-        came = len(await in_thread(lambda: [*study.iterdir()]))
+        model = served.model
+        is_case_level = served.model.classes.is_case_level
+        file_count = len(await in_thread(lambda: [*study.iterdir()]))
         async with self._opening:
-            classes = model.classes if of_cases else Classes(model.labels, pictures=MOST_SINGLE)
-            found = await in_thread(Images.find_sent, [study], classes, settings.series)
-        pictures = [
-            replace(found, records=[Record(path, (), frame=frame)], left_out=()) for path, frame in found.pictures
+            classes = model.classes if is_case_level else Classes(model.labels, pictures=MAX_IMAGES_PER_STUDY)
+            dataset = await in_thread(Images.find_sent, [study], classes, settings.series)
+        single_images = [
+            replace(dataset, records=[Record(path, (), frame=frame)], left_out=()) for path, frame in dataset.pictures
         ]
-        asked, errors, side = list[Asked](), list[UnreadableData](), found.largest_side(model.input)
-        for each in [found] if of_cases else pictures:
+        predictions = list[SamplePrediction]()
+        errors = list[UnreadableData]()
+        side = dataset.largest_side(model.input)
+        for sample in [dataset] if is_case_level else single_images:
             try:
-                pixels = await in_thread(each.most_pixels, model.input)
-                size = DECODED * pixels + needed_for(len(each.pictures), side, side, model.input, one_case=of_cases)
-                async with self._memory.lend(size):
+                pixels = await in_thread(sample.most_pixels, model.input)
+                size = DECODE_BYTES_PER_PIXEL * pixels + estimate_bytes(
+                    len(sample.pictures), side, side, model.input, is_case=is_case_level
+                )
+                async with self._memory.reserve(size):
                     async with self._decoding:
-                        case = await in_thread(each.case, model.input)
-                    answers = await served.ask(case.images)
+                        case = await in_thread(sample.case, model.input)
+                    outputs = await served.infer(case.images)
             except UnreadableData as error:
                 errors.append(error)
                 continue
             names = [(str(path), frame) for path, frame in case.pictures]
-            said = self._told(served, model.tell(answers, names if of_cases else ()))
-            said["left_out"] = case.left_out
-            asked.append(Asked(said, case.pictures))
-        if not asked:
+            prediction = self._add_server_fields(served, model.tell(outputs, names if is_case_level else ()))
+            prediction["left_out"] = case.left_out
+            predictions.append(SamplePrediction(prediction, case.pictures))
+        if not predictions:
             raise errors[0]
-        notes = [Note(f"{format_count(came, 'file')} had come when the model was asked.")]
-        if not of_cases:
-            notes += found.left_out
+        notes = [Note(f"{format_count(file_count, 'file')} had been received when the model ran.")]
+        if not is_case_level:
+            notes += dataset.left_out
         if errors:
-            notes.append(Note(f"{format_count(len(errors), 'picture')} left out, which cannot be read."))
-        said["left_out"] = [*said["left_out"], *notes]  # of the last prediction
-        decoded = sum(len(answer.pictures) for answer in asked)
-        return Answered(asked, model.input, unreadable=len(found.pictures) - decoded)
+            notes.append(Note(f"{format_count(len(errors), 'unreadable image')} left out."))
+        prediction["left_out"] = [*prediction["left_out"], *notes]  # of the last prediction
+        decoded_count = sum(len(entry.images) for entry in predictions)
+        return StudyPrediction(predictions, model.input, unreadable=len(dataset.pictures) - decoded_count)
 
-    def _told(self, served: Served, answer: Prediction) -> Prediction:
-        """A model's answer, with what the server knows besides."""
+    def _add_server_fields(self, served: ServedModel, prediction: Prediction) -> Prediction:
+        """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""
         return {
-            **adjust_for_prevalence(answer, served.here),
+            **adjust_for_prevalence(prediction, served.prevalence),
             "thresholds": served.model.by_class(served.model.thresholds),
             "confirmed": f"{self.confirmed:%Y-%m-%dT%H:%M:%SZ}" if self.confirmed else None,
         }
 
-    async def ask(self, served: Served, images: NDArray[Any]) -> Outputs:
-        """As `Served.ask`. Many or large images wait until there is memory for them."""
-        many, height, width = images.shape[:3]
-        model, of_cases = served.model, served.model.classes.is_case_level
-        if of_cases and many > model.pictures:
+    async def infer(self, served: ServedModel, images: NDArray[Any]) -> Outputs:
+        """Run a model on a tensor of images, once the memory budget allows it."""
+        image_count, height, width = images.shape[:3]
+        model = served.model
+        is_case_level = served.model.classes.is_case_level
+        if is_case_level and image_count > model.pictures:
             raise UsageError(
-                f"a case may have {model.pictures} pictures, and {many} came",
-                remedy="send fewer, taken evenly from the first to the last",
+                f"a case may have {model.pictures} images, but {image_count} were sent",
+                remedy="send fewer, sampled evenly from the first to the last",
             )
-        async with self._memory.lend(needed_for(many, height, width, model.input, one_case=of_cases)):
-            answers = await served.ask(images)
-        if np.isnan(answers["logits"]).any():
-            raise UsageError("some values are no numbers", remedy="give padding the lowest value of its picture")
-        return answers
+        async with self._memory.reserve(estimate_bytes(image_count, height, width, model.input, is_case=is_case_level)):
+            outputs = await served.infer(images)
+        if np.isnan(outputs["logits"]).any():
+            raise UsageError("some values are NaN or infinite", remedy="give padding the lowest value of its image")
+        return outputs
 
 
 def _size(path: Path, frame: int) -> tuple[int, int]:
-    """Width and height of a picture; 1 if there is none, as `_decode` will say."""
+    """Return an image's width and height; (1, 1) if it is unreadable, which `_decode` then reports."""
     with suppress(UnreadableData):
         return stored_size(path, frame)
     return 1, 1
 
 
 def _decode(path: Path, input: Input, frame: int) -> NDArray[Any]:
-    """The pixels of an image file. Errors do not name it."""
+    """Decode an image file, with errors worded for clients."""
     try:
         return decode(path, input, frame)
     except UnreadableData as error:
         raise _client_error(error, "the image", IMAGE_REMEDIES) from error
 
 
-def _odd(files: Collection[Path]) -> list[Note]:
-    """A note on files of a case that are no pictures, if there are any. A single one is refused."""
-    odd = [path for path in files if not (path.suffix or is_dicom(path))]
-    if not odd or len(files) == 1:
+def _note_non_images(files: Collection[Path]) -> list[Note]:
+    """Return a note on a case's files that are not images, if any. A lone file gets an error elsewhere instead."""
+    non_images = [path for path in files if not (path.suffix or is_dicom(path))]
+    if not non_images or len(files) == 1:
         return []
-    subject = f"{format_count(len(odd), 'file is', 'files are')} no picture that can be read"
-    return [Note(f"{subject}.", detail=[f"{subject}, the first ", odd[0], "."])]
+    subject = f"{format_count(len(non_images), 'file is', 'files are')} not a readable image"
+    return [Note(f"{subject}.", detail=[f"{subject}, the first ", non_images[0], "."])]
 
 
 @contextmanager
-def explained(names: Mapping[Path, str]) -> Iterator[None]:
-    """Turns errors about the files of a case into those for clients."""
+def client_errors(names: Mapping[Path, str]) -> Iterator[None]:
+    """Reword errors about a case's files for the client, given the uploaded name of each path."""
     try:
         yield
     except DataError as error:

@@ -1,4 +1,4 @@
-"""Where in a picture an answer comes from: parts of it are covered, one after the other (arXiv 1311.2901)."""
+"""Occlusion sensitivity: which regions of an image a score depends on (arXiv 1311.2901)."""
 
 from __future__ import annotations
 
@@ -7,35 +7,39 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-PARTS = 7  # of a picture in each direction
-LEAST = 0.05  # by which a score must fall, or rise, for a part to count
+GRID_SIZE = 7  # cells per side
+MIN_SCORE_DROP = 0.05  # below this, no cell is highlighted
 
 
-def cover(image: NDArray[Any]) -> NDArray[Any]:
-    """Copies of an image, one for each of PARTS x PARTS parts, row by row: that part and those beside it are covered.
+def occlude_cells(image: NDArray[Any]) -> NDArray[Any]:
+    """Return one copy of an image per grid cell, in row-major order, with that cell and its neighbours occluded.
 
-    They have the image's mean colour. Single parts are too small to hide what a model looks at.
+    The fill is the image's mean colour. A single cell would be too small to hide a finding.
 
     Args:
-        image: as a model takes it, without the batch: shape (height, width, ...).
+        image: one model input, shape (height, width, ...).
     """
     height, width = image.shape[:2]
-    rows, columns = (np.linspace(0, side, PARTS + 1).round().astype(int) for side in (height, width))
-    copies = np.repeat(image[None], PARTS**2, axis=0)
+    rows, columns = (np.linspace(0, side, GRID_SIZE + 1).round().astype(int) for side in (height, width))
+    copies = np.repeat(image[None], GRID_SIZE**2, axis=0)
     mean = image.mean(axis=(0, 1)).astype(image.dtype)
-    for place, copy in enumerate(copies):
-        (top, bottom), (left, right) = ((max(at - 1, 0), min(at + 2, PARTS)) for at in divmod(place, PARTS))
+    for cell, copy in enumerate(copies):
+        row, column = divmod(cell, GRID_SIZE)
+        top = max(row - 1, 0)
+        bottom = min(row + 2, GRID_SIZE)
+        left = max(column - 1, 0)
+        right = min(column + 2, GRID_SIZE)
         copy[rows[top] : rows[bottom], columns[left] : columns[right]] = mean
     return copies
 
 
-def weigh(score: float, covered: ArrayLike) -> NDArray[np.float64]:
-    """How much a score rests on each part, shape (PARTS, PARTS): 1 for the part on which it rests most.
+def weigh_cells(score: float, occluded_scores: ArrayLike) -> NDArray[np.float64]:
+    """Return each cell's score drop relative to the largest, shape (GRID_SIZE, GRID_SIZE).
 
-    All are 0 if no part changes the score by LEAST.
+    All weights are 0 if no cell lowers the score by MIN_SCORE_DROP.
 
     Args:
-        covered: the scores of the copies that `cover` makes.
+        occluded_scores: the scores of the copies from `occlude_cells`.
     """
-    fall = np.maximum(score - np.asarray(covered, dtype=np.float64), 0).reshape(PARTS, PARTS)
-    return np.asarray(fall / fall.max() if fall.max() >= LEAST else np.zeros_like(fall))
+    drop = np.maximum(score - np.asarray(occluded_scores, dtype=np.float64), 0).reshape(GRID_SIZE, GRID_SIZE)
+    return np.asarray(drop / drop.max() if drop.max() >= MIN_SCORE_DROP else np.zeros_like(drop))

@@ -1,4 +1,4 @@
-"""The files of a request while they are read. Those of a case may come together, or in a zip."""
+"""Uploaded files: unpacks zip archives, and gives decoders paths for content that is held in memory."""
 
 from __future__ import annotations
 
@@ -18,103 +18,109 @@ from datavector.data import extension, is_aside, is_bare, kind_of
 from datavector.errors import DataVectorError, NotReady, UnreadableData, UsageError
 from datavector.serving.memory_budget import MEBIBYTE
 
-MOST_FILES = 5000  # of a request: while it is read, each is an open file of the server
-ENTRY = b"PK\x01\x02"  # begins the entry of each file in a zip's table of contents
-ZIP = (b"PK\x03\x04", b"PK\x05\x06")  # the second one is empty
-ARCHIVES = (".zip", ".7z", ".rar", ".tar", ".tgz", ".gz", ".bz2", ".xz", ".iso")
+MAX_FILES_PER_REQUEST = 5000  # each takes a file descriptor while it is read
+ZIP_ENTRY_SIGNATURE = b"PK\x01\x02"  # begins each entry of a zip's central directory
+ZIP_SIGNATURES = (b"PK\x03\x04", b"PK\x05\x06")  # the second begins an empty zip
+ARCHIVE_EXTENSIONS = (".zip", ".7z", ".rar", ".tar", ".tgz", ".gz", ".bz2", ".xz", ".iso")
 
 
-class Sent(NamedTuple):
-    """A file that a client has sent; its name is "" if it came as the body of a request."""
+class UploadedFile(NamedTuple):
+    """An uploaded file. Its name is "" if it was the body of the request."""
 
     name: str
     content: bytes | bytearray
 
 
-def unpack(files: Sequence[Sent], largest: int) -> Sequence[Sent]:
-    """The files of a case, sorted by name, with 2 before 10. Those in a zip take its place.
+def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[UploadedFile]:
+    """Replace zip archives by their members, and sort the files by name, with 2 before 10.
 
     Args:
-        largest: MiB that all may have together.
+        max_request_mib: the limit for the total unpacked size.
     Raises:
-        UsageError: they have more, or there are too many.
-        UnreadableData: a zip is damaged, locked, or has another archive in it.
+        UsageError: the files are too large, or too many.
+        UnreadableData: a zip is damaged, encrypted, or contains another archive.
     """
-    found, size = list[Sent](), 0
+    unpacked = list[UploadedFile]()
+    size = 0
     for file in files:
-        inside = _unzip(file.content, size, largest) if file.content.startswith(ZIP) else [file]
-        size += sum(len(each.content) for each in inside)
-        found += inside
-    if len(found) > MOST_FILES:
-        raise too_many(len(found))
-    return sorted(found, key=lambda file: re.sub(r"\d+", lambda number: number[0].zfill(20), file.name))
+        members = _unzip(file.content, size, max_request_mib) if file.content.startswith(ZIP_SIGNATURES) else [file]
+        size += sum(len(member.content) for member in members)
+        unpacked += members
+    if len(unpacked) > MAX_FILES_PER_REQUEST:
+        raise _too_many_files_error(len(unpacked))
+    return sorted(unpacked, key=lambda file: re.sub(r"\d+", lambda number: number[0].zfill(20), file.name))
 
 
-def too_many(count: int) -> UsageError:
-    return UsageError(f"these are {count:,} files, and a request may have {MOST_FILES:,}", remedy="send one series")
+def _too_many_files_error(count: int) -> UsageError:
+    return UsageError(
+        f"these are {count:,} files, and a request may have {MAX_FILES_PER_REQUEST:,}", remedy="send one series"
+    )
 
 
-def _unzip(content: bytes | bytearray, size: int, largest: int) -> Sequence[Sent]:
-    """The files in a zip that may be images.
+def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Sequence[UploadedFile]:
+    """Return the members of a zip archive, without folders and hidden files.
 
     Args:
-        size: bytes of the files that came before.
-        largest: as for `unpack`.
+        size: bytes of the request's earlier files, which count towards `max_request_mib`.
     """
-    if (count := content.count(ENTRY)) > MOST_FILES:  # before a table of millions of entries is read
-        raise too_many(count)
+    if (
+        count := content.count(ZIP_ENTRY_SIGNATURE)
+    ) > MAX_FILES_PER_REQUEST:  # before zipfile parses millions of entries
+        raise _too_many_files_error(count)
     try:
         with zipfile.ZipFile(BytesIO(content)) as archive:
-            entries = [each for each in archive.infolist() if not (each.is_dir() or is_aside(each.filename))]
-            size += sum(each.file_size for each in entries)  # no more is unpacked, even if an entry has more
-            if size > largest * MEBIBYTE:
+            entries = [entry for entry in archive.infolist() if not (entry.is_dir() or is_aside(entry.filename))]
+            size += sum(entry.file_size for entry in entries)  # zipfile never unpacks more than this
+            if size > max_request_mib * MEBIBYTE:
                 raise UsageError(
                     f"the files have {size / MEBIBYTE:,.0f} MiB once they are unpacked, and a request may have "
-                    f"{largest:,} MiB",
+                    f"{max_request_mib:,} MiB",
                     remedy="send one series, or start the server with a higher --largest",
                 )
-            found = [Sent(each.filename, archive.read(each)) for each in entries]
+            members = [UploadedFile(entry.filename, archive.read(entry)) for entry in entries]
     except DataVectorError:
         raise
     except RuntimeError as error:  # NotImplementedError is one, too
         raise UnreadableData(
             "the zip is locked with a password, or packed in a rare way", remedy="send an ordinary zip"
         ) from error
-    except Exception as error:  # each way of packing has errors of its own
+    except Exception as error:  # every compression method raises its own errors
         raise UnreadableData(f"the zip is damaged ({type(error).__name__})", remedy="pack it again") from error
-    for name, inside in found:
-        if extension(name) in ARCHIVES or (is_bare(name) and inside.startswith(ZIP)):
+    for name, member_content in members:
+        if extension(name) in ARCHIVE_EXTENSIONS or (is_bare(name) and member_content.startswith(ZIP_SIGNATURES)):
             raise UnreadableData(f"the zip has another archive in it, {name}", remedy="unpack that one first")
-    return found
+    return members
 
 
 @contextmanager
-def as_files(sent: Sequence[Sent]) -> Iterator[Mapping[Path, str]]:
-    """Paths of files, as decoders want them, each with the name under which it was sent.
+def as_files(uploads: Sequence[UploadedFile]) -> Iterator[Mapping[Path, str]]:
+    """Yield a temporary path for each upload, mapped to the name under which it was sent.
 
-    The paths do not have these names, and sort as the files do. Exports have files of one name in several folders, and
-    forms do not send folders: the second `4.dcm` is called `4.dcm (2)`, so that answers can tell them apart.
+    The paths do not contain those names, and sort in the order of `uploads`. Exports often repeat a file name in
+    several folders, and forms drop folders, so the second `4.dcm` is called `4.dcm (2)`.
     """
     with ExitStack() as stack:
         try:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            found, taken, numbers = {}, {name for name, _ in sent}, Counter[str]()
-            for place, (name, content) in enumerate(sent):
-                path = folder / f"{place:05}{kind_of(name, content)}"
+            names_by_path = {}
+            original_names = {name for name, _ in uploads}
+            occurrences = Counter[str]()
+            for index, (name, content) in enumerate(uploads):
+                path = folder / f"{index:05}{kind_of(name, content)}"
                 path.symlink_to(stack.enter_context(as_file(content)))
-                numbers[name] += 1
+                occurrences[name] += 1
                 unique = name
-                while numbers[name] > 1 and (unique := f"{name} ({numbers[name]})") in taken:
-                    numbers[name] += 1
-                found[path] = unique
+                while occurrences[name] > 1 and (unique := f"{name} ({occurrences[name]})") in original_names:
+                    occurrences[name] += 1
+                names_by_path[path] = unique
         except OSError as error:
-            raise _no_room(error) from error
-        yield found
+            raise _no_space_error(error) from error
+        yield names_by_path
 
 
 @contextmanager
 def as_file(content: bytes | bytearray) -> Iterator[Path]:
-    """A file with this content. On Linux it lies in memory, and goes when this process is killed."""
+    """Yield the path of a temporary file. On Linux it is held in memory, and vanishes even if the process is killed."""
     with ExitStack() as stack:
         try:
             if sys.platform == "linux":
@@ -126,9 +132,9 @@ def as_file(content: bytes | bytearray) -> Iterator[Path]:
             file.write(content)
             file.flush()
         except OSError as error:
-            raise _no_room(error) from error
+            raise _no_space_error(error) from error
         yield path
 
 
-def _no_room(error: OSError) -> NotReady:
-    return NotReady(f"the server has no room for the image ({error.strerror})", remedy="ask later")
+def _no_space_error(error: OSError) -> NotReady:
+    return NotReady(f"the server has no space for the image ({error.strerror})", remedy="try again later")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import errno
+import logging
 import math
 import resource
 import signal
@@ -26,19 +27,21 @@ from datavector.release import MODEL
 from datavector.release.prevalence import Frequencies
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
-from datavector.serving.memory_budget import give_back_at_once
+from datavector.serving.memory_budget import release_freed_memory_early
 from datavector.serving.metrics import METRICS
 from datavector.serving.middleware import ClientConnection
 from datavector.serving.model_pool import Models
-from datavector.serving.release_watcher import FOLLOW_SECONDS, Folder
-from datavector.serving.status_overview import LONGEST_SILENCE
-from datavector.utils.console import print_line
+from datavector.serving.release_watcher import POLL_SECONDS, Folder
+from datavector.serving.status_overview import MAX_HEARTBEAT_AGE
+from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
 from datavector.utils.prometheus import serve_metrics
 
-GRACE_SECONDS = 20  # for requests that are being answered
-ALL_NETWORKS = ("0.0.0.0", "::")  # noqa: S104
-IDLE_SECONDS = 75  # before a connection is closed: load balancers keep theirs for 60 and must not be surprised
-SAY_AGAIN_SECONDS = 600
+logger = logging.getLogger(__name__)
+
+GRACE_SECONDS = 20  # at shutdown, for requests in progress
+ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104
+KEEP_ALIVE_SECONDS = 75  # longer than the 60 s after which load balancers close idle connections
+REPEAT_LOG_SECONDS = 600
 
 
 @dataclass(frozen=True)
@@ -46,122 +49,130 @@ class Options:
     """Options of the server.
 
     Attributes:
-        ca: as for `Model.open`.
-        listen, grpc: HOST:PORT; without `grpc` there is no gRPC.
-        largest: MiB that a request may have.
-        tokens: file with tokens, one of which each request must bring.
+        ca: PEM file of the CA that must have signed the releases; None skips verification.
+        listen, grpc: HOST:PORT for HTTP and for gRPC. An empty `grpc` disables gRPC.
+        max_request_mib: the size limit of a request.
+        tokens: a file with the valid bearer tokens; None disables authentication.
         certificate, key: PEM files for TLS.
         metrics_port: for Prometheus; 0 for none.
-        at_most: days without word from the aggregation site after which no model answers; 0 for no limit.
-        frequencies: as for `Frequencies.find`.
+        max_stale_days: refuse requests if the aggregator's last confirmation is older; 0 for no limit.
+        frequencies: a file with the local class prevalence; by default the one beside each release.
     """
 
     ca: Path | None = None
     listen: str = "127.0.0.1:8000"
     grpc: str = ""
-    largest: int = 64
+    max_request_mib: int = 64
     tokens: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
     metrics_port: int = 0
     at_most: float = 0
     frequencies: Path | None = None
+    log_level: LogLevelName = "info"
+    log_format: LogFormatName = "text"
 
 
-Pages = Callable[[Models], Sequence[BaseRoute]]
-"""Makes the addresses for people."""
+RouteFactory = Callable[[Models], Sequence[BaseRoute]]
+"""Creates the routes of the web UI."""
 Also = Callable[[Models], Coroutine[Any, Any, None]]
-"""Work of which serving consists, too, such as a node for an archive."""
+"""A task that runs beside the server and uses its models, such as the DICOM listener."""
 
 
 def run(
     source: Path,
     options: Options,
     *,
-    pages: Pages = lambda _: (),
+    pages: RouteFactory = lambda _: (),
     beside: Sequence[str] = (),
     also: Sequence[Also] = (),
 ) -> None:
-    """Serves the releases of a folder until SIGTERM or SIGINT.
+    """Serve the releases in a folder until SIGTERM or SIGINT.
 
     Args:
-        source: as for `Folder`.
-        beside: a command that keeps the folder up to date. If it ends, nobody learns any more what is revoked, so that
-            serving ends, too.
+        source: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
+        fetch_command: a subprocess that keeps the folder current. If it exits, revocations would go unnoticed, so the
+            server stops too.
+        background_tasks: run for as long as the server does. If one ends, the server stops.
     """
+    configure_logging(options.log_format, options.log_level)
     if beside:
         source.mkdir(parents=True, exist_ok=True)
-    give_back_at_once()
+    release_freed_memory_early()
     asyncio.run(_serve(source, options, pages, beside, also))
-    print_line("stopped")
+    logger.info("stopped")
 
 
-async def _serve(source: Path, options: Options, pages: Pages, beside: Sequence[str], also: Sequence[Also]) -> None:
-    _allow_connections()
+async def _serve(
+    source: Path, options: Options, pages: RouteFactory, fetch_command: Sequence[str], background_tasks: Sequence[Also]
+) -> None:
+    _raise_open_file_limit()
     _require_hosts(options)
-    warn_of_others(options)
+    warn_if_exposed(options)
     tokens = Tokens(options.tokens) if options.tokens else None
-    certificate = _certificate(options)
+    certificate = _load_certificate(options)
     if options.frequencies:
         Frequencies.read(options.frequencies)
-    folder = Folder(source, options.ca, options.frequencies)
+    watcher = Folder(source, options.ca, options.frequencies)
     models = Models(timedelta(days=options.at_most) if options.at_most else None)
-    app = make_app(models, largest=options.largest, tokens=tokens, pages=pages(models))
-    server = uvicorn.Server(_configuration(app, certificate))
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, server.handle_exit)  # uvicorn does so only when it listens
-    listening = _listen(options.listen)
+    app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
+    server = uvicorn.Server(_uvicorn_config(app, certificate))
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, server.handle_exit)  # uvicorn installs its handlers only once it listens
+    server_socket = _listen(options.listen)
     if options.metrics_port:
         serve_metrics(METRICS, options.metrics_port)
-    await folder.look(models)
+    await watcher.look(models)
     if server.should_exit:
         return
-    if not beside:
-        _require_word(source, models.confirmed, options.at_most)
-    rpc = None
+    if not fetch_command:
+        _check_confirmation(source, models.confirmed, options.at_most)
+    grpc_server = None
     if options.grpc:
         from datavector.serving.grpc_service import start_grpc  # its messages take a second to import
 
-        rpc = await start_grpc(models, options.grpc, largest=options.largest, tokens=tokens, certificate=certificate)
+        grpc_server = await start_grpc(
+            models, options.grpc, max_request_mib=options.max_request_mib, tokens=tokens, certificate=certificate
+        )
 
-    async def follow() -> None:
-        wrong = ""
+    async def poll_forever() -> None:
+        last_error = ""
         while True:
-            await folder.look(models)
+            await watcher.look(models)
             if certificate:
                 try:
                     certificate.renew()
-                    wrong = ""
+                    last_error = ""
                 except CertificateError as error:
-                    if str(error) != wrong:
-                        print_line(f"the certificate before stays in use: {error}")
-                    wrong = str(error)
-            await asyncio.sleep(FOLLOW_SECONDS)
+                    if str(error) != last_error:
+                        logger.warning("the previous certificate stays in use: %s", error)
+                    last_error = str(error)
+            await asyncio.sleep(POLL_SECONDS)
 
-    serving = asyncio.create_task(server.serve([listening]))
-    others = [
-        asyncio.create_task(each)
-        for each in (follow(), *([_keep(beside)] if beside else []), *(work(models) for work in also))
-    ]
-    print_line(
-        f"listening on {'https' if certificate else 'http'}://{options.listen.rpartition(':')[0]}:{listening.getsockname()[1]}"
-    )
-    await asyncio.wait([serving, *others], return_when=asyncio.FIRST_COMPLETED)
+    http_task = asyncio.create_task(server.serve([server_socket]))
+    coroutines = [poll_forever()]
+    if fetch_command:
+        coroutines.append(_run_fetcher(fetch_command))
+    coroutines += [create_task(models) for create_task in background_tasks]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    scheme = "https" if certificate else "http"
+    logger.info("listening on %s://%s:%d", scheme, options.listen.rpartition(":")[0], server_socket.getsockname()[1])
+    await asyncio.wait([http_task, *tasks], return_when=asyncio.FIRST_COMPLETED)
     server.should_exit = True
-    await serving
-    if stopped := list(server.server_state.tasks):  # they tell their clients so
-        await asyncio.wait(stopped, timeout=1)
-    if rpc:
-        await rpc.stop(GRACE_SECONDS)
-    for task in others:
+    await http_task
+    if cancelled_requests := list(server.server_state.tasks):  # let them send their 503
+        await asyncio.wait(cancelled_requests, timeout=1)
+    if grpc_server:
+        await grpc_server.stop(GRACE_SECONDS)
+    for task in tasks:
         task.cancel()
-    for ended in await asyncio.gather(*others, return_exceptions=True):
-        if isinstance(ended, Exception):
-            raise ended
+    for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+        if isinstance(outcome, Exception):
+            raise outcome
 
 
-async def _keep(command: Sequence[str]) -> None:
-    """Runs a command until this is cancelled. If it ends by itself, that is an error."""
+async def _run_fetcher(command: Sequence[str]) -> None:
+    """Run the release fetcher until cancelled. Raise ReleaseError if it exits by itself."""
     process = await asyncio.create_subprocess_exec(*command, preexec_fn=_end_with_parent)
     try:
         await process.wait()
@@ -170,52 +181,51 @@ async def _keep(command: Sequence[str]) -> None:
             process.terminate()
             await process.wait()
     raise ReleaseError(
-        "nobody looks for revoked releases any more, so that no model answers",
+        "the release fetcher has exited, so revocations would go unnoticed and serving stops",
         remedy="see the lines above, and start again",
     )
 
 
 def _end_with_parent() -> None:
-    """Makes the kernel end this process when its parent is killed; on Linux alone."""
+    """Have the kernel terminate this process when its parent dies (Linux only)."""
     with suppress(AttributeError):
         ctypes.CDLL(None).prctl(1, signal.SIGTERM)  # PR_SET_PDEATHSIG
 
 
-def _configuration(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Config:
-    found = uvicorn.Config(
+def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Config:
+    config = uvicorn.Config(
         app,
         log_config=None,
         access_log=False,
         lifespan="off",
         server_header=False,
         http=ClientConnection,
-        timeout_keep_alive=IDLE_SECONDS,
+        timeout_keep_alive=KEEP_ALIVE_SECONDS,
         timeout_graceful_shutdown=GRACE_SECONDS,
     )
-    found.load()
-    found.ssl = certificate.context if certificate else None
-    return found
+    config.load()
+    config.ssl = certificate.context if certificate else None
+    return config
 
 
-def _require_word(source: Path, confirmed: datetime | None, at_most: float) -> None:
-    """Warns if nobody seems to keep a folder up to date. With a limit, refuses a release of which nobody ever hears."""
-    if confirmed is None and at_most and (source / MODEL).is_file():
+def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float) -> None:
+    """Warn if the folder seems unmaintained. With a staleness limit, refuse a release that can never be confirmed."""
+    if confirmed is None and max_stale_days and (source / MODEL).is_file():
         raise UsageError(
-            f"nothing in {source} says when the aggregation site last confirmed it, as --at-most needs to know",
+            f"nothing in {source} records when the aggregator last confirmed it, which --max-stale-days needs",
             remedy="serve the folder that `datavector release fetch --watch` keeps",
         )
-    if confirmed is None or datetime.now(UTC) - confirmed > LONGEST_SILENCE:
-        last = (
-            f"the aggregation site last confirmed {source} on {confirmed:%Y-%m-%d %H:%M}Z"
-            if confirmed
-            else (f"nothing says whether {source} still counts")
-        )
-        print_line(
-            f"warning: {last}; a revoked release goes on answering unless `release fetch --watch` keeps the folder"
+    if confirmed is None or datetime.now(UTC) - confirmed > MAX_HEARTBEAT_AGE:
+        if confirmed:
+            status = f"the aggregator last confirmed {source} on {confirmed:%Y-%m-%d %H:%M}Z"
+        else:
+            status = f"nothing confirms that {source} is still valid"
+        logger.warning(
+            "%s; a revoked release stays in service unless `release fetch --watch` maintains the folder", status
         )
 
 
-def _certificate(options: Options) -> Certificate | None:
+def _load_certificate(options: Options) -> Certificate | None:
     if options.certificate and options.key:
         return Certificate(options.certificate, options.key)
     if options.certificate or options.key:
@@ -224,7 +234,7 @@ def _certificate(options: Options) -> Certificate | None:
 
 
 def _require_hosts(options: Options) -> None:
-    """Refuses an address without a host, which would mean all networks."""
+    """Refuse an address without a host, which would silently listen on all interfaces."""
     for address in (options.listen, options.grpc):
         if address and not address.rpartition(":")[0]:
             raise UsageError(
@@ -233,8 +243,8 @@ def _require_hosts(options: Options) -> None:
             )
 
 
-def is_own(address: str) -> bool:
-    """True if only this machine reaches an address."""
+def is_loopback(address: str) -> bool:
+    """Return whether a HOST:PORT is reachable from this machine only."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return host == "localhost" or ip_address(host).is_loopback
@@ -242,47 +252,45 @@ def is_own(address: str) -> bool:
         return False
 
 
-def warn_of_others(options: Options) -> None:
-    """Warns if others than the users of this machine reach the models without TLS or without a token."""
+def warn_if_exposed(options: Options) -> None:
+    """Warn if other machines can reach the server without TLS or without a token."""
     for address in (options.listen, options.grpc):
-        if not address or is_own(address):
+        if not address or is_loopback(address):
             continue
         if not options.certificate:
-            print_line(
-                f"warning: images and tokens can be read on their way to {address}; give --certificate and --key"
-            )
+            logger.warning("images and tokens can be read on their way to %s; give --certificate and --key", address)
         if not options.tokens:
-            print_line(f"warning: everybody who reaches {address} may ask the models; give --token FILE")
+            logger.warning("everybody who reaches %s may use the models; give --token FILE", address)
 
 
-def _allow_connections() -> None:
-    """Allows as many connections, each an open file, as the system does. If they are used up, the log says so once."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # macOS allows fewer than it says
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    said = -math.inf
+def _raise_open_file_limit() -> None:
+    """Raise the limit of open files, and so of connections, to the hard limit. Rate-limit the log if it is hit."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # macOS allows fewer than its hard limit
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    last_logged = -math.inf
 
-    def explain(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        nonlocal said
+    def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        nonlocal last_logged
         if getattr(context.get("exception"), "errno", None) != errno.EMFILE:
             loop.default_exception_handler(context)
-        elif loop.time() > said + SAY_AGAIN_SECONDS:
-            said = loop.time()
-            print_line(f"too many connections are open, and new ones wait; allow more than {most} open files")
+        elif loop.time() > last_logged + REPEAT_LOG_SECONDS:
+            last_logged = loop.time()
+            logger.error("too many connections are open, and new ones wait; allow more than %d open files", hard_limit)
 
-    asyncio.get_running_loop().set_exception_handler(explain)
+    asyncio.get_running_loop().set_exception_handler(handle_exception)
 
 
 def _listen(address: str) -> socket.socket:
-    """Listens at HOST:PORT. 0.0.0.0 and [::] both mean all networks, over IPv4 and IPv6."""
+    """Listen at HOST:PORT. Both 0.0.0.0 and [::] mean all interfaces, over IPv4 and IPv6."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
-    both = host in ALL_NETWORKS and socket.has_dualstack_ipv6()
+    is_dual_stack = host in ALL_INTERFACES and socket.has_dualstack_ipv6()
     try:
-        family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
-        place = ("::" if both else host, int(port))
-        listening = socket.create_server(place, family=family, backlog=2048, dualstack_ipv6=both)
-        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each answer waits 40 ms
-        return listening
+        family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
+        socket_address = ("::" if is_dual_stack else host, int(port))
+        server_socket = socket.create_server(socket_address, family=family, backlog=2048, dualstack_ipv6=is_dual_stack)
+        server_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each response waits 40 ms
+        return server_socket
     except (OSError, ValueError, OverflowError) as error:
         raise UsageError(f"{address} cannot be listened on ({error})", remedy="give a free HOST:PORT") from error

@@ -1,6 +1,7 @@
-"""What an aggregation site tells people of its models: a file in its store, for the page of `datavector serve --web`.
+"""The status summary that the aggregator writes into its store, for the web UI of `datavector serve --web`.
 
-The page's process may see no hospital's vectors. It sees three folders of the store: `overview`, `releases` and `seen`.
+The web UI must not see hospitals' vectors, so it reads only three folders of the store: `overview`, `releases` and
+`seen`. The field names of the records are keys of the stored file. Do not rename them.
 """
 
 from __future__ import annotations
@@ -16,25 +17,29 @@ from pathlib import Path
 from datavector.utils.fs import atomic_write, write_json
 
 OVERVIEW = "overview/site.json"
-USUAL = "overview/usual"  # holds the name of the policy whose model programs mean that name none
+DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
 READY = "Ready"  # phase of the versions that have a release
-ALONE = "This server has the model alone. The aggregation site knows why there is no newer one, and who takes part."
-_UNKNOWN = "so this page cannot say why there is no newer model, and who takes part"
-UNTOLD = f"The store has no {OVERVIEW}, {_UNKNOWN}. Aggregators write it from version 0.3.0 on, when they start."
-FORBIDDEN = (
-    f"This server may not read {OVERVIEW}, {_UNKNOWN}. "
+MODEL_ONLY_MESSAGE = (
+    "This server has only the model. Ask the aggregator's operator about newer versions and participants."
+)
+_CONSEQUENCE = "so this page cannot say why there is no newer model, and who takes part"
+NO_OVERVIEW_MESSAGE = (
+    f"The store has no {OVERVIEW}, {_CONSEQUENCE}. Aggregators write it from version 0.3.0 on, when they start."
+)
+FORBIDDEN_MESSAGE = (
+    f"This server may not read {OVERVIEW}, {_CONSEQUENCE}. "
     "Let its user read the folders overview, releases and seen of the store."
 )
-UNREADABLE = f"{OVERVIEW} cannot be read, {_UNKNOWN}. Bring this server to the version of the aggregator."
-LONGEST_SILENCE = timedelta(minutes=20)  # an aggregator at work notes that at least every 10 minutes
+UNREADABLE_MESSAGE = f"{OVERVIEW} cannot be read, {_CONSEQUENCE}. Bring this server to the version of the aggregator."
+MAX_HEARTBEAT_AGE = timedelta(minutes=20)  # a running aggregator's heartbeat comes at least every 10 minutes
 
 
 @dataclass(frozen=True)
 class Reason:
-    """The reason why a model has no newer version.
+    """Why a model has no newer version.
 
     Attributes:
-        kind: good, warn or bad, as for a box of `parts.html`.
+        kind: the style of its box: "good", "warn" or "bad".
     """
 
     kind: str
@@ -44,12 +49,12 @@ class Reason:
 
 @dataclass(frozen=True)
 class Hospital:
-    """A hospital.
+    """A row of the table of hospitals.
 
     Attributes:
-        taught: its part in the served models, as text; "" for none.
-        note: what else there is to say.
-        seen: the time of its last call, as text; None if that is unknown. It is not in the file, but in `seen`.
+        taught: what it contributed to the served models, as text; "" for nothing.
+        note: further remarks.
+        seen: when it last connected, as text; None if unknown. Read from the folder `seen`, not from the file.
     """
 
     name: str
@@ -60,12 +65,12 @@ class Hospital:
 
 @dataclass(frozen=True)
 class Version:
-    """A version of a model.
+    """A row of the table of model versions.
 
     Attributes:
-        since: the time when it became Ready, or was begun, as text.
-        reached: its balanced accuracy, and where; "" if nobody has tried it.
-        note: why it stands where it stands.
+        since: when it became Ready, or else was created, as text.
+        reached: its balanced accuracy and where that was measured; "" if it has not been evaluated.
+        note: its status message.
     """
 
     name: str
@@ -77,14 +82,14 @@ class Version:
 
 @dataclass(frozen=True)
 class Overview:
-    """What a site tells.
+    """The aggregator's status summary.
 
     Attributes:
-        reasons: by the model's name.
+        reasons: why there is no newer version, by model name.
         versions: newest first.
-        figures: the balanced accuracy of those that were tried, and half the width of its 95 % interval, by name.
-        missing: a sentence about what is unknown; None if nothing is. It is not in the file.
-        alive: the time at which the aggregator was last at work: that of the file.
+        figures: by version, the balanced accuracy and the half-width of its 95% confidence interval.
+        missing: why the summary is unavailable; None if it was read. Not stored.
+        alive: the aggregator's last heartbeat, which is the file's modification time.
     """
 
     reasons: Mapping[str, Reason] = field(default_factory=dict)
@@ -97,82 +102,82 @@ class Overview:
     @property
     def silent(self) -> bool:
         """True if the aggregator has probably stopped."""
-        return self.alive is not None and _is_long_ago(self.alive)
+        return self.alive is not None and _is_stale(self.alive)
 
     def write(self, store: Path) -> None:
-        known = asdict(self, dict_factory=lambda fields: {name: value for name, value in fields if value is not None})
-        write_json(store / OVERVIEW, known, mode=0o600)
+        content = asdict(self, dict_factory=lambda fields: {name: value for name, value in fields if value is not None})
+        write_json(store / OVERVIEW, content, mode=0o600)
 
 
 def note_alive(store: Path) -> None:
-    """Notes that the aggregator is at work, and that its overview is up to date: the file gets the present time."""
+    """Record the aggregator's heartbeat, which also confirms that the overview is current."""
     with suppress(OSError):
         os.utime(store / OVERVIEW)
 
 
 def was_silent(store: Path) -> bool:
-    """True if no aggregator has been at work on a store for long: it was stopped, or the store is an older copy."""
+    """Return whether the last heartbeat is old: the aggregator was stopped, or the store comes from a backup."""
     with suppress(FileNotFoundError):
-        return _is_long_ago(_alive(store))
+        return _is_stale(_last_heartbeat(store))
     return False
 
 
-def _alive(store: Path) -> datetime:
+def _last_heartbeat(store: Path) -> datetime:
     return datetime.fromtimestamp((store / OVERVIEW).stat().st_mtime, UTC)
 
 
-def _is_long_ago(alive: datetime) -> bool:
-    return datetime.now(UTC) - alive > LONGEST_SILENCE
+def _is_stale(heartbeat: datetime) -> bool:
+    return datetime.now(UTC) - heartbeat > MAX_HEARTBEAT_AGE
 
 
 def note_usual(store: Path, policies: Collection[str], served: Collection[str]) -> None:
-    """Notes which model programs mean that name none: the one that was served alone, while its policy is there.
+    """Record the default model for requests that name none: the one that was served alone, while its policy exists.
 
-    So a second policy changes nothing for them, and while the first has no model, the other one does not answer them.
+    So adding a second policy changes nothing for such clients, even while the first policy has no model.
 
     Args:
         served: the policies that have a model now.
     """
-    if read_usual(store) not in policies:
-        with atomic_write(store / USUAL) as file:
+    if read_default_model(store) not in policies:
+        with atomic_write(store / DEFAULT_MODEL_FILE) as file:
             file.write("".join(served if len(served) == 1 else ()).encode())
 
 
-def read_usual(store: Path) -> str:
-    """The policy that `note_usual` has noted; "" if there is none."""
+def read_default_model(store: Path) -> str:
+    """Return the name of the default model; "" if there is none."""
     with suppress(OSError, UnicodeDecodeError):
-        return (store / USUAL).read_text(encoding="utf-8")
+        return (store / DEFAULT_MODEL_FILE).read_text(encoding="utf-8")
     return ""
 
 
 def read_overview(source: Path) -> Overview:
-    """What the site tells whose store this is. Hospitals come in the order of their last calls, newest first."""
+    """Read the overview in an aggregator's store. Hospitals are sorted by their last contact, newest first."""
     if not (source / "releases").is_dir():
-        return Overview(missing=ALONE)
+        return Overview(missing=MODEL_ONLY_MESSAGE)
     try:
-        told = json.loads((source / OVERVIEW).read_bytes())
-        hospitals = {each["name"]: Hospital(**each) for each in told["hospitals"]}
-        calls = _last_calls(source)
+        content = json.loads((source / OVERVIEW).read_bytes())
+        hospitals = {fields["name"]: Hospital(**fields) for fields in content["hospitals"]}
+        last_contacts = _read_last_contacts(source)
         return Overview(
-            {name: Reason(**each) for name, each in told["reasons"].items()},
+            {name: Reason(**fields) for name, fields in content["reasons"].items()},
             [
-                replace(hospitals.get(name, Hospital(name)), seen=calls.get(name))
-                for name in dict.fromkeys([*calls, *hospitals])
+                replace(hospitals.get(name, Hospital(name)), seen=last_contacts.get(name))
+                for name in dict.fromkeys([*last_contacts, *hospitals])
             ],
-            [Version(**each) for each in told["versions"]],
-            told.get("figures", {}),
-            alive=_alive(source),
+            [Version(**fields) for fields in content["versions"]],
+            content.get("figures", {}),
+            alive=_last_heartbeat(source),
         )
     except PermissionError:
-        return Overview(missing=FORBIDDEN)
+        return Overview(missing=FORBIDDEN_MESSAGE)
     except OSError:
-        return Overview(missing=UNTOLD)
+        return Overview(missing=NO_OVERVIEW_MESSAGE)
     except (ValueError, TypeError, KeyError, AttributeError):
-        return Overview(missing=UNREADABLE)
+        return Overview(missing=UNREADABLE_MESSAGE)
 
 
-def _last_calls(store: Path) -> dict[str, str]:
-    """The time of each hospital's last call, as text, the newest first. One that is denied has the time 0, and none."""
+def _read_last_contacts(store: Path) -> dict[str, str]:
+    """Return each hospital's last contact as text, newest first. Denied hospitals have the time 0, and are omitted."""
     times = sorted(((path.stat().st_mtime, path.name) for path in (store / "seen").glob("*")), reverse=True)
     return {name: in_words(datetime.fromtimestamp(time, UTC)) for time, name in times if time}
 

@@ -1,4 +1,4 @@
-"""The pictures that the page for people shows beside an answer, as small as the model sees them."""
+"""The images that the web UI shows beside a prediction, at the model's input size."""
 
 from __future__ import annotations
 
@@ -10,86 +10,100 @@ import numpy as np
 from datavector.data import Case
 from datavector.release import PICTURE_PROBABILITIES
 from datavector.release.prediction_types import Prediction
-from datavector.serving.model_pool import Models, Served, Study
-from datavector.serving.occlusion import cover, weigh
+from datavector.serving.model_pool import CaseResult, Models, ServedModel
+from datavector.serving.occlusion import occlude_cells, weigh_cells
 from datavector.templates import data_address
 
-MOST_SHOWN = 4  # pictures on which an answer rests
-LEAST_SHOWN = 0.1  # of the share of the first one
+MAX_THUMBNAILS = 4
+MIN_RELATIVE_SHARE = 0.1  # relative to the share of the most decisive image
 
 
-class Parts(NamedTuple):
-    """The parts of a picture on which a score rests.
+class OcclusionMap(NamedTuple):
+    """The occlusion sensitivity of one image.
 
     Attributes:
-        weights: as `datavector.serving.occlusion.weigh` returns them.
-        score, lowest: the score, and what is left of it if the part with the largest weight is covered.
+        weights: each grid cell's relative score drop, from 0 to 1.
+        score, min_score: the score of the intact image, and the lowest score with a cell occluded.
     """
 
     weights: Sequence[Sequence[float]]
     score: float
-    lowest: float
+    min_score: float
 
 
-class Shown(NamedTuple):
-    """A picture.
+class Thumbnail(NamedTuple):
+    """An image for the web UI.
 
     Attributes:
-        address: holds the picture itself.
-        file, frame: as in `datavector.data.records.Picture`, with the name under which the file was sent.
-        place: its number among all pictures, from 0.
-        share: how much of the score rests on it.
-        unfamiliar: True if it is unlike all that the model knows; None if the model cannot tell.
-        parts: None unless somebody has asked for them.
+        file, frame: the uploaded file's name, and the image's number in it (0 if it has only one).
+        position: its index among the images of the case.
+        share: its share of the highest score.
+        unfamiliar: whether it is out-of-distribution; None if the model has no OOD detector.
+        occlusion: None unless it was requested.
     """
 
-    address: str
+    data_url: str
     file: str
     frame: int
-    place: int
+    position: int
     share: float
     unfamiliar: bool | None
-    parts: Parts | None
+    occlusion: OcclusionMap | None
 
 
-async def show_picture(models: Models, served: Served, case: Case, said: Prediction, *, where: bool) -> list[Shown]:
-    """The only picture of an answer.
+async def image_thumbnails(
+    models: Models, served: ServedModel, case: Case, prediction: Prediction, *, with_occlusion: bool
+) -> list[Thumbnail]:
+    """Return the thumbnail for an image-level prediction.
 
     Args:
-        where: True to ask the model which parts the answer comes from. That takes some 50 times as long as the answer.
+        with_occlusion: also compute the occlusion map, which takes about 50 times as long as the prediction.
     """
-    parts = await _ask_where(models, served, case, 0, find_highest(said)) if where else None
-    return [Shown(data_address(case.seen[0]), "", 0, 0, 1.0, said["unfamiliar"], parts)]
+    occlusion = (
+        await _compute_occlusion(models, served, case, 0, top_class_index(prediction)) if with_occlusion else None
+    )
+    return [Thumbnail(data_address(case.seen[0]), "", 0, 0, 1.0, prediction["unfamiliar"], occlusion)]
 
 
-async def show_decisive(models: Models, served: Served, study: Study, *, where: bool) -> list[Shown]:
-    """The pictures on which the highest score of a case rests most; `where` is of the first."""
-    best = find_highest(study.said)
-    shares = study.shares[:, best]
-    order = np.argsort(-shares, kind="stable")[:MOST_SHOWN].tolist()
-    parts = await _ask_where(models, served, study.case, order[0], best) if where else None
-    found = []
-    for place in order:
-        if shares[place] >= LEAST_SHOWN * shares[order[0]]:
-            told, own = study.said["pictures"][place], parts if place == order[0] else None
-            address, share = data_address(study.case.seen[place]), float(shares[place])
-            found.append(Shown(address, told["image"], told["frame"], place, share, told["unfamiliar"], own))
-    return found
+async def case_thumbnails(
+    models: Models, served: ServedModel, study: CaseResult, *, with_occlusion: bool
+) -> list[Thumbnail]:
+    """Return the images that contribute most to a case's highest score. Only the first gets an occlusion map."""
+    class_index = top_class_index(study.prediction)
+    shares = study.shares[:, class_index]
+    order = np.argsort(-shares, kind="stable")[:MAX_THUMBNAILS].tolist()
+    occlusion = await _compute_occlusion(models, served, study.case, order[0], class_index) if with_occlusion else None
+    thumbnails = []
+    for position in order:
+        if shares[position] >= MIN_RELATIVE_SHARE * shares[order[0]]:
+            source = study.prediction["pictures"][position]
+            image_occlusion = occlusion if position == order[0] else None
+            data_url = data_address(study.case.seen[position])
+            share = float(shares[position])
+            thumbnails.append(
+                Thumbnail(
+                    data_url, source["image"], source["frame"], position, share, source["unfamiliar"], image_occlusion
+                )
+            )
+    return thumbnails
 
 
-async def _ask_where(models: Models, served: Served, case: Case, place: int, best: int) -> Parts:
-    image, of_cases = case.images[place], served.model.classes.is_case_level
-    images = np.concatenate([image[None], cover(image)])
-    together = served.model.pictures if of_cases else len(images)
+async def _compute_occlusion(
+    models: Models, served: ServedModel, case: Case, position: int, class_index: int
+) -> OcclusionMap:
+    image = case.images[position]
+    is_case_level = served.model.classes.is_case_level
+    images = np.concatenate([image[None], occlude_cells(image)])
+    batch_size = served.model.pictures if is_case_level else len(images)
     scores = []
-    for start in range(0, len(images), together):
-        answers = await models.ask(served, images[start : start + together])
-        scores.append(answers[PICTURE_PROBABILITIES if of_cases else "probabilities"][:, best])
-    score, *covered = np.concatenate(scores).tolist()
-    return Parts(weigh(score, covered).tolist(), score, min(covered))
+    for start in range(0, len(images), batch_size):
+        outputs = await models.infer(served, images[start : start + batch_size])
+        scores.append(outputs[PICTURE_PROBABILITIES if is_case_level else "probabilities"][:, class_index])
+    score, *occluded_scores = np.concatenate(scores).tolist()
+    return OcclusionMap(weigh_cells(score, occluded_scores).tolist(), score, min(occluded_scores))
 
 
-def find_highest(said: Prediction) -> int:
-    """The place of the class with the highest score."""
-    scores = [*said["probabilities"].values()]
+def top_class_index(prediction: Prediction) -> int:
+    """Return the index of the class with the highest score."""
+    scores = [*prediction["probabilities"].values()]
     return scores.index(max(scores))

@@ -1,4 +1,4 @@
-"""The tensors of the v2 inference protocol over HTTP: in JSON, or in binary behind a JSON header.
+"""Tensors and metadata of the v2 inference protocol. Over HTTP, tensors are JSON, or binary after a JSON header.
 
 https://github.com/kserve/open-inference-protocol, with Triton's extensions for binary tensors and classification.
 """
@@ -19,26 +19,26 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import UsageError
 from datavector.release import UNFAMILIAR
 from datavector.release.predict import Model
-from datavector.serving.memory_budget import TOGETHER
+from datavector.serving.memory_budget import MAX_BATCH_SIZE
 from datavector.serving.metrics import METRICS
-from datavector.serving.model_pool import OUTPUTS, Models, Outputs
+from datavector.serving.model_pool import COMMON_OUTPUTS, Models, Outputs
 
-INPUT = "images"
+INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"
-EXTENSIONS = ["binary_tensor_data", "classification"]  # of the protocol, that the server has
-DOCUMENTED = "see `Inputs and outputs` in docs/inference.md"
+EXTENSIONS = ["binary_tensor_data", "classification"]
+SEE_DOCS = "see `Inputs and outputs` in docs/inference.md"
 
 Tensor = TypeVar("Tensor")
 
 
 @dataclass(frozen=True)
-class Question:
-    """A request's images, and how it wants the answer.
+class InferenceRequest:
+    """A parsed inference request.
 
     Attributes:
-        id: the client's name for the request, which the answer repeats.
-        outputs: as `wanted_outputs` returns them.
-        binary: those of them that it wants in binary.
+        id: the client's id for the request, which the response repeats.
+        outputs: for each requested output, the number of top classes to return; 0 for the raw values.
+        binary: the outputs to return as binary data.
     """
 
     images: NDArray[Any]
@@ -48,219 +48,232 @@ class Question:
 
 
 def datatype(input: Input) -> str:
-    """The protocol's name for the type of a model's pixels."""
+    """Return the protocol's name for the type of a model's pixels."""
     return "FP32" if input.values == "measured" else "UINT8"
 
 
-def describe(name: str, model: Model) -> dict[str, Any]:
-    """A model's metadata, as the protocol has them."""
-    sides = [-1, -1] if model.input.values == "measured" else [-1, -1, 3]
+def model_metadata(name: str, model: Model) -> dict[str, Any]:
+    """Return the protocol's model metadata."""
+    image_shape = [-1, -1] if model.input.values == "measured" else [-1, -1, 3]
     return {
         "name": name,
         "versions": [model.version],
         "platform": "onnxruntime_onnx",
-        "inputs": [{"name": INPUT, "datatype": datatype(model.input), "shape": [-1, *sides]}],
+        "inputs": [{"name": INPUT_NAME, "datatype": datatype(model.input), "shape": [-1, *image_shape]}],
         "outputs": [
-            {"name": each, "datatype": "FP32", "shape": [_rows(each, model), len(_columns(each, model))]}
-            for each in model.outputs
+            {"name": output, "datatype": "FP32", "shape": [_rows(output, model), len(_columns(output, model))]}
+            for output in model.outputs
         ],
     }
 
 
-def configure(name: str, model: Model) -> dict[str, Any]:
-    """A model's configuration, as Triton tells it. Sizes leave the batch out, but those of cases, which have none."""
-    told, of_cases = describe(name, model), model.classes.is_case_level
-    tensors = {
-        kind: [
-            {"name": each["name"], "data_type": f"TYPE_{each['datatype']}", "dims": each["shape"][not of_cases :]}
-            for each in told[f"{kind}s"]
-        ]
-        for kind in ("input", "output")
+def model_config(name: str, model: Model) -> dict[str, Any]:
+    """Return Triton's model configuration. Shapes omit the batch dimension, except for case-level models."""
+    metadata = model_metadata(name, model)
+    is_case_level = model.classes.is_case_level
+
+    def tensor_config(tensor: Mapping[str, Any]) -> dict[str, Any]:
+        dims = tensor["shape"] if is_case_level else tensor["shape"][1:]
+        return {"name": tensor["name"], "data_type": f"TYPE_{tensor['datatype']}", "dims": dims}
+
+    return {
+        "name": name,
+        "platform": metadata["platform"],
+        "max_batch_size": 0 if is_case_level else MAX_BATCH_SIZE,
+        "input": [tensor_config(tensor) for tensor in metadata["inputs"]],
+        "output": [tensor_config(tensor) for tensor in metadata["outputs"]],
     }
-    return {"name": name, "platform": told["platform"], "max_batch_size": 0 if of_cases else TOGETHER, **tensors}
 
 
-def index(models: Models) -> list[dict[str, Any]]:
-    """The models that answer, as Triton lists its repository."""
-    return [{"name": name, "version": each.version, "state": "READY"} for name, each in sorted(models.served.items())]
+def repository_index(models: Models) -> list[dict[str, Any]]:
+    """List the served models, like Triton's repository index."""
+    return [
+        {"name": name, "version": served.version, "state": "READY"} for name, served in sorted(models.served.items())
+    ]
 
 
 def statistics(models: Models, name: str = "", version: str = "") -> list[dict[str, Any]]:
-    """The answers of a model, or of all, since the server's start. Former versions count, too."""
-    found = []
-    for each in [models.find(name, version)] if name else models.served.values():
+    """Return the inference statistics of one model, or of all, since the server started, across versions."""
+    entries = []
+    for served in [models.find(name, version)] if name else models.served.values():
         images, runs, seconds = (
-            METRICS.get_sample_value(f"datavector_serving_{metric}", {"model": each.name}) or 0
+            METRICS.get_sample_value(f"datavector_serving_{metric}", {"model": served.name}) or 0
             for metric in ("images_total", "model_seconds_count", "model_seconds_sum")
         )
-        found.append(
+        entries.append(
             {
-                "name": each.name,
-                "version": each.version,
+                "name": served.name,
+                "version": served.version,
                 "inference_count": int(images),
                 "execution_count": int(runs),
                 "inference_stats": {"compute_infer": {"count": int(runs), "ns": int(seconds * 1e9)}},
             }
         )
-    return found
+    return entries
 
 
 def _rows(output: str, model: Model) -> int:
-    """The number of an output's rows: 1 for what is said of a case, else -1 for one for each image."""
-    return 1 if model.classes.is_case_level and output in OUTPUTS else -1
+    """Return an output's first dimension: 1 for a case-level output, else -1 (one row per image)."""
+    return 1 if model.classes.is_case_level and output in COMMON_OUTPUTS else -1
 
 
 def _columns(output: str, model: Model) -> Sequence[str]:
-    """The labels of an output's columns. That of UNFAMILIAR has none."""
+    """Return the labels of an output's columns. The single column of the OOD score has an empty label."""
     return [""] if output == UNFAMILIAR else model.labels
 
 
 def only_input(inputs: Sequence[Tensor]) -> Tensor:
-    """The tensor of a request that has one, as models want it."""
+    """Return the input tensor of a request, which must have exactly one."""
     if len(inputs) != 1:
-        raise UsageError(f"{len(inputs)} inputs came, and the model has one", remedy=DOCUMENTED)
+        raise UsageError(f"{len(inputs)} inputs were sent, but the model has one", remedy=SEE_DOCS)
     return inputs[0]
 
 
-def images_of(name: str, kind: str, shape: Sequence[int], data: Any, input: Input) -> NDArray[Any]:
-    """The images of a tensor.
+def parse_images(name: str, tensor_type: str, shape: Sequence[int], data: Any, input: Input) -> NDArray[Any]:
+    """Validate an input tensor, and return it as an array of images.
 
     Args:
-        data: its values: a view of their bytes, or numbers, in any nesting.
+        data: a view of the raw bytes, or numbers in any nesting.
     Raises:
-        UsageError: it is not as the model's input.
+        UsageError: the tensor does not match the model's input.
     """
-    wanted, sides = datatype(input), 3 if input.values == "measured" else 4
-    fits = len(shape) == sides and all(isinstance(each, int) and each > 0 for each in shape)
-    if name != INPUT or kind != wanted or not fits or (sides == 4 and shape[3] != 3):
-        usual = "[images, height, width]" if sides == 3 else "[images, height, width, 3]"
+    expected_type = datatype(input)
+    rank = 3 if input.values == "measured" else 4
+    is_valid_shape = len(shape) == rank and all(isinstance(size, int) and size > 0 for size in shape)
+    if name != INPUT_NAME or tensor_type != expected_type or not is_valid_shape or (rank == 4 and shape[3] != 3):
+        expected_shape = "[images, height, width]" if rank == 3 else "[images, height, width, 3]"
         raise UsageError(
-            f"the input {name!r} is {kind} of shape {list(shape)}, and the model takes {INPUT!r}, {wanted} of shape "
-            f"{usual}",
-            remedy=DOCUMENTED,
+            f"the input {name!r} is {tensor_type} of shape {list(shape)}, and the model takes "
+            f"{INPUT_NAME!r}, {expected_type} of shape {expected_shape}",
+            remedy=SEE_DOCS,
         )
-    values = np.dtype("<f4" if sides == 3 else "u1")
+    dtype = np.dtype("<f4" if rank == 3 else "u1")
     try:
-        found = np.frombuffer(data, values) if isinstance(data, memoryview) else np.array(data)
-        if found.size != math.prod(shape):
+        array = np.frombuffer(data, dtype) if isinstance(data, memoryview) else np.array(data)
+        if array.size != math.prod(shape):
             raise UsageError(
-                f"the shape {list(shape)} has {math.prod(shape):,} values, and {found.size:,} came", remedy=DOCUMENTED
+                f"the shape {list(shape)} has {math.prod(shape):,} values, but {array.size:,} were sent",
+                remedy=SEE_DOCS,
             )
         if not isinstance(data, memoryview):
-            if found.dtype.kind not in "iuf" or (sides == 4 and not np.isin(found, np.arange(256)).all()):
+            if array.dtype.kind not in "iuf" or (rank == 4 and not np.isin(array, np.arange(256)).all()):
                 raise ValueError
-            found = found.astype(values)
+            array = array.astype(dtype)
     except (ValueError, TypeError, OverflowError) as error:
-        if sides == 3:
-            raise UsageError("the data are not all numbers", remedy=DOCUMENTED) from error
+        if rank == 3:
+            raise UsageError("the data are not all numbers", remedy=SEE_DOCS) from error
         raise UsageError(
             "the data are not all whole numbers from 0 to 255", remedy="send pixels as they are, not scaled to 0..1"
         ) from error
-    return found.reshape(shape)
+    return array.reshape(shape)
 
 
-def wanted_outputs(named: Mapping[str, int], model: Model) -> Mapping[str, int]:
-    """The outputs that a request names, or all.
+def resolve_outputs(class_counts: Mapping[str, int], model: Model) -> Mapping[str, int]:
+    """Validate the outputs that a request names. If it names none, return all.
 
     Args:
-        named: for each output the number of classes that it should name instead of numbers; 0 for numbers.
+        class_counts: for each output, the number of top classes to return; 0 for the raw values.
     """
-    if min(named.values(), default=0) < 0:
-        raise UsageError("the number of classes to name is negative", remedy=DOCUMENTED)
-    if unknown := set(named) - set(model.outputs):
+    if min(class_counts.values(), default=0) < 0:
+        raise UsageError("the number of classes to name is negative", remedy=SEE_DOCS)
+    if unknown := set(class_counts) - set(model.outputs):
         raise UsageError(f"the model has no output {min(unknown)!r}", remedy=f"ask for {' or '.join(model.outputs)}")
-    return named or dict.fromkeys(model.outputs, 0)
+    return class_counts or dict.fromkeys(model.outputs, 0)
 
 
-def choose(answers: Outputs, outputs: Mapping[str, int], model: Model) -> dict[str, NDArray[Any]]:
-    """The answers that a request wants, by output.
-
-    Args:
-        outputs: as `wanted_outputs` returns them.
-    """
+def select_outputs(model_outputs: Outputs, class_counts: Mapping[str, int], model: Model) -> dict[str, NDArray[Any]]:
+    """Return the requested outputs: the top classes where `class_counts` is positive, else the raw values."""
     return {
-        name: _best(answers[name], most, _columns(name, model)) if most else answers[name]
-        for name, most in outputs.items()
+        name: _top_classes(model_outputs[name], count, _columns(name, model)) if count else model_outputs[name]
+        for name, count in class_counts.items()
     }
 
 
-def _best(values: FloatArray, most: int, labels: Sequence[str]) -> NDArray[Any]:
-    """The classes with the highest values of each image, as texts `value:index:label`."""
-    order = np.argsort(-values, kind="stable")[:, :most]
-    texts = [[f"{row[at]:f}:{at}:{labels[at]}" for at in best] for row, best in zip(values, order, strict=True)]
+def _top_classes(values: FloatArray, count: int, labels: Sequence[str]) -> NDArray[Any]:
+    """Return the `count` highest classes of each row, as strings `value:index:label`."""
+    order = np.argsort(-values, kind="stable")[:, :count]
+    texts = [
+        [f"{row[index]:f}:{index}:{labels[index]}" for index in indices]
+        for row, indices in zip(values, order, strict=True)
+    ]
     return np.array(texts, object)
 
 
 def describe_output(name: str, values: NDArray[Any]) -> dict[str, Any]:
-    """The name, type and shape of an answer's output."""
+    """Return the name, type and shape of an output tensor."""
     return {"name": name, "datatype": "BYTES" if values.dtype == object else "FP32", "shape": values.shape}
 
 
-def in_binary(values: NDArray[Any]) -> bytes:
-    """An output's values in binary. Each text comes behind its length."""
+def serialize_tensor(values: NDArray[Any]) -> bytes:
+    """Serialize an output tensor. Each string is prefixed with its length."""
     if values.dtype != object:
         return values.astype("<f4").tobytes()
     texts = [text.encode() for text in values.flat]
     return b"".join(len(text).to_bytes(4, "little") + text for text in texts)
 
 
-def read_question(body: bytearray, header_length: int | None, model: Model) -> Question:
-    """The question in the body of an HTTP request.
+def parse_request(body: bytearray, header_length: int | None, model: Model) -> InferenceRequest:
+    """Parse the body of an HTTP inference request.
 
     Args:
-        header_length: length of the JSON at the body's start, if binary tensors follow it.
+        header_length: the length of the JSON at the start of the body, if binary tensors follow.
     """
     header = body if header_length is None else body[:header_length]
-    rest = memoryview(body)[len(header) :]
+    binary_data = memoryview(body)[len(header) :]
     try:
-        asked = json.loads(header)
-        tensor = only_input(asked["inputs"])
+        request = json.loads(header)
+        tensor = only_input(request["inputs"])
         size = tensor.get("parameters", {}).get("binary_data_size")
-        data = tensor["data"] if size is None else rest[:size]
-        images = images_of(str(tensor["name"]), str(tensor["datatype"]), list(tensor["shape"]), data, model.input)
-        options = {str(each["name"]): each.get("parameters", {}) for each in asked.get("outputs", [])}
-        wanted = wanted_outputs({name: int(each.get("classification", 0)) for name, each in options.items()}, model)
-        usual = asked.get("parameters", {}).get("binary_data_output", False)
-        binary = [name for name in wanted if options.get(name, {}).get("binary_data", usual)]
-        return Question(images, str(asked.get("id", "")), wanted, binary)
+        data = tensor["data"] if size is None else binary_data[:size]
+        images = parse_images(str(tensor["name"]), str(tensor["datatype"]), list(tensor["shape"]), data, model.input)
+        options = {str(output["name"]): output.get("parameters", {}) for output in request.get("outputs", [])}
+        class_counts = resolve_outputs(
+            {name: int(output.get("classification", 0)) for name, output in options.items()}, model
+        )
+        binary_by_default = request.get("parameters", {}).get("binary_data_output", False)
+        binary = [name for name in class_counts if options.get(name, {}).get("binary_data", binary_by_default)]
+        return InferenceRequest(images, str(request.get("id", "")), class_counts, binary)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
         raise UsageError(
-            "the request is none of the v2 inference protocol",
-            remedy=f"send an image file to /predict, or {DOCUMENTED}",
+            "the request does not follow the v2 inference protocol",
+            remedy=f"send an image file to /predict, or {SEE_DOCS}",
         ) from error
 
 
-def write_answer(name: str, model: Model, question: Question, answers: Outputs) -> tuple[bytes, dict[str, str]]:
-    """Body and headers of the answer to a question."""
-    outputs, tail = [], b""
-    for each, values in choose(answers, question.outputs, model).items():
-        output = describe_output(each, values)
-        if each in question.binary:
-            content = in_binary(values)
+def encode_response(
+    name: str, model: Model, request: InferenceRequest, model_outputs: Outputs
+) -> tuple[bytes, dict[str, str]]:
+    """Return the body and the headers of an HTTP inference response."""
+    outputs = []
+    binary_data = b""
+    for output_name, values in select_outputs(model_outputs, request.outputs, model).items():
+        output = describe_output(output_name, values)
+        if output_name in request.binary:
+            content = serialize_tensor(values)
             output["parameters"] = {"binary_data_size": len(content)}
-            tail += content
+            binary_data += content
         else:
             output["data"] = values.ravel().tolist()
         outputs.append(output)
-    said = {
+    response = {
         "model_name": name,
         "model_version": model.version,
         "parameters": parameters(model),
         "outputs": outputs,
     }
-    header = json.dumps({"id": question.id, **said} if question.id else said).encode()
-    headers = {"Content-Type": "application/octet-stream", HEADER_LENGTH: str(len(header))} if tail else {}
-    return header + tail, {"Content-Type": "application/json", **headers}
+    header = json.dumps({"id": request.id, **response} if request.id else response).encode()
+    headers = {"Content-Type": "application/octet-stream", HEADER_LENGTH: str(len(header))} if binary_data else {}
+    return header + binary_data, {"Content-Type": "application/json", **headers}
 
 
 def parameters(model: Model) -> dict[str, str]:
-    """A model's labels, in the order of the outputs, its thresholds, and intercept and slope of its calibrations.
+    """Return a model's labels (in output order), thresholds and calibrations (intercept and slope).
 
-    Each is JSON, as parameters are plain text.
+    Each is encoded as JSON, because the protocol's parameters are plain strings.
     """
-    told = {
+    values = {
         "labels": model.labels,
         "thresholds": model.by_class(model.thresholds),
         "calibrations": model.by_class(model.calibrations),
     }
-    return {name: json.dumps(value, ensure_ascii=False) for name, value in told.items()}
+    return {name: json.dumps(value, ensure_ascii=False) for name, value in values.items()}

@@ -1,4 +1,4 @@
-"""The page for people: the models, the reasons why none is newer, and a model's answer for an image."""
+"""The web UI: the served models, the aggregator's status, and a form that classifies an image."""
 
 from __future__ import annotations
 
@@ -15,136 +15,143 @@ from starlette.routing import Route
 
 from datavector.errors import DataVectorError, NotFound, UnreadableData, UsageError
 from datavector.release.prediction_types import Prediction
-from datavector.serving.http import CODES, files_in, read_form, read_number
+from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.serving.model_pool import Models
-from datavector.serving.request_files import Sent
-from datavector.serving.server import Options, Pages, is_own
+from datavector.serving.request_files import UploadedFile
+from datavector.serving.server import Options, RouteFactory, is_loopback
 from datavector.serving.status_overview import READY, Overview, read_overview
-from datavector.serving.thumbnails import find_highest, show_decisive, show_picture
+from datavector.serving.thumbnails import case_thumbnails, image_thumbnails, top_class_index
 from datavector.templates import Script, render
 
 SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
-ABSENT = {"left_out": (), "shares": (), "here": None}  # what some answers do not have
-MOST_DRAWN = 20  # versions of a model
+TEMPLATE_DEFAULTS = {"left_out": (), "shares": (), "here": None}  # defaults for the template's optional keys
+MAX_PLOTTED_VERSIONS = 20  # per model
 HEADERS = {"Cache-Control": "no-store", "Content-Security-Policy": "frame-ancestors 'none'"}
 
 
-def make_pages(source: Path, options: Options) -> Pages:
-    """The addresses for people.
+def make_pages(source: Path, options: Options) -> RouteFactory:
+    """Return the factory for the web UI's routes.
 
     Args:
-        source: as for `Folder`. The store of an aggregator also has an overview.
+        source: the served folder. An aggregator's store also provides the status overview.
     Raises:
-        UsageError: others than the users of this machine would need no token.
+        UsageError: other machines could reach the web UI without a token.
     """
-    if not (options.tokens or is_own(options.listen)):
+    if not (options.tokens or is_loopback(options.listen)):
         raise UsageError(
-            f"--web would show the page to everybody who reaches {options.listen}",
+            f"--web would show the web UI to everybody who reaches {options.listen}",
             remedy="give --token FILE, or listen on 127.0.0.1",
         )
-    return lambda models: Web(models, source, options.largest).routes()
+    return lambda models: WebHandlers(models, source, options.max_request_mib).routes()
 
 
-class Web:
-    """The functions behind the addresses for people."""
+class WebHandlers:
+    """The request handlers of the web UI."""
 
-    def __init__(self, models: Models, source: Path, largest: int) -> None:
+    def __init__(self, models: Models, source: Path, max_request_mib: int) -> None:
         self._models = models
         self._source = source
-        self._largest = largest
+        self._max_request_mib = max_request_mib
 
     def routes(self) -> list[Route]:
         return [
             Route("/", self.show),
-            Route("/", self.ask, methods=["POST"]),
+            Route("/", self.predict, methods=["POST"]),
             Route("/releases/{version}/report.html", self.report),
         ]
 
     async def show(self, _: Request) -> Response:
         return await self._page()
 
-    async def ask(self, request: Request) -> Response:
-        """The page with a model's answer for the image in its form."""
+    async def predict(self, request: Request) -> Response:
+        """Classify the files of the submitted form, and render the page with the result."""
         try:
-            form = await read_form(request, self._largest)
-            files, name, frame = await files_in(form), str(form.get("model", "")), form.get("frame") or None
+            form = await read_form(request, self._max_request_mib)
+            files = await read_form_files(form)
+            name = str(form.get("model", ""))
+            frame = form.get("frame") or None
             if not any(content for _, content in files):
                 raise HTTPException(400, "Choose an image first.")
-            number = read_number(frame and str(frame), "The number of a picture is 1 or more.")
+            frame_number = read_number(frame and str(frame), "The frame number must be 1 or more.")
             if not name and len(self._models.served) > 1:
-                raise HTTPException(400, "Choose the model that you want to ask.")
-            said = await self._classify(files, name, number, where=bool(form.get("where")))
+                raise HTTPException(400, "Choose a model.")
+            prediction = await self._classify(files, name, frame_number, with_occlusion=bool(form.get("where")))
         except HTTPException as error:
-            return await self._page(error.status_code, refusal=error.detail)
-        except UnreadableData as error:  # its remedy may be for programs
-            return await self._page(400, refusal=f"{error.message[:1].upper()}{error.message[1:]}.")
+            return await self._page(error.status_code, error_message=error.detail)
+        except UnreadableData as error:  # its remedy addresses API clients
+            return await self._page(400, error_message=f"{error.message[:1].upper()}{error.message[1:]}.")
         except DataVectorError as error:
-            return await self._page(CODES.get(type(error), 400), refusal=str(error))
+            return await self._page(HTTP_STATUSES.get(type(error), 400), error_message=str(error))
         file = files[0].name if len(files) == 1 else f"{len(files):,} files"
-        return await self._page(said={**ABSENT, **said, "file": file})
+        return await self._page(prediction={**TEMPLATE_DEFAULTS, **prediction, "file": file})
 
-    async def _classify(self, files: Sequence[Sent], name: str, frame: int, *, where: bool) -> Mapping[str, Any]:
-        """The answer of a model, with the pictures that are `shown`; that about a case with the `shares` of all."""
+    async def _classify(
+        self, files: Sequence[UploadedFile], name: str, frame: int, *, with_occlusion: bool
+    ) -> Mapping[str, Any]:
+        """Return the prediction with what the template adds: `thumbnails`, `scores`, and for a case `shares`."""
         served = self._models.find(name)
         if served.model.classes.is_case_level:
             if frame:
-                raise HTTPException(400, f"{served.name} looks at all pictures: leave the number of one out.")
-            study = await self._models.study(served, files, self._largest)
-            shown = await show_decisive(self._models, served, study, where=where)
-            shares = study.shares[:, find_highest(study.said)].tolist()
-            return {**study.said, "shown": shown, "shares": shares, "scores": _ordered(study.said)}
+                raise HTTPException(400, f"{served.name} classifies a whole case: leave the frame number empty.")
+            study = await self._models.classify_case(served, files, self._max_request_mib)
+            thumbnails = await case_thumbnails(self._models, served, study, with_occlusion=with_occlusion)
+            shares = study.shares[:, top_class_index(study.prediction)].tolist()
+            return {
+                **study.prediction,
+                "thumbnails": thumbnails,
+                "shares": shares,
+                "scores": _sorted_scores(study.prediction),
+            }
         if len(files) > 1:
-            raise HTTPException(400, f"{served.name} looks at one picture: choose one file.")
-        said = await self._models.classify(files[0].content, name, frame)
-        case = await self._models.look(served, files[0].content, frame)
-        shown = await show_picture(self._models, served, case, said, where=where)
-        return {**said, "shown": shown, "scores": _ordered(said)}
+            raise HTTPException(400, f"{served.name} takes one image: choose one file.")
+        prediction = await self._models.classify(files[0].content, name, frame)
+        case = await self._models.load_thumbnail(served, files[0].content, frame)
+        thumbnails = await image_thumbnails(self._models, served, case, prediction, with_occlusion=with_occlusion)
+        return {**prediction, "thumbnails": thumbnails, "scores": _sorted_scores(prediction)}
 
     async def report(self, request: Request) -> Response:
-        """The report of a version, if the page links to it."""
+        """Serve a version's report, if the page links to it."""
         version = request.path_params["version"]
         reports = await to_thread(lambda: self._reports(read_overview(self._source)))
         if version not in reports:
             raise NotFound(f"there is no report of {version}", remedy="the page / has links to all reports")
         return FileResponse(reports[version], headers=HEADERS)
 
-    async def _page(self, status: int = 200, *, said: Mapping[str, Any] | None = None, refusal: str = "") -> Response:
-        """The page.
-
-        Args:
-            said: the answer of `_classify`, with the image's file and the classes' scores, highest first.
-            refusal: the reason why there is no answer.
-        """
-        content = await to_thread(self._render, said=said, refusal=refusal)
+    async def _page(
+        self, status: int = 200, *, prediction: Mapping[str, Any] | None = None, error_message: str = ""
+    ) -> Response:
+        """Render the page, with either the result of `_classify`, or an error message, or neither."""
+        content = await to_thread(self._render, prediction=prediction, error_message=error_message)
         return HTMLResponse(content, status, HEADERS)
 
     def _render(self, **values: object) -> str:
-        overview, served = read_overview(self._source), dict(self._models.served)
+        overview = read_overview(self._source)
+        served = dict(self._models.served)
         return render(
             Path(__file__).with_name("web.html"),
             overview=overview,
             names=sorted({*overview.reasons, *served, *self._models.ended}),
-            served={name: each.version for name, each in served.items()},
-            of_cases=[each.model.classes.is_case_level for each in served.values()],
+            served={name: entry.version for name, entry in served.items()},
+            is_case_level=[entry.model.classes.is_case_level for entry in served.values()],
             ended=self._models.ended,
-            reached={version.name: version.reached for version in overview.versions},
+            accuracies={version.name: version.reached for version in overview.versions},
             reports=self._reports(overview),
-            history_of=_histories(overview),
+            histories=_histories(overview),
             script=SCRIPT,
             **values,
         )
 
     def _reports(self, overview: Overview) -> dict[str, Path]:
-        """The reports that are there, by version."""
+        """Return the paths of the existing reports, by version."""
         folders = {
-            each.name: self._source / "releases" / each.name for each in overview.versions if each.phase == READY
+            entry.name: self._source / "releases" / entry.name for entry in overview.versions if entry.phase == READY
         }
-        folders |= {each.version: each.folder for each in self._models.served.values()}
+        folders |= {entry.version: entry.folder for entry in self._models.served.values()}
         return {name: path for name, folder in folders.items() if (path := folder / "report.html").is_file()}
 
 
 class VersionScore(NamedTuple):
-    """The balanced accuracy of a version, with half the width of its interval."""
+    """A version's balanced accuracy (`value`), and the half-width of its 95% confidence interval (`margin`)."""
 
     name: str
     since: str
@@ -153,16 +160,16 @@ class VersionScore(NamedTuple):
 
 
 def _histories(overview: Overview) -> Mapping[str, Sequence[VersionScore]]:
-    """For each model its last versions that were tried, the oldest first."""
-    found = defaultdict[str, list[VersionScore]](list)
-    for each in reversed(overview.versions):
-        if each.name in overview.figures:
-            found[each.name.rpartition("-")[0]].append(
-                VersionScore(each.name, each.since, *overview.figures[each.name])
+    """Return the scores of each model's latest evaluated versions, oldest first."""
+    scores_by_model = defaultdict[str, list[VersionScore]](list)
+    for version in reversed(overview.versions):
+        if version.name in overview.figures:
+            scores_by_model[version.name.rpartition("-")[0]].append(
+                VersionScore(version.name, version.since, *overview.figures[version.name])
             )
-    return {name: versions[-MOST_DRAWN:] for name, versions in found.items()}
+    return {name: versions[-MAX_PLOTTED_VERSIONS:] for name, versions in scores_by_model.items()}
 
 
-def _ordered(said: Prediction) -> list[tuple[str, float]]:
-    """The classes with their scores, highest first."""
-    return sorted(said["probabilities"].items(), key=lambda each: -each[1])
+def _sorted_scores(prediction: Prediction) -> list[tuple[str, float]]:
+    """Return (class, score) pairs, highest score first."""
+    return sorted(prediction["probabilities"].items(), key=lambda entry: -entry[1])

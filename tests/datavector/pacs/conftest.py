@@ -10,7 +10,7 @@ import pytest
 from datavector.labels import Classes
 from datavector.pacs import listener as node
 from datavector.pacs.settings import ArchiveSettings, Peer
-from tests.datavector.pacs.pacs import Archive
+from tests.datavector.pacs.pacs import Pacs
 from tests.datavector.release.samples import CLASSES, release_of
 from tests.dicom import write_dicom
 from tests.integration.processes import free_port
@@ -20,7 +20,7 @@ Scan = Callable[..., list[Path]]
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A release of a model of cases of up to 5 pictures; never changed."""
+    """A release of a case-level model of up to 5 images; never changed."""
     return release_of(tmp_path_factory.mktemp("cases"), Classes(CLASSES, pictures=5))
 
 
@@ -30,18 +30,18 @@ def scan(tmp_path: Path) -> Scan:
 
     def write(study: str = "1.2.3", pictures: int = 3, **elements: object) -> list[Path]:
         random = np.random.default_rng(len(study))
-        given = {
+        header = {
             "PatientName": "Müller^Jörg",
             "SpecificCharacterSet": "ISO_IR 100",
             "PatientID": "P7",
             "Modality": "DX",
         }
-        given |= {"StudyInstanceUID": study, "SeriesInstanceUID": f"{study}.1", "SeriesNumber": 4} | elements
+        header |= {"StudyInstanceUID": study, "SeriesInstanceUID": f"{study}.1", "SeriesNumber": 4} | elements
         return [
             write_dicom(
                 tmp_path / study / f"{number}.dcm",
                 random.integers(0, 255, (40, 50), dtype=np.uint8),
-                **{"SOPInstanceUID": f"{study}.1.{number}", "InstanceNumber": number, **given},
+                **{"SOPInstanceUID": f"{study}.1.{number}", "InstanceNumber": number, **header},
             )
             for number in range(1, pictures + 1)
         ]
@@ -50,14 +50,14 @@ def scan(tmp_path: Path) -> Scan:
 
 
 @pytest.fixture
-def archive() -> Iterator[Archive]:
-    found = Archive(free_port())
-    yield found
-    found.close()
+def archive() -> Iterator[Pacs]:
+    pacs = Pacs(free_port())
+    yield pacs
+    pacs.close()
 
 
 @pytest.fixture
-def settings(archive: Archive, tmp_path: Path) -> ArchiveSettings:
+def settings(archive: Pacs, tmp_path: Path) -> ArchiveSettings:
     return ArchiveSettings(
         folder=tmp_path / "node",
         results=Peer(title="PACS", address=f"127.0.0.1:{archive.port}"),
@@ -74,7 +74,8 @@ def pair(tmp_path: Path) -> tuple[Path, Path]:
 
 
 def self_signed(stem: Path, hosts: str) -> tuple[Path, Path]:
-    certificate, key = stem.with_suffix(".crt"), stem.with_suffix(".key")
+    certificate = stem.with_suffix(".crt")
+    key = stem.with_suffix(".key")
     names = f"subjectAltName={hosts}"
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2",
@@ -87,6 +88,6 @@ def self_signed(stem: Path, hosts: str) -> tuple[Path, Path]:
 @pytest.fixture
 def listener(settings: ArchiveSettings, monkeypatch: pytest.MonkeyPatch) -> ArchiveSettings:
     """Settings under which a study is complete only when the test lets time pass, and retries come at once."""
-    monkeypatch.setattr(node, "LOOK_SECONDS", 0.02)
-    monkeypatch.setattr(node, "AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(node, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(node, "RETRY_SECONDS", 0.01)
     return settings.model_copy(update={"quiet_seconds": 3600.0})

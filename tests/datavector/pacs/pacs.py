@@ -20,23 +20,24 @@ from datavector.pacs.listener import answer_studies
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings
 from datavector.release.predict import Model
-from datavector.serving.model_pool import Models, Served
+from datavector.serving.model_pool import Models, ServedModel
 
-KINDS = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
+SOP_CLASSES = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
 STORED = (0x0000, 0x0001, 0x0107, 0x0111, 0x0116, 0xB000, 0xB006, 0xB007)
-OWN_KIND = "1.2.3.4.5.6"  # as some vendors' archives have
+PRIVATE_SOP_CLASS = "1.2.3.4.5.6"  # as some vendors' archives have
 
 
-class Archive:
-    """An archive as others make them: it keeps what comes, tells of it, and sends studies."""
+class Pacs:
+    """A PACS that stores objects, answers C-FIND queries, and sends studies."""
 
     def __init__(self, port: int) -> None:
-        self.port, self.kept = port, dict[str, Dataset]()
+        self.port = port
+        self.kept = dict[str, Dataset]()
         self.entity = AE("PACS")
-        for kind in KINDS:
-            self.entity.add_supported_context(kind)
-            self.entity.add_requested_context(kind)
-        self.entity.add_requested_context(OWN_KIND)
+        for sop_class in SOP_CLASSES:
+            self.entity.add_supported_context(sop_class)
+            self.entity.add_requested_context(sop_class)
+        self.entity.add_requested_context(PRIVATE_SOP_CLASS)
         self.entity.add_supported_context(StudyRootQueryRetrieveInformationModelFind)
         self.attempts = list[str]()  # the modality of each object that was offered
         self.status: Callable[[Dataset], int | None] = lambda _: 0  # the response to a C-STORE; None aborts
@@ -55,12 +56,12 @@ class Archive:
             return status or 0
 
         def find(event: evt.Event) -> Iterator[tuple[int, Dataset | None]]:
-            for each in self.kept.values():
-                if each.StudyInstanceUID == event.identifier.StudyInstanceUID:
+            for entry in self.kept.values():
+                if entry.StudyInstanceUID == event.identifier.StudyInstanceUID:
                     match = Dataset()
                     for tag in (0x00080005, *event.identifier.keys()):
-                        if tag in each:
-                            match[tag] = each[tag]
+                        if tag in entry:
+                            match[tag] = entry[tag]
                     yield 0xFF00, match
                     break
             yield 0, None
@@ -75,7 +76,7 @@ class Archive:
             self._server.shutdown()
 
     def send(self, settings: ArchiveSettings, paths: Sequence[Path], title: str = "PACS", tls: object = None) -> bool:
-        """Sends files to a node; false if it lets nobody of that name in."""
+        """Send files to the listener. Return False if it rejects the association."""
         self.entity.ae_title = title
         port = int(settings.listen.rpartition(":")[2])
         association = self.entity.associate(
@@ -88,10 +89,10 @@ class Archive:
         return True
 
     def forget(self, study: str) -> None:
-        self.kept = {name: each for name, each in self.kept.items() if each.StudyInstanceUID != study}
+        self.kept = {name: entry for name, entry in self.kept.items() if entry.StudyInstanceUID != study}
 
     def answers(self) -> list[Dataset]:
-        return [each for each in self.kept.values() if each.Manufacturer == "DataVector"]
+        return [entry for entry in self.kept.values() if entry.Manufacturer == "DataVector"]
 
     def modalities(self) -> list[str]:
         return sorted(answer.Modality for answer in self.answers())
@@ -121,9 +122,9 @@ def associate(settings: ArchiveSettings, *contexts: tuple[str, Sequence[str]]) -
 
 @asynccontextmanager
 async def running(settings: ArchiveSettings, release: Path, models: Models | None = None) -> AsyncIterator[Models]:
-    """A node whose model answers, as `datavector serve` has them."""
+    """Run a DICOM listener with a model, as `datavector serve` does."""
     models = models or Models()
-    models.take_over(Served("brain", release, Model.open(release, None)))
+    models.activate(ServedModel("brain", release, Model.open(release, None)))
     task = asyncio.create_task(answer_studies(settings, models))
     await asyncio.sleep(0)
     try:
@@ -146,8 +147,8 @@ def waiting(settings: ArchiveSettings) -> list[Path]:
     return [Path(folder, name) for folder, _, names in folders for name in names if name.endswith(".dcm")]
 
 
-def fall_quiet(settings: ArchiveSettings) -> None:
-    """Lets all that waits have come long ago."""
+def expire_quiet_period(settings: ArchiveSettings) -> None:
+    """Backdate all spooled studies, so that they count as complete."""
     for study in (settings.folder / "waiting").iterdir():
         with suppress(FileNotFoundError):
             os.utime(study, (0, 0))
@@ -155,10 +156,10 @@ def fall_quiet(settings: ArchiveSettings) -> None:
 
 async def settle(settings: ArchiveSettings) -> None:
     """Let time pass until the listener has finished with every study."""
-    await until(lambda: fall_quiet(settings) or not waiting(settings))
+    await until(lambda: expire_quiet_period(settings) or not waiting(settings))
 
 
-async def deliver(archive: Archive, settings: ArchiveSettings, *batches: Sequence[Path]) -> None:
+async def deliver(archive: Pacs, settings: ArchiveSettings, *batches: Sequence[Path]) -> None:
     """Send each batch of files once the listener has finished with the one before."""
     for paths in batches:
         assert await asyncio.to_thread(archive.send, settings, paths)
@@ -166,10 +167,10 @@ async def deliver(archive: Archive, settings: ArchiveSettings, *batches: Sequenc
 
 
 def mark(settings: ArchiveSettings, version: str) -> list[str]:
-    said = list[str]()
+    messages = list[str]()
     try:
-        for each in revoke(settings, version):
-            said.append(each)
+        for entry in revoke(settings, version):
+            messages.append(entry)
     except TryAgain as error:
-        said.append(error.message)
-    return said
+        messages.append(error.message)
+    return messages

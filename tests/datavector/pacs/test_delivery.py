@@ -61,7 +61,7 @@ async def test_a_passing_failure_is_retried_for_that_object_alone(
 
 
 async def test_a_pacs_that_stays_full_is_given_up(archive, listener, release, scan: Scan, monkeypatch):
-    monkeypatch.setattr(node, "RETRY_FOR", timedelta(0))
+    monkeypatch.setattr(node, "MAX_RETRY_DURATION", timedelta(0))
     archive.status = respond("SR", 0xA700)
     archive.open()
     async with running(listener, release):
@@ -86,7 +86,7 @@ async def test_a_refused_page_comes_with_the_next_transfer(archive, listener, re
 async def test_a_page_that_was_given_up_stays_revocable_and_comes_with_the_next_transfer(
     archive, listener, release, scan: Scan, monkeypatch, status
 ):
-    monkeypatch.setattr(node, "RETRY_FOR", timedelta(0))
+    monkeypatch.setattr(node, "MAX_RETRY_DURATION", timedelta(0))
     archive.open()
     async with running(listener, release):
         for response, state, stored in (

@@ -16,16 +16,16 @@ from pynetdicom.transport import ThreadedAssociationServer
 from datavector.errors import TryAgain
 from datavector.pacs import dimse as network
 from datavector.pacs.settings import ArchiveSettings, Tls
-from datavector.pacs.study_spool import LONGEST_SECONDS, open_studies
+from datavector.pacs.study_spool import MAX_IDLE_SECONDS, open_spool
 from tests.datavector.pacs.conftest import Scan, self_signed
-from tests.datavector.pacs.pacs import OWN_KIND, associate, until
+from tests.datavector.pacs.pacs import PRIVATE_SOP_CLASS, associate, until
 
 PRIVATE_SYNTAX, JPEG_XL = "1.2.752.24.3.7.7", "1.2.840.10008.1.2.4.110"
 
 
 @contextmanager
 def listening(settings: ArchiveSettings) -> Iterator[ThreadedAssociationServer]:
-    with open_studies(settings.folder) as studies:
+    with open_spool(settings.folder) as studies:
         server = network.listen(settings, studies)
         try:
             yield server
@@ -49,7 +49,7 @@ def listening(settings: ArchiveSettings) -> Iterator[ThreadedAssociationServer]:
         ),
         (uid.UltrasoundMultiFrameImageStorage, [[uid.MPEG4HP41], [JPEGBaseline8Bit]], [JPEGBaseline8Bit]),
         (uid.VideoEndoscopicImageStorage, [[uid.MPEG4HP41]], [uid.MPEG4HP41]),
-        (OWN_KIND, [[PRIVATE_SYNTAX]], [PRIVATE_SYNTAX]),
+        (PRIVATE_SOP_CLASS, [[PRIVATE_SYNTAX]], [PRIVATE_SYNTAX]),
         (StudyRootQueryRetrieveInformationModelMove, [[ImplicitVRLittleEndian]], []),
     ],
 )
@@ -66,7 +66,7 @@ def test_an_idle_sender_has_the_documented_ten_minutes(settings):
     with listening(settings) as server:
         association = associate(settings)
         (accepted,) = server.active_associations
-        assert accepted.network_timeout >= LONGEST_SECONDS == 600
+        assert accepted.network_timeout >= MAX_IDLE_SECONDS == 600
         association.release()
 
 
@@ -92,7 +92,7 @@ def context(purpose: ssl.Purpose, pair: tuple[Path, Path], ca: Path) -> ssl.SSLC
     ],
 )
 def test_a_tls_failure_towards_the_pacs_is_named(archive, settings, pair, tmp_path: Path, monkeypatch, fault, cause):
-    monkeypatch.setattr(network, "SECONDS", 2.0)  # a PACS without TLS may wait for the rest of a PDU
+    monkeypatch.setattr(network, "TIMEOUT_SECONDS", 2.0)  # a PACS without TLS may wait for the rest of a PDU
     other = self_signed(tmp_path / "other", "DNS:localhost")
     served = other if fault in ("host name", "our trust") else pair
     trusted = other if fault == "its trust" else pair
@@ -100,15 +100,15 @@ def test_a_tls_failure_towards_the_pacs_is_named(archive, settings, pair, tmp_pa
     if fault != "listener without TLS":
         settings = with_tls(settings, pair, (other if fault == "host name" else pair)[0])
     with pytest.raises(TryAgain, match=cause):
-        network.greet(settings)
+        network.check_connection(settings)
 
 
 @pytest.mark.parametrize("fault", ["other CA", "its trust", "sender without TLS", "listener without TLS"])
-async def test_a_tls_failure_of_a_sender_is_logged(archive, settings, scan: Scan, pair, tmp_path: Path, capsys, fault):
+async def test_a_tls_failure_of_a_sender_is_logged(archive, settings, scan: Scan, pair, tmp_path: Path, caplog, fault):
     other = self_signed(tmp_path / "other", "DNS:localhost")
     presented = other if fault == "other CA" else pair
     trusted = other if fault == "its trust" else pair
     tls = None if fault == "sender without TLS" else context(ssl.Purpose.SERVER_AUTH, presented, trusted[0])
     with listening(settings if fault == "listener without TLS" else with_tls(settings, pair, pair[0])):
         assert not archive.send(settings, scan(), tls=tls)
-        await until(lambda: "TLS" in (output := capsys.readouterr().out) and "127.0.0.1" in output)
+        await until(lambda: "TLS" in (output := caplog.text) and "127.0.0.1" in output)

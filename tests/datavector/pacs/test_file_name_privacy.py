@@ -17,13 +17,13 @@ import pytest
 from PIL import Image
 
 from datavector.data import Note
-from datavector.pacs.listener import _Node
-from datavector.pacs.predictions import Asked
-from datavector.pacs.result_objects import Result, write_result
+from datavector.pacs.listener import _Listener
+from datavector.pacs.predictions import SamplePrediction
+from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
 from datavector.release.predict import Model, predict
-from datavector.serving.model_pool import Models, Served
-from datavector.serving.request_files import Sent
+from datavector.serving.model_pool import Models, ServedModel
+from datavector.serving.request_files import UploadedFile
 from datavector.utils.names import tell_names
 from tests.datavector.release.samples import INPUT
 from tests.dicom import write_dicom
@@ -103,7 +103,7 @@ def assert_anonymous(first: Result, second: Result) -> None:
 
 def serve(release: Path) -> Models:
     models = Models()
-    models.take_over(Served("brain", release, Model.open(release, None)))
+    models.activate(ServedModel("brain", release, Model.open(release, None)))
     return models
 
 
@@ -115,9 +115,9 @@ def test_a_note_of_predict_names_no_file(release: Path, tmp_path: Path, cause: s
         CAUSES[cause](folder)
         (prediction,) = predict(release, [folder])
         images = [(Path(image["image"]), image["frame"]) for image in prediction["pictures"]]
-        results.append(write_result([Asked(prediction, images)], INPUT, NOW))
+        results.append(build_result([SamplePrediction(prediction, images)], INPUT, NOW))
     assert_anonymous(*results)
-    without_notes = write_result([Asked({**prediction, "left_out": []}, images)], INPUT, NOW)
+    without_notes = build_result([SamplePrediction({**prediction, "left_out": []}, images)], INPUT, NOW)
     assert without_notes.page.Rows < results[-1].page.Rows, "the page shows the note"
 
 
@@ -128,13 +128,13 @@ async def test_a_note_of_the_server_names_files_only_to_their_sender(release: Pa
         folder = write_study(tmp_path / name)
         truncate(folder / f"{name}-2.dcm")
         (folder / f"{name}.txt").write_text("referral")
-        files = [Sent(path.name, path.read_bytes()) for path in folder.iterdir()]
-        prediction = (await models.study(models.find(), files, 1)).said
+        files = [UploadedFile(path.name, path.read_bytes()) for path in folder.iterdir()]
+        prediction = (await models.classify_case(models.find(), files, 1)).prediction
         not_an_image, unreadable = json.loads(json.dumps(prediction))["left_out"]
         assert f" {name}.txt" in not_an_image
         assert f" {name}-2.dcm " in unreadable
         images = [(folder / image["image"], image["frame"]) for image in prediction["pictures"]]
-        results.append(write_result([Asked(prediction, images)], INPUT, NOW))
+        results.append(build_result([SamplePrediction(prediction, images)], INPUT, NOW))
     assert_anonymous(*results)
 
 
@@ -142,16 +142,16 @@ async def test_a_note_of_the_server_names_files_only_to_their_sender(release: Pa
 async def test_the_listener_names_no_file(
     release: Path, settings: ArchiveSettings, tmp_path: Path, damaged: int
 ) -> None:
-    listener = _Node(settings, serve(release), None)
+    listener = _Listener(settings, serve(release), None)
     results = []
     for name in NAMES:
         folder = write_study(tmp_path / name)
         files = sorted(folder.iterdir())
         for path in files[:damaged]:
             truncate(path)
-        answered = await listener._ask(folder, dict.fromkeys(files), "brain-1")
-        assert ("error" in answered.asked[0].said) == (damaged == len(files))
-        results.append(write_result(answered.asked, answered.input, NOW))
+        answered = await listener._predict(folder, dict.fromkeys(files), "brain-1")
+        assert ("error" in answered.samples[0].prediction) == (damaged == len(files))
+        results.append(build_result(answered.samples, answered.input, NOW))
     assert_anonymous(*results)
 
 

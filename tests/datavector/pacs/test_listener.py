@@ -15,13 +15,13 @@ from datavector.errors import UsageError
 from datavector.labels import Classes
 from datavector.pacs import dimse as network
 from datavector.pacs import listener as nodes
-from datavector.pacs.predictions import Answered
+from datavector.pacs.predictions import StudyPrediction
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings, Tls
-from datavector.pacs.study_spool import Line, Results, open_studies
-from datavector.serving.model_pool import Models, Served
+from datavector.pacs.study_spool import Line, Results, open_spool
+from datavector.serving.model_pool import Models, ServedModel
 from tests.datavector.pacs.conftest import Scan
-from tests.datavector.pacs.pacs import OWN_KIND, fall_quiet, mark, running, until, waiting
+from tests.datavector.pacs.pacs import PRIVATE_SOP_CLASS, expire_quiet_period, mark, running, until, waiting
 from tests.datavector.release.samples import CLASSES, release_of
 
 
@@ -47,11 +47,11 @@ async def test_a_study_gets_one_answer_however_often_it_is_sent_and_nothing_stay
     assert [line.state for line in Results(settings.folder).answers()] == ["sent"]
 
 
-async def test_an_answer_waits_for_an_archive_that_is_away(archive, settings, release, scan: Scan, monkeypatch, capsys):
-    monkeypatch.setattr(nodes, "AGAIN_SECONDS", 0.1)
+async def test_an_answer_waits_for_an_archive_that_is_away(archive, settings, release, scan: Scan, monkeypatch, caplog):
+    monkeypatch.setattr(nodes, "RETRY_SECONDS", 0.1)
     async with running(settings, release):
         await asyncio.to_thread(archive.send, settings, scan())
-        await until(lambda: "a study waits, and is tried again: PACS at" in capsys.readouterr().out)
+        await until(lambda: "will be retried: PACS at" in caplog.text)
         archive.open()
         await until(lambda: archive.answers() and not waiting(settings))
 
@@ -80,15 +80,15 @@ async def test_an_answer_that_was_on_its_way_comes_into_the_archive_once(
 
 
 async def test_without_a_model_studies_wait(archive, settings, release, scan: Scan, monkeypatch):
-    monkeypatch.setattr(nodes, "AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(nodes, "RETRY_SECONDS", 0.1)
     archive.open()
     async with running(settings, release) as models:
         served = models.served["brain"]
-        models.end("brain", "was revoked")
+        models.unload("brain", "was revoked")
         await asyncio.to_thread(archive.send, settings, scan())
         await asyncio.sleep(0.5)
         assert len(waiting(settings)) == 3
-        models.take_over(Served("brain", served.folder, served.model))
+        models.activate(ServedModel("brain", served.folder, served.model))
         await until(lambda: archive.answers() and not waiting(settings))
 
 
@@ -98,7 +98,7 @@ async def test_what_comes_late_is_answered_with_the_rest(archive, settings, rele
         first, *others = scan(pictures=4)
         await asyncio.to_thread(archive.send, settings, [first])
         await asyncio.to_thread(archive.send, settings, others)
-        await until(lambda: fall_quiet(settings) or (archive.answers() and not waiting(settings)))
+        await until(lambda: expire_quiet_period(settings) or (archive.answers() and not waiting(settings)))
     assert len(Results(settings.folder).answers()) == 1
 
 
@@ -107,8 +107,8 @@ async def test_what_comes_while_a_study_is_answered_is_part_of_the_only_answer(a
     first, *others = scan(pictures=4)
 
     class Slow(Models):
-        async def ask_about(self, study: Path, settings: ArchiveSettings) -> Answered:
-            found = await super().ask_about(study, settings)
+        async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
+            found = await super().classify_study(study, settings)
             if len(waiting(settings)) == 1:
                 await asyncio.to_thread(archive.send, settings, others)
             return found
@@ -144,7 +144,7 @@ async def test_a_damaged_picture_keeps_no_answer_about_the_others(archive, setti
 async def test_a_kind_that_no_standard_has_is_no_obstacle(archive, settings, release, scan: Scan):
     archive.open()
     own = dcmread(scan()[0])
-    own.SOPClassUID = own.file_meta.MediaStorageSOPClassUID = OWN_KIND
+    own.SOPClassUID = own.file_meta.MediaStorageSOPClassUID = PRIVATE_SOP_CLASS
     own.SOPInstanceUID = own.file_meta.MediaStorageSOPInstanceUID = "1.2.3.1.9"
     own.save_as(settings.folder.parent / "own.dcm", enforce_file_format=True)
     async with running(settings, release):
@@ -157,7 +157,7 @@ async def test_an_archive_without_reports_gets_the_page(archive, settings, relea
     archive.open()
     async with running(settings.model_copy(update={"quiet_seconds": 3600.0}), release):
         await asyncio.to_thread(archive.send, settings, scan())
-        await until(lambda: fall_quiet(settings) or (archive.answers() and not waiting(settings)))
+        await until(lambda: expire_quiet_period(settings) or (archive.answers() and not waiting(settings)))
     assert [each.Modality for each in archive.answers()] == ["OT"]
 
 
@@ -169,21 +169,21 @@ async def test_nobody_else_may_send(archive, settings, release, scan: Scan, titl
 
 
 async def test_a_sender_that_vanishes_in_the_middle_keeps_no_place(archive, settings, scan: Scan, monkeypatch):
-    monkeypatch.setattr(network, "SECONDS", 0.2)
-    monkeypatch.setattr(network, "MOST_SENDERS", 1)
-    with open_studies(settings.folder) as studies:
+    monkeypatch.setattr(network, "TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(network, "MAX_ASSOCIATIONS", 1)
+    with open_spool(settings.folder) as studies:
         server = network.listen(settings, studies)
         with socket.create_connection(("127.0.0.1", int(settings.listen.rpartition(":")[2]))) as vanished:
             vanished.sendall(b"\x01\x00")
             await until(lambda: server.active_associations)
-            monkeypatch.setattr(network, "SECONDS", 60.0)
+            monkeypatch.setattr(network, "TIMEOUT_SECONDS", 60.0)
             await until(lambda: archive.send(settings, scan()))
         server.ae.shutdown()
 
 
 def test_a_folder_is_for_one_node(settings):
-    with open_studies(settings.folder), pytest.raises(UsageError, match="belongs to a node that runs"):
-        open_studies(settings.folder).__enter__()
+    with open_spool(settings.folder), pytest.raises(UsageError, match="in use by another DICOM listener"):
+        open_spool(settings.folder).__enter__()
 
 
 async def test_results_of_a_revoked_model_are_marked_once(archive, settings, release, scan: Scan):
@@ -199,10 +199,10 @@ async def test_results_of_a_revoked_model_are_marked_once(archive, settings, rel
     said = await asyncio.to_thread(mark, settings, version)
     assert sorted(said[:2]) == ["1.2.3 is marked", "1.2.4 is marked"]
     assert said[2:] == [
-        "1.2.5 is not marked: PACS has no study 1.2.5, or does not tell DATAVECTOR",
-        "1 of 3 answers are not marked",
+        "1.2.5 is not marked: PACS has no study 1.2.5, or does not answer queries from DATAVECTOR",
+        "1 of 3 results are not marked",
     ]
-    assert await asyncio.to_thread(mark, settings, version) == [said[2], "1 of 1 answers are not marked"]
+    assert await asyncio.to_thread(mark, settings, version) == [said[2], "1 of 1 results are not marked"]
     notes = [each for each in archive.answers() if each.Modality == "KO"]
     rejected = {
         item.ReferencedSOPInstanceUID
@@ -214,7 +214,7 @@ async def test_results_of_a_revoked_model_are_marked_once(archive, settings, rel
     assert rejected == written
 
 
-async def test_a_revoked_model_answers_no_more(archive, settings, release, scan: Scan, capsys):
+async def test_a_revoked_model_answers_no_more(archive, settings, release, scan: Scan, caplog):
     archive.open()
     async with running(settings, release):
         await asyncio.to_thread(archive.send, settings, scan())
@@ -222,7 +222,7 @@ async def test_a_revoked_model_answers_no_more(archive, settings, release, scan:
         (line,) = Results(settings.folder).answers()
         await asyncio.to_thread(lambda: list(revoke(settings, line.version)))
         await asyncio.to_thread(archive.send, settings, scan("1.2.4"))
-        await until(lambda: f"the answers of {line.version} were revoked" in capsys.readouterr().out)
+        await until(lambda: f"the results of {line.version} were revoked" in caplog.text)
     assert len(waiting(settings)) == 3
 
 

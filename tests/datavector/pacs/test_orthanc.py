@@ -81,7 +81,7 @@ results = {{title = "ORTHANC", address = "127.0.0.1:{orthanc.dicom}"}}
     command = ["serve", str(release), "--unsigned", "--listen=127.0.0.1:0", f"--archive={tmp_path / 'archive.toml'}"]
     until(lambda: orthanc.ask("system"))
     server = Process(command, tmp_path / "first.log")
-    server.wait_for("taking studies for DATAVECTOR")
+    server.wait_for("receiving studies as DATAVECTOR")
     for path in scan(StudyDescription="MR Brain routine"):
         study = orthanc.ask("instances", path.read_bytes())["ParentStudy"]
     until(lambda: len(list((tmp_path / "node" / "waiting").rglob("*.dcm"))) == 3)

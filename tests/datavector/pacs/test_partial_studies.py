@@ -10,7 +10,7 @@ from pydicom import dcmread
 from pydicom.uid import EnhancedSRStorage, SecondaryCaptureImageStorage
 
 from datavector.labels import Classes
-from datavector.pacs.study_spool import Line, Results, digest, open_studies
+from datavector.pacs.study_spool import Line, Results, digest, open_spool
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import associate, deliver, running, settle, uids, values
 from tests.datavector.release.samples import CLASSES, release_of
@@ -177,8 +177,8 @@ async def test_senders_that_never_release_can_be_trusted(archive, listener, rele
 
 
 async def test_a_transfer_that_a_restart_cut_gets_no_score(archive, listener, release, scan: Scan):
-    with open_studies(listener.folder) as studies:
-        studies.keep(scan()[0], object())
+    with open_spool(listener.folder) as studies:
+        studies.add_file(scan()[0], object())
     async with running(listener, release):
         await settle(listener)
     assert (archive.scored(), archive.modalities()) == ([], ["OT", "SR"])

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from pydicom import Dataset, dcmread
 
-from datavector.pacs.predictions import Asked
-from datavector.pacs.result_objects import write_result
+from datavector.pacs.predictions import SamplePrediction
+from datavector.pacs.result_objects import build_result
 from datavector.pacs.study_spool import Results
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import deliver, mark, running, values
@@ -32,7 +32,7 @@ def results(path: Path, label: str = "glioma") -> list[Dataset]:
     """The report and the page about an image, as a PACS reads them."""
     prediction = {"version": "brain-1", "probabilities": {label: 0.5}, "calibrated": None, "above": None}
     objects = []
-    for dataset in write_result([Asked({**prediction, "unfamiliar": False}, [(path, 0)])], INPUT, NOW):
+    for dataset in build_result([SamplePrediction({**prediction, "unfamiliar": False}, [(path, 0)])], INPUT, NOW):
         dataset.save_as(file := BytesIO(), enforce_file_format=True)
         objects.append(dcmread(BytesIO(file.getvalue())))
     return objects

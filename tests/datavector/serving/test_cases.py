@@ -19,8 +19,8 @@ from PIL import Image
 from datavector.errors import DataVectorError, UsageError
 from datavector.release.predict import Model, predict
 from datavector.serving import request_files as files
-from datavector.serving.model_pool import Models, Served
-from datavector.serving.request_files import Sent, as_files, unpack
+from datavector.serving.model_pool import Models, ServedModel
+from datavector.serving.request_files import UploadedFile, as_files, unpack
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.release.test_report import text_of
 from tests.datavector.serving.conftest import Server, serving
@@ -97,7 +97,7 @@ def test_a_damaged_picture_is_left_out_by_the_name_that_its_sender_knows(server:
     Image.new("RGB", (8, 8)).save(whole := BytesIO(), "PNG")
     answer = server.ask("/predict", packed(a__png=whole.getvalue(), b__png=b"broken", notes__txt=b"-"))
     other, damaged = answer.content["left_out"]
-    assert other == "1 file is no picture that can be read, the first notes.txt."
+    assert other == "1 file is not a readable image, the first notes.txt."
     assert damaged.startswith("1 picture left out, the first because b.png cannot be decoded")
     another = write_dicom(study.parent / "other", np.zeros((8, 8), np.uint8), StudyInstanceUID="1.3").read_bytes()
     for body, path, says in (
@@ -105,7 +105,7 @@ def test_a_damaged_picture_is_left_out_by_the_name_that_its_sender_knows(server:
         (b"no image", "/predict", "the file cannot be decoded (no image of a known kind); send the DICOM files of one"),
         (packed(a__txt=b"-", b__txt=b"-"), "/predict", "there is no picture; send the DICOM files of one study"),
         (packed(a=(study / "IM0").read_bytes(), b=another), "/predict", "these files are of 2 studies"),
-        (whole.getvalue(), "/predict?frame=1", "scans answers about a whole case; leave the frame out"),
+        (whole.getvalue(), "/predict?frame=1", "scans classifies a whole case; omit the frame"),
         (
             packed(a__png=bytes(2 << 20)),
             "/predict",
@@ -129,13 +129,13 @@ def test_a_damaged_picture_is_left_out_by_the_name_that_its_sender_knows(server:
     ids=["a zip inside", "one without an extension", "cut off", "locked", "too many files"],
 )
 def test_a_zip_is_refused_in_a_sentence(content: bytes, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "MOST_FILES", 3)
+    monkeypatch.setattr(files, "MAX_FILES_PER_REQUEST", 3)
     with pytest.raises(DataVectorError, match=says):
-        unpack([Sent("", content)], 1)
+        unpack([UploadedFile("", content)], 1)
 
 
 def test_files_have_no_names_in_any_folder_and_are_gone_with_the_answer() -> None:
-    sent = unpack([Sent("", packed(**{"../../Smith__png": b"1", "/etc/10__x/y": b"2", "__hidden": b"3"}))], 1)
+    sent = unpack([UploadedFile("", packed(**{"../../Smith__png": b"1", "/etc/10__x/y": b"2", "__hidden": b"3"}))], 1)
     with as_files(sent) as found:
         assert {path.name: name for path, name in found.items()} == {
             "00000.png": "../../Smith.png",
@@ -148,15 +148,15 @@ def test_files_have_no_names_in_any_folder_and_are_gone_with_the_answer() -> Non
 
 
 async def test_cases_are_neither_put_together_nor_split(case_release: Path) -> None:
-    served = Served("scans", case_release, Model.open(case_release, None))
+    served = ServedModel("scans", case_release, Model.open(case_release, None))
     generator = np.random.default_rng(1)
     cases = [generator.integers(0, 255, (pictures, 9, 9, 3), np.uint8) for pictures in (8, 1, 3)]
     alone = [served.model.answer(case) for case in cases]
-    for answer, expected in zip(await asyncio.gather(*map(served.ask, cases)), alone, strict=True):
+    for answer, expected in zip(await asyncio.gather(*map(served.infer, cases)), alone, strict=True):
         for name, values in expected.items():
             np.testing.assert_allclose(answer[name], values, rtol=1e-5)
-    with pytest.raises(UsageError, match="a case may have 8 pictures, and 9 came"):
-        await Models().ask(served, np.zeros((9, 9, 9, 3), np.uint8))
+    with pytest.raises(UsageError, match="a case may have 8 images, but 9 were sent"):
+        await Models().infer(served, np.zeros((9, 9, 9, 3), np.uint8))
 
 
 @pytest.mark.parametrize("protocol", [tritonclient.http, tritonclient.grpc])
@@ -187,8 +187,8 @@ def test_the_page_shows_the_pictures_that_decide(server: Server, study: Path) ->
     text = text_of(page)
     assert status == 200
     assert f"The score for {answer['label']} rests most on" in text
-    assert f"{decisive['image']} picture " in text
+    assert f"{decisive['image']} image " in text
     assert f"share {100 * decisive['share']:.0f} %" in text
     assert page.count('<image href="data:image/png;base64,') in range(1, 5)
     assert page.count("<rect x=") == 5
-    assert "looks at all pictures" in get(server.url, form(image=slices, frame="1"))[1]
+    assert "classifies a whole case" in get(server.url, form(image=slices, frame="1"))[1]

@@ -9,16 +9,16 @@ import pytest
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import UnreadableData
-from datavector.serving.memory_budget import Memory, how_many_together, needed_for
+from datavector.serving.memory_budget import MemoryBudget, estimate_bytes, max_batch_size
 
 INPUT = Input(size=8, mean=(0, 0, 0), std=(1, 1, 1))
 
 
 async def test_large_requests_wait_for_each_other_and_one_that_never_fits_is_refused() -> None:
-    lent, order = Memory(10), list[int]()
+    lent, order = MemoryBudget(10), list[int]()
 
     async def take(size: int) -> None:
-        async with lent.lend(size):
+        async with lent.reserve(size):
             order.append(size)
             await asyncio.sleep(0)
             order.append(-size)
@@ -30,13 +30,13 @@ async def test_large_requests_wait_for_each_other_and_one_that_never_fits_is_ref
 
 
 def test_a_model_sees_few_photographs_at_once_and_a_long_strip_counts_with_its_margins() -> None:
-    assert how_many_together(450, 600, INPUT) == 32
-    assert how_many_together(3000, 4000, INPUT) == 1
-    assert needed_for(1, 6000, 8000, INPUT) < 1.5 * 2**30
-    assert needed_for(1, 500, 20_000, INPUT) > 4 * 2**30
+    assert max_batch_size(450, 600, INPUT) == 32
+    assert max_batch_size(3000, 4000, INPUT) == 1
+    assert estimate_bytes(1, 6000, 8000, INPUT) < 1.5 * 2**30
+    assert estimate_bytes(1, 500, 20_000, INPUT) > 4 * 2**30
 
 
 def test_the_pictures_of_a_case_count_together() -> None:
     large = replace(INPUT, size=224)
-    assert needed_for(64, 224, 224, large) < 80 * 2**20
-    assert needed_for(64, 224, 224, large, one_case=True) > 350 * 2**20
+    assert estimate_bytes(64, 224, 224, large) < 80 * 2**20
+    assert estimate_bytes(64, 224, 224, large, is_case=True) > 350 * 2**20

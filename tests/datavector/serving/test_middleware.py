@@ -18,13 +18,13 @@ from starlette.types import Message, Receive, Scope, Send
 
 from datavector.release.predict import Model
 from datavector.serving import middleware
-from datavector.serving.middleware import Lane, RequestGate
-from datavector.serving.model_pool import Outputs, Served
+from datavector.serving.middleware import RequestGate, UploadQueue
+from datavector.serving.model_pool import Outputs, ServedModel
 from tests.datavector.serving.conftest import Server
 
 
 async def test_beyond_a_bound_requests_arrive_one_at_a_time() -> None:
-    lane, order = Lane(2), list[str]()
+    lane, order = UploadQueue(2), list[str]()
 
     async def send(name: str) -> None:
         with lane.request() as arrival:
@@ -71,7 +71,7 @@ async def take_all(_: Scope, receive: Receive, send: Send) -> None:
 
 
 async def test_small_requests_never_wait_for_large_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "LANES", ((10, 20), (math.inf, 20)))
+    monkeypatch.setattr(middleware, "UPLOAD_QUEUES", ((10, 20), (math.inf, 20)))
     server = RequestGate(take_all, None)
     large = [Client(100) for _ in range(3)]
     tasks = [asyncio.create_task(client.ask(server)) for client in large]
@@ -86,10 +86,10 @@ async def test_small_requests_never_wait_for_large_ones(monkeypatch: pytest.Monk
 
 
 async def test_a_slow_line_that_others_wait_for_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "LANES", ((math.inf, 20),))
-    monkeypatch.setattr(middleware, "PATIENCE_SECONDS", 0)
-    monkeypatch.setattr(middleware, "SLOW", math.inf)
-    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0.01)
+    monkeypatch.setattr(middleware, "UPLOAD_QUEUES", ((math.inf, 20),))
+    monkeypatch.setattr(middleware, "SPEED_GRACE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "MIN_BYTES_PER_SECOND", math.inf)
+    monkeypatch.setattr(middleware, "IDLE_TIMEOUT_SECONDS", 0.01)
     server, slow, other = RequestGate(take_all, None), Client(100), Client(100)
     slow.post(bytes(30), more=True)
     waiting = asyncio.create_task(slow.ask(server))
@@ -120,7 +120,7 @@ async def test_work_for_a_client_that_has_gone_ends() -> None:
 
 
 async def test_a_model_is_not_asked_for_clients_that_have_gone(make_release: Callable[[str], Path]) -> None:
-    served = Served("brain", make_release("brain-1"), Model.open(make_release("brain-1"), None))
+    served = ServedModel("brain", make_release("brain-1"), Model.open(make_release("brain-1"), None))
     answered, begun, go_on, run = list[int](), asyncio.Event(), threading.Event(), served._run
     loop = asyncio.get_running_loop()
 
@@ -132,9 +132,9 @@ async def test_a_model_is_not_asked_for_clients_that_have_gone(make_release: Cal
 
     served._run = work  # type: ignore[method-assign]
     images = np.zeros((1, 8, 8, 3), np.uint8)
-    asking = [asyncio.create_task(served.ask(images))]
+    asking = [asyncio.create_task(served.infer(images))]
     await begun.wait()
-    asking += [asyncio.create_task(served.ask(images)) for _ in range(4)]
+    asking += [asyncio.create_task(served.infer(images)) for _ in range(4)]
     await asyncio.sleep(0)
     for task in asking[1:4]:
         task.cancel()
@@ -158,4 +158,4 @@ def test_who_waits_when_the_server_stops_is_told_so(
         answer = b"".join(iter(lambda: client.recv(65536), b""))
     head, _, content = answer.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 503")
-    assert "the server stops" in json.loads(content)["error"]
+    assert "the server is shutting down" in json.loads(content)["error"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.serving.occlusion import PARTS, cover, weigh
+from datavector.serving.occlusion import GRID_SIZE, occlude_cells, weigh_cells
 
 
 def test_a_score_rests_on_the_part_that_it_falls_without():
@@ -14,14 +14,14 @@ def test_a_score_rests_on_the_part_that_it_falls_without():
     def score(images: np.ndarray) -> np.ndarray:
         return (images.reshape(len(images), -1) > 150).any(axis=1) * 0.9
 
-    copies = cover(image)
-    assert copies.shape == (PARTS**2, 90, 70, 3)
-    weights = weigh(float(score(image[None])[0]), score(copies))
-    assert weights.shape == (PARTS, PARTS)
+    copies = occlude_cells(image)
+    assert copies.shape == (GRID_SIZE**2, 90, 70, 3)
+    weights = weigh_cells(float(score(image[None])[0]), score(copies))
+    assert weights.shape == (GRID_SIZE, GRID_SIZE)
     assert np.argwhere(weights == 1).mean(axis=0).tolist() == [2, 5], "the part that has it, and those beside"
     assert weights.sum() == 9
 
 
 def test_where_no_part_matters_none_is_shown():
-    assert not weigh(0.9, np.full(PARTS**2, 0.88)).any()
-    assert not weigh(0.2, np.full(PARTS**2, 0.9)).any()
+    assert not weigh_cells(0.9, np.full(GRID_SIZE**2, 0.88)).any()
+    assert not weigh_cells(0.2, np.full(GRID_SIZE**2, 0.9)).any()

@@ -37,10 +37,10 @@ from datavector.release.prevalence import Frequencies
 from datavector.serving import http, middleware
 from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
-from datavector.serving.model_pool import OUTPUTS, Models, Served
+from datavector.serving.model_pool import COMMON_OUTPUTS, Models, ServedModel
 from datavector.serving.release_watcher import Folder
 from datavector.serving.request_files import as_file
-from datavector.serving.server import Options, warn_of_others
+from datavector.serving.server import Options, warn_if_exposed
 from datavector.serving.status_overview import Overview, note_usual
 from datavector.utils.fs import turn_link
 from tests.datavector.release.samples import CLASSES, release_tiny
@@ -76,7 +76,7 @@ def test_of_several_files_a_model_of_single_pictures_takes_the_first(
     command = ["curl", "-s", f"-Ffile=@{image}", f"-Ffile=@{tmp_path / 'black.png'}", f"{server.url}/predict"]
     answer = json.loads(subprocess.run(command, capture_output=True).stdout)
     assert answer["probabilities"] == expected["probabilities"]
-    assert answer["left_out"] == ["1 file left out: this model looks at one picture."]
+    assert answer["left_out"] == ["1 file left out: this model takes one image."]
 
 
 def test_of_a_dicom_file_with_several_pictures_one_is_named(server: Server, tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_tritons_client_gets_the_same_over_grpc(server: Server, image: Path, exp
     assert json.loads(answer.get_response().parameters["labels"].string_param) == list(CLASSES)
     wanted = [tritonclient.grpc.InferRequestedOutput("probabilities", class_count=2)]
     assert named(client.infer("brain", [tensor], outputs=wanted)) == best(expected)
-    with pytest.raises(tritonclient.grpc.InferenceServerException, match="2 inputs came, and the model has one"):
+    with pytest.raises(tritonclient.grpc.InferenceServerException, match="2 inputs were sent, but the model has one"):
         client.infer("brain", [tensor, tensor])
     assert "classification" in client.get_server_metadata().extensions
     with pytest.raises(tritonclient.grpc.InferenceServerException, match="there is no model 'liver'"):
@@ -222,19 +222,19 @@ def ask(shape: list[int], datatype: str = "UINT8", data: object = (0, 0, 0), cla
         ("/v2/models/liver/infer", LARGE, 404, "there is no model 'liver'"),
         ("/predict/liver", b"no image", 404, "there is no model 'liver'; ask for one of these: brain"),
         *(
-            (f"/predict?frame={wrong}", b"no image", 400, "frame is the number of a picture")
+            (f"/predict?frame={wrong}", b"no image", 400, "frame is the number of an image")
             for wrong in ("two", "0", "-1", "", "9" * 5000)
         ),
         *(
             ("/v2/models/brain/infer", ask([1, 1, 1, 3], classes=wanted), 400, says)
-            for wanted, says in ((-1, "is negative"), (float("inf"), "is none of the v2 inference protocol"))
+            for wanted, says in ((-1, "is negative"), (float("inf"), "does not follow the v2 inference protocol"))
         ),
-        ("/v2/models/brain/infer", b"{}", 400, "the request is none of the v2 inference protocol"),
-        ("/v2/models/brain/infer", b"[" * 100_000, 400, "the request is none of the v2 inference protocol"),
-        ("/v2/models/brain/infer", b'{"inputs": [{}, {}]}', 400, "2 inputs came, and the model has one"),
+        ("/v2/models/brain/infer", b"{}", 400, "the request does not follow the v2 inference protocol"),
+        ("/v2/models/brain/infer", b"[" * 100_000, 400, "the request does not follow the v2 inference protocol"),
+        ("/v2/models/brain/infer", b'{"inputs": [{}, {}]}', 400, "2 inputs were sent, but the model has one"),
         ("/v2/models/brain/infer", ask([1, 1, 3]), 400, "UINT8 of shape [images, height, width, 3]"),
         ("/v2/models/brain/infer", ask([1, 1, 1, 3], "FP32"), 400, "'images' is FP32 of shape [1, 1, 1, 3]"),
-        ("/v2/models/brain/infer", ask([1, 1, 2, 3]), 400, "the shape [1, 1, 2, 3] has 6 values, and 3 came"),
+        ("/v2/models/brain/infer", ask([1, 1, 2, 3]), 400, "the shape [1, 1, 2, 3] has 6 values, but 3 were sent"),
         *(
             ("/v2/models/brain/infer", ask([1, 1, 1, 3], data=[0, 0, wrong]), 400, "all whole numbers from 0 to 255")
             for wrong in (256, -1, 0.9, float("nan"), "a", None)
@@ -261,11 +261,11 @@ def test_a_wrong_length_of_a_header_is_refused(server: Server, length: str) -> N
 
 async def test_measured_values_that_are_no_numbers_are_refused(tmp_path: Path) -> None:
     release = release_tiny(tmp_path, values="measured", window=(0, 100))
-    served, values = Served("brain", release, Model.open(release, None)), np.zeros((1, 8, 8), np.float32)
-    assert (await Models().ask(served, values))["logits"].shape == (1, len(CLASSES))
+    served, values = ServedModel("brain", release, Model.open(release, None)), np.zeros((1, 8, 8), np.float32)
+    assert (await Models().infer(served, values))["logits"].shape == (1, len(CLASSES))
     values[0, 1, 2] = np.nan
-    with pytest.raises(UsageError, match="some values are no numbers"):
-        await Models().ask(served, values)
+    with pytest.raises(UsageError, match="some values are NaN"):
+        await Models().infer(served, values)
 
 
 def test_who_sends_greys_of_16_bits_is_told_to_export_8_and_not_to_send_a_png(server: Server, tmp_path: Path) -> None:
@@ -306,7 +306,7 @@ def test_a_token_is_demanded_of_everybody_but_probes(
     assert server.ask("/predict", body, Authorization="Basic eDpmaXJzdA==").status == 200  # x:first
     client = tritonclient.grpc.InferenceServerClient(server.grpc)
     assert client.is_server_ready()
-    with pytest.raises(tritonclient.grpc.InferenceServerException, match="wants a token"):
+    with pytest.raises(tritonclient.grpc.InferenceServerException, match="requires a token"):
         client.get_model_metadata("brain")
     assert client.get_model_metadata("brain", headers={"authorization": "Bearer first"}).name == "brain"
     tokens.write_text("third", encoding="utf-8")
@@ -409,7 +409,7 @@ async def test_a_release_without_its_model_is_not_called_revoked(
 
 
 async def test_new_frequencies_count_at_once_and_wrong_ones_do_not_end_the_model(
-    make_release: Callable[[str], Path], image: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    make_release: Callable[[str], Path], image: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     release = Path(shutil.copytree(make_release("brain-1"), tmp_path / "release"))
     sent, folder, models = await asyncio.to_thread(image.read_bytes), Folder(release, None), Models()
@@ -430,7 +430,7 @@ async def test_new_frequencies_count_at_once_and_wrong_ones_do_not_end_the_model
     (tmp_path / "given.json").unlink()  # an editor replaces it just now
     await folder.look(models)
     assert "here" not in await models.classify(sent)
-    assert "brain-1 answers, but does not say what is probable here: " in capsys.readouterr().out
+    assert any(record.levelname == "WARNING" and "prevalence" in record.message for record in caplog.records)
     with pytest.raises(UsageError, match="does not say how common each class is"):
         await Folder(release, None, tmp_path / "given.json").look(models)
 
@@ -462,11 +462,12 @@ async def test_every_picture_of_a_file_must_fit_into_the_memory(
 
 
 async def test_a_store_may_come_after_the_server(
-    make_release: Callable[[str], Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    make_release: Callable[[str], Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "datavector")
     folder, models = Folder(tmp_path, None), Models()
     await folder.look(models)
-    assert f"{tmp_path} has no release yet; expected there: 1/model.onnx" in capsys.readouterr().out
+    assert f"{tmp_path} has no release yet; expected there: 1/model.onnx" in caplog.text
     (tmp_path / "releases").mkdir()
     (tmp_path / "releases/liver").symlink_to(make_release("brain-1"))
     await folder.look(models)
@@ -500,7 +501,7 @@ async def test_answers_say_when_the_site_confirmed_the_version_and_end_if_that_i
         (tmp_path / CONFIRMATION).write_text(json.dumps({"confirmed": day.isoformat()}), encoding="utf-8")
 
     body, folder = await asyncio.to_thread(image.read_bytes), Folder(tmp_path, None)
-    models, strict = Models(), Models(at_most=timedelta(days=2))
+    models, strict = Models(), Models(max_staleness=timedelta(days=2))
     (tmp_path / "current").symlink_to(make_release("brain-1"))
     await folder.look(models)
     assert (await models.classify(body))["confirmed"] is None
@@ -508,7 +509,7 @@ async def test_answers_say_when_the_site_confirmed_the_version_and_end_if_that_i
     await folder.look(models)
     assert (await models.classify(body))["confirmed"] == "2026-01-02T03:04:05Z"
     assert METRICS.get_sample_value("datavector_serving_confirmed_timestamp_seconds", {"model": "brain"}) == 1767323045
-    strict.take_over(models.served["brain"])
+    strict.activate(models.served["brain"])
     await folder.look(strict)
     assert not strict.ready
     with pytest.raises(NotReady, match="has not confirmed brain-1 since 2026-01-02 03:04Z"):
@@ -534,7 +535,7 @@ def test_a_certificate_that_does_not_fit_its_key_is_named_and_the_one_before_sta
     server = serve(make_release("brain-1"), f"--certificate={files[0]}", f"--key={files[1]}")
     command = ["curl", "-s", "--cacert", authority / "ca.crt", f"{server.url}/v2/health/live"]
     shutil.copy(authority / "serving.crt", files[0])
-    assert any("the certificate before stays in use" in line for line in server.process.stdout)
+    assert any("the previous certificate stays in use" in line for line in server.process.stdout)
     assert json.loads(subprocess.run(command, capture_output=True).stdout) == {"live": True}
 
 
@@ -551,6 +552,24 @@ def test_a_signal_during_the_start_ends_the_server(make_release: Callable[[str],
     assert "listening" not in printed
 
 
+def test_the_log_has_the_format_and_the_level_of_the_options(make_release: Callable[[str], Path]) -> None:
+    program = """
+import sys
+from pathlib import Path
+from datavector.serving.server import Options, run
+from datavector.utils.log import log_to_stdout
+log_to_stdout()
+run(Path(sys.argv[1]), Options(listen="127.0.0.1:0", log_level="warning", log_format="json"))
+"""
+    command = [sys.executable, "-c", program, make_release("brain-1")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        first_line = process.stdout.readline()  # at level info, the lines about loading the model would come first
+        process.terminate()
+        later_lines = process.stdout.read()
+    assert json.loads(first_line)["severity"] == "warning"
+    assert later_lines == ""
+
+
 def test_the_settings_of_the_fetcher_name_the_authority(tmp_path: Path) -> None:
     (tmp_path / "agent.toml").write_text('aggregator = "localhost:1"\ntls.ca = "ca.crt"\n', encoding="utf-8")
     assert authority_in(tmp_path / "agent.toml") == tmp_path / "ca.crt"
@@ -562,7 +581,7 @@ def test_the_settings_of_the_fetcher_name_the_authority(tmp_path: Path) -> None:
         ({"listen": "127.0.0.1:8000", "grpc": "localhost:8001"}, []),
         ({"listen": "0.0.0.0:8000", "tokens": Path(), "certificate": Path()}, []),
         ({"listen": "0.0.0.0:8000", "tokens": Path()}, ["can be read on their way to 0.0.0.0:8000"]),
-        ({"grpc": "[::]:8001", "certificate": Path()}, ["everybody who reaches [::]:8001 may ask"]),
+        ({"grpc": "[::]:8001", "certificate": Path()}, ["everybody who reaches [::]:8001 may use"]),
         (
             {"listen": "192.0.2.1:80"},
             ["can be read on their way to 192.0.2.1:80", "everybody who reaches 192.0.2.1:80"],
@@ -570,10 +589,10 @@ def test_the_settings_of_the_fetcher_name_the_authority(tmp_path: Path) -> None:
     ],
 )
 def test_an_address_for_others_without_tls_or_a_token_gets_a_warning(
-    options: dict, warnings: list[str], capsys: pytest.CaptureFixture[str]
+    options: dict, warnings: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_of_others(Options(**options))
-    printed = capsys.readouterr().out.splitlines()
+    warn_if_exposed(Options(**options))
+    printed = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(printed) == len(warnings)
     assert all(warning in line for warning, line in zip(warnings, printed, strict=True))
 
@@ -599,17 +618,17 @@ def test_a_wrong_address_or_folder_is_said_at_once(server: Server, image: Path, 
 
 
 async def test_requests_that_wait_are_answered_together(make_release: Callable[[str], Path]) -> None:
-    served = Served("brain", make_release("brain-1"), Model.open(make_release("brain-1"), None))
+    served = ServedModel("brain", make_release("brain-1"), Model.open(make_release("brain-1"), None))
     small, large = np.zeros((1, 8, 8, 3), np.uint8), np.full((40, 9, 9, 3), 200, np.uint8)
-    alone = [await served.ask(images) for images in (small, large)]
-    together = await asyncio.gather(*(served.ask(images) for images in (small, small, large, small, small)))
+    alone = [await served.infer(images) for images in (small, large)]
+    together = await asyncio.gather(*(served.infer(images) for images in (small, small, large, small, small)))
     for images, answer in zip((0, 0, 1, 0, 0), together, strict=True):
-        for name in OUTPUTS:
+        for name in COMMON_OUTPUTS:
             np.testing.assert_allclose(answer[name], alone[images][name], rtol=1e-5)
 
 
 async def test_a_request_that_does_not_end_is_answered_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "MOST_DROPPED", 10_000)
+    monkeypatch.setattr(middleware, "MAX_DISCARDED_BYTES", 10_000)
     sent, parts = list[Message](), list[int]()
 
     async def receive() -> Message:
@@ -625,21 +644,21 @@ async def test_a_request_that_does_not_end_is_answered_all_the_same(monkeypatch:
 
 
 async def test_a_request_that_stops_to_arrive_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "IDLE_TIMEOUT_SECONDS", 0)
     sent = list[Message]()
 
     async def send(message: Message) -> None:
         sent.append(message)
 
     scope = {"type": "http", "path": "/predict", "method": "POST", "headers": [], "query_string": b""}
-    await http.make_app(Models(), largest=1, tokens=None)(scope, asyncio.Event().wait, send)
+    await http.make_app(Models(), max_request_mib=1, tokens=None)(scope, asyncio.Event().wait, send)
     assert sent[0]["status"] == 408
 
 
 async def test_what_came_while_the_server_itself_stood_still_is_awaited_before_an_answer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(middleware, "IDLE_TIMEOUT_SECONDS", 0)
     sent, parts, late = list[Message](), [b"1", b"2", b""], iter([True, False] * 3)
 
     async def receive() -> Message:
@@ -656,8 +675,8 @@ async def test_what_came_while_the_server_itself_stood_still_is_awaited_before_a
 
 
 async def test_a_connection_without_a_whole_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "SILENCE_SECONDS", 0)
-    config = uvicorn.Config(http.make_app(Models(), largest=1, tokens=None), log_config=None)
+    monkeypatch.setattr(middleware, "IDLE_TIMEOUT_SECONDS", 0)
+    config = uvicorn.Config(http.make_app(Models(), max_request_mib=1, tokens=None), log_config=None)
     loop = asyncio.get_running_loop()
     async with await loop.create_server(
         lambda: middleware.ClientConnection(config, ServerState(), {}), "127.0.0.1", 0

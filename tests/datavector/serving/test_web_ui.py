@@ -25,11 +25,11 @@ from datavector.release.prevalence import Frequencies
 from datavector.serving.http import read_form
 from datavector.serving.server import Options
 from datavector.serving.status_overview import (
-    ALONE,
-    FORBIDDEN,
+    FORBIDDEN_MESSAGE,
+    MODEL_ONLY_MESSAGE,
+    NO_OVERVIEW_MESSAGE,
     OVERVIEW,
-    UNREADABLE,
-    UNTOLD,
+    UNREADABLE_MESSAGE,
     Hospital,
     Overview,
     Reason,
@@ -122,7 +122,7 @@ def test_the_page_tells_what_is_served_why_nothing_is_newer_and_who_takes_part(s
     assert "mri Nothing is served. No model yet: the site waits for hospitals 1 of 2 hospitals." in text
     assert "north 2030-03-17 17:46 lesions: 100 images, 1 training" in text
     assert "idle 2030-03-17 17:46 nothing has sent nothing yet south unknown nothing 1 training withdrawn" in text
-    assert "The aggregator was last at work at 2030-03-17 17:46 UTC." in text
+    assert "The aggregator was last active at 2030-03-17 17:46 UTC." in text
     assert "lesions-1 served Ready 2030-01-01 00:00" in text
     assert 'aria-label="Balanced accuracy of 2 versions, from 85 % for lesions-1 to 87 % for lesions-2"' in page
 
@@ -144,7 +144,7 @@ def test_an_overview_that_this_server_may_not_read_is_not_called_absent(store: P
         raise PermissionError(13, "Permission denied", str(path))
 
     monkeypatch.setattr(Path, "read_bytes", refuse)  # root, who may run this, reads whatever its mode is
-    assert read_overview(store).missing == FORBIDDEN
+    assert read_overview(store).missing == FORBIDDEN_MESSAGE
 
 
 def test_the_file_has_only_what_the_aggregator_knows(store: Path):
@@ -171,8 +171,8 @@ def test_an_answer_says_what_each_score_means_and_that_this_is_no_medical_device
         row = page[page.index(f'<th scope="row">{label}') :]
         assert meaning in row[: row.index("</tr>")]
         assert share in row[: row.index("</tr>")]
-    assert "This model cannot tell whether it knows such pictures" in text
-    assert "or, for a class that too few of them had, images of the aggregation site" in text
+    assert "This model has no out-of-distribution check" in text
+    assert "or, for a class that too few of them had, the aggregator's reference set" in text
     assert "This is not a medical device." in text
 
 
@@ -201,8 +201,8 @@ def test_a_picture_that_no_model_knows_is_called_so_before_any_diagnosis(
     Image.new("RGB", (8, 8), "white").save(tmp_path / "white.png")
     with serving(notice_bright(make_release("brain-1"), tmp_path / "release"), "--web") as server:
         text = text_of(get(server.url, form(image=(tmp_path / "white.png").read_bytes()))[1])
-    before, _, after = text.partition("Unlike all images that the model knows: patient.png")
-    assert "Do not rely on its answer." in after
+    before, _, after = text.partition("Out of distribution, unlike the images that the model knows: patient.png")
+    assert "Do not rely on this prediction." in after
     assert not any(label in before for label in CLASSES)
 
 
@@ -214,15 +214,15 @@ def test_a_picture_that_no_model_knows_is_called_so_before_any_diagnosis(
         ({}, 400, "Choose an image first."),
         ({"image": b"0" * (1 << 21)}, 413, "The file is too large: at most 1 MiB can be sent."),
         ({"image": b"0", "model": "other"}, 404, "there is no model 'other'"),
-        ({"image": b"0", "frame": "9" * 5000}, 400, "The number of a picture is 1 or more."),
-        ({"image": b"0", "frame": "0"}, 400, "The number of a picture is 1 or more."),
+        ({"image": b"0", "frame": "9" * 5000}, 400, "The frame number must be 1 or more."),
+        ({"image": b"0", "frame": "0"}, 400, "The frame number must be 1 or more."),
     ],
     ids=["no image", "an empty file", "no file", "too large", "another model", "a long number", "no number"],
 )  # fmt: skip
 def test_a_refusal_is_a_sentence_on_the_page(site: Server, parts: dict, status: int, sentence: str):
     found, page = get(site.url, form(**parts))
     assert found == status
-    assert f"No answer {sentence}" in text_of(page)
+    assert f"No prediction {sentence}" in text_of(page)
 
 
 def test_a_file_of_several_pictures_wants_the_number_of_one(site: Server, image: Path, tmp_path: Path):
@@ -237,8 +237,8 @@ def test_of_several_models_one_must_be_chosen(store: Path, image: Path, tmp_path
     shutil.copytree(store, tmp_path / "two", symlinks=True)
     (tmp_path / "two" / "releases" / "other").symlink_to("lesions-2")
     with serving(tmp_path / "two", "--web") as server:
-        assert "Choose the model that you want to ask." in get(server.url, form(image=image.read_bytes(), model=""))[1]
-        assert "Answer of lesions-2" in get(server.url, form(image=image.read_bytes(), model="other"))[1]
+        assert "Choose a model." in get(server.url, form(image=image.read_bytes(), model=""))[1]
+        assert "Prediction of lesions-2" in get(server.url, form(image=image.read_bytes(), model="other"))[1]
 
 
 def test_a_revoked_model_gives_no_answer(store: Path, image: Path, tmp_path: Path):
@@ -251,7 +251,7 @@ def test_a_revoked_model_gives_no_answer(store: Path, image: Path, tmp_path: Pat
         status, page = get(server.url, form(image=image.read_bytes()))
     assert status == 503
     assert "Nothing is served: lesions-1 was revoked." in text_of(page)
-    assert "No answer" in page
+    assert "No prediction" in page
 
 
 def test_an_image_touches_no_disk():
@@ -277,7 +277,10 @@ def test_what_others_write_stays_text(store: Path, image: Path, tmp_path: Path):
     assert page.count("&lt;script&gt;") == 2
 
 
-@pytest.mark.parametrize(("content", "missing"), [(None, UNTOLD), ("{", UNREADABLE), ('{"reasons": []}', UNREADABLE)])
+@pytest.mark.parametrize(
+    ("content", "missing"),
+    [(None, NO_OVERVIEW_MESSAGE), ("{", UNREADABLE_MESSAGE), ('{"reasons": []}', UNREADABLE_MESSAGE)],
+)
 def test_a_store_without_an_overview_says_so_and_serves(store: Path, tmp_path: Path, content: str | None, missing: str):
     (tmp_path / "releases").symlink_to(store / "releases")
     if content:
@@ -311,7 +314,7 @@ def test_there_is_no_page_unless_the_site_wants_one(server: Server):
 def test_a_release_alone_has_a_page(make_release: Callable[[str], Path]):
     with serving(make_release("brain-1"), "--web") as server:
         text = text_of(get(server.url)[1])
-    assert f"brain-1 is served. Its report says what it misses. {ALONE}" in text
+    assert f"brain-1 is served. Its report says what it misses. {MODEL_ONLY_MESSAGE}" in text
 
 
 def test_a_model_that_gives_several_labels_answers_programs_and_people(image: Path, tmp_path: Path):
