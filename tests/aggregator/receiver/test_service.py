@@ -498,7 +498,7 @@ def test_an_offset_behind_the_end_is_refused(receiver, connect, small_base):
 
 def test_only_a_ready_release_is_handed_out_and_the_newest_is_named(receiver, connect, small_base, tmp_path):
     client = connect(receiver.address)
-    with pytest.raises(NotReady, match="not a Ready version"):
+    with pytest.raises(NotReady, match="no Ready version"):
         client.describe_release("small")
     for number, phase in enumerate(["Ready", "Ready", "Pending"]):
         name = f"small-{number}"

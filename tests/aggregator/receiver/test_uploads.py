@@ -160,7 +160,7 @@ def test_another_architectures_vector_of_the_same_length_is_refused_at_its_heade
 def test_another_architectures_announcement_is_refused_before_any_byte(receiver, connect, vector):
     _, info = vector
     info.size += 4
-    with pytest.raises(WrongLayout, match="bytes, vectors of small have"):
+    with pytest.raises(WrongLayout, match="bytes, but vectors of small have"):
         connect(receiver.address).begin_upload(info)
 
 
@@ -276,7 +276,7 @@ def test_a_new_stream_takes_over_from_one_that_stalls(receiver, connect, large_v
 def test_a_stream_that_opens_at_a_stale_offset_is_told_the_true_one(receiver, connect, vector):
     data, info = vector
     client = connect(receiver.address)
-    with pytest.raises(TryAgain, match="from byte 0, not 8"):
+    with pytest.raises(TryAgain, match="at byte 0, not 8"):
         client.send_upload(iter([opening(info, 8), *chunks(data[8:]), final(info)]))
 
 
@@ -334,7 +334,7 @@ def test_a_hospital_may_have_only_so_many_vectors(start_receiver, small_base, co
         info = announce(path, small_base, sequence=seed)
         if seed == 1:
             client.send_upload(iter([opening(info), *chunks(path.read_bytes()), final(info)]))
-    with pytest.raises(QuotaExceeded, match="has 1 vectors here"):
+    with pytest.raises(QuotaExceeded, match="has 1 vectors stored"):
         client.begin_upload(info)
 
 
@@ -534,7 +534,7 @@ def test_a_vector_that_a_crash_left_counts_for_the_quota(start_receiver, small_b
     path = write_tau(tmp_path / "left", small_base, seed=2)
     info = announce(path, small_base, sequence=2)
     path.rename(receiver.store.blob("north", info.sha256))
-    with pytest.raises(QuotaExceeded, match="has 1 vectors here"):
+    with pytest.raises(QuotaExceeded, match="has 1 vectors stored"):
         client.begin_upload(info)
 
 
