@@ -630,11 +630,11 @@ def test_a_taken_address_says_so(receiver, authority, tmp_path, small_base):
 def test_an_old_connection_ends_and_the_next_call_opens_another(start_receiver, small_base, connect):
     receiver = start_receiver(small_base, max_connection_age_seconds=0.2)
     client = connect(receiver.address, patience_seconds=None)
-    channel = client._connected()
+    channel = client._get_channel()
     ended = threading.Event()
 
     def watch(state):
-        if state is grpc.ChannelConnectivity.IDLE and client._answered:
+        if state is grpc.ChannelConnectivity.IDLE and client._has_responded:
             ended.set()
 
     channel.subscribe(watch)
