@@ -11,25 +11,25 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from datavector.commands.groups import (
-    HOSPITAL,
+    HOSPITAL_PANEL,
     TLS_FLAGS,
-    AuthorityOption,
-    Blank,
-    Config,
+    BlankOption,
+    CaOption,
+    ConfigOption,
+    ImagesPerCaseOption,
     LabelsOption,
-    Output,
-    Percentiles,
-    PicturesOption,
-    Set,
-    Uncertain,
-    Unsigned,
-    Values,
-    Window,
+    OutputOption,
+    PercentilesOption,
+    PixelValues,
+    SetOption,
+    UncertainOption,
+    UnsignedOption,
+    WindowOption,
     app,
-    assigned,
-    authority,
+    parse_assignments,
     release_app,
-    with_flags,
+    resolve_signature_ca,
+    with_legacy_flags,
 )
 from datavector.errors import DataError, UsageError
 
@@ -46,29 +46,29 @@ AGENT_FLAGS = RELEASE_FLAGS | {
 # Placeholders for required settings, in commands that do not connect to the aggregator.
 PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
 
-agent_app = typer.Typer(cls=with_flags(TyperGroup, AGENT_FLAGS))
-app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL)
+agent_app = typer.Typer(cls=with_legacy_flags(TyperGroup, AGENT_FLAGS))
+app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
 
 StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's persistent state folder.")]
 BaseOption = Annotated[str, typer.Option("--base", help="Digest of a base model; apply only to that base model.")]
 
 
-@app.command("check", rich_help_panel=HOSPITAL)
+@app.command("check", rich_help_panel=HOSPITAL_PANEL)
 def check_images(
     data: Annotated[
         Path | None, typer.Argument(help="Image folder or manifest; by default data.path of --config.")
     ] = None,
     classes: Annotated[Path | None, typer.Option(help="Text file with one class per line.")] = None,
     labels: LabelsOption = "one",
-    pictures: PicturesOption = 1,
-    uncertain: Uncertain = "",
-    blank: Blank = "",
+    pictures: ImagesPerCaseOption = 1,
+    uncertain: UncertainOption = "",
+    blank: BlankOption = "",
     values: Annotated[
-        Values | None,
+        PixelValues | None,
         typer.Option(help="Type of pixel values, as in the aggregator's `base create`; colour by default."),
     ] = None,
-    window: Window = None,
-    percentiles: Percentiles = None,
+    window: WindowOption = None,
+    percentiles: PercentilesOption = None,
     base: Annotated[
         Path | None, typer.Option(help="Base model folder, which defines the classes and the preprocessing.")
     ] = None,
@@ -91,16 +91,16 @@ def check_images(
     overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     data_settings = settings.require_data()
-    from datavector.data import refuse_large
+    from datavector.data import require_manifest_size
 
-    refuse_large(data_settings.path)  # before torch is imported, which takes seconds
+    require_manifest_size(data_settings.path)  # before torch is imported, which takes seconds
     from agent.evaluation.dataset_check import run_check
-    from datavector.artifacts.base_model import Seeing
-    from datavector.utils.names import tell_names
+    from datavector.artifacts.base_model import InputOptions
+    from datavector.utils.names import show_file_paths
 
     if names:
-        tell_names()
-    preprocessing = Seeing(values=values or "colour", window=window, percentiles=percentiles)
+        show_file_paths()
+    preprocessing = InputOptions(values=values or "colour", window=window, percentiles=percentiles)
     result = run_check(
         data_settings,
         settings.training,
@@ -119,7 +119,7 @@ def check_images(
         raise DataError("these images are not fit for training", remedy=remedy)
 
 
-@app.command("evaluate", rich_help_panel=HOSPITAL)
+@app.command("evaluate", rich_help_panel=HOSPITAL_PANEL)
 def evaluate_release(
     release: Annotated[Path, typer.Argument(help="A release folder.")],
     data: Annotated[
@@ -130,26 +130,26 @@ def evaluate_release(
     page: Annotated[Path, typer.Option(help="HTML report to write, with patient images.")] = Path("evaluation.html"),
     names: Annotated[bool, typer.Option("--names", help="Show file names, which may contain patient names.")] = False,
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
-    ca: AuthorityOption = None,
-    unsigned: Unsigned = False,
+    ca: CaOption = None,
+    unsigned: UnsignedOption = False,
 ) -> None:
     """Evaluate a release on this hospital's images and compare it with the local model. Nothing is sent."""
     settings = _settings(config, PLACEHOLDER_CONNECTION | ({"data.path": data} if data else {}))
     from agent.evaluation.evaluate import evaluate
-    from datavector.utils.names import tell_names
+    from datavector.utils.names import show_file_paths
 
     if names:
-        tell_names()
+        show_file_paths()
 
     columns = [name.strip() for name in by.split(",") if name.strip()]
-    evaluate(release, settings, by=columns, use_all=use_all, page=page, ca=authority(ca, unsigned))
+    evaluate(release, settings, by=columns, use_all=use_all, page=page, ca=resolve_signature_ca(ca, unsigned))
 
 
 @agent_app.callback(invoke_without_command=True)
 def agent(
     context: typer.Context,
-    config: Config = None,
-    assignments: Set = None,
+    config: ConfigOption = None,
+    assignments: SetOption = None,
     once: Annotated[bool, typer.Option("--once", help="Exit after evaluating the newest release.")] = False,
     tasks_only: Annotated[
         bool, typer.Option("--tasks-only", hidden=True, help="Only evaluate the newest release.")
@@ -167,7 +167,7 @@ def agent(
         raise UsageError("--once and --preflight exclude each other", remedy="give one of them")
     from agent.main import run, run_preflight
 
-    settings = _settings(config, assigned(assignments))
+    settings = _settings(config, parse_assignments(assignments))
     if preflight_only:
         run_preflight(settings)
     else:
@@ -176,34 +176,34 @@ def agent(
 
 @agent_app.command("ledger")
 def agent_ledger(
-    config: Config = None,
+    config: ConfigOption = None,
     state: StateOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object per line, as stored.")] = False,
     show: Annotated[int, typer.Option(metavar="N", help="Show line N in detail, with all the data that was sent.")] = 0,
 ) -> None:
     """Print the disclosure ledger: each announcement, vector, evaluation visit and withdrawal that was sent."""
     from agent.ledger_report import print_entry, print_ledger
-    from agent.state_folder import State
+    from agent.state_folder import StateFolder
 
-    folder = State(state or _settings(config, PLACEHOLDER_CONNECTION).state)
+    folder = StateFolder(state or _settings(config, PLACEHOLDER_CONNECTION).state)
     if show:
         print_entry(folder, show)
     else:
         print_ledger(folder, as_json=as_json)
 
 
-@app.command(rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
-def uses(config: Config = None, assignments: Set = None) -> None:
+@app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
+def uses(config: ConfigOption = None, assignments: SetOption = None) -> None:
     """List the data vectors and merged models to which this hospital's images have contributed."""
     from agent.withdrawal import print_uses
 
-    print_uses(_settings(config, assigned(assignments)))
+    print_uses(_settings(config, parse_assignments(assignments)))
 
 
-@app.command("withdraw", rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
+@app.command("withdraw", rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
 def withdraw_vectors(
-    config: Config = None,
-    assignments: Set = None,
+    config: ConfigOption = None,
+    assignments: SetOption = None,
     base: BaseOption = "",
     reason: Annotated[str, typer.Option(help="Reason, which is passed on to the aggregator.")] = "",
     preview: Annotated[bool, typer.Option("--preview", help="Only show what would be withdrawn and revoked.")] = False,
@@ -218,36 +218,36 @@ def withdraw_vectors(
             return False
         return yes or not sys.stdin.isatty() or typer.confirm("Withdraw?")  # a script needs no --yes
 
-    withdraw(_settings(config, assigned(assignments)), base_digest=base, reason=reason, confirm=confirm)
+    withdraw(_settings(config, parse_assignments(assignments)), base_digest=base, reason=reason, confirm=confirm)
 
 
-@app.command("carry", hidden=True, cls=with_flags(TyperCommand, FLAGS))  # the name up to 0.13.0
-@app.command(rich_help_panel=HOSPITAL, cls=with_flags(TyperCommand, FLAGS))
+@app.command("carry", hidden=True, cls=with_legacy_flags(TyperCommand, FLAGS))  # the name up to 0.13.0
+@app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
 def relay(
     folder: Annotated[Path, typer.Argument(help="Folder with offline bundles (*.letter), such as a USB drive.")],
-    config: Config = None,
-    assignments: Set = None,
+    config: ConfigOption = None,
+    assignments: SetOption = None,
 ) -> None:
     """Deliver air-gapped hospitals' offline bundles to the aggregator, and store its replies beside them."""
     from agent.offline_relay import relay_bundles
 
-    relay_bundles(_settings(config, assigned(assignments)), folder)
+    relay_bundles(_settings(config, parse_assignments(assignments)), folder)
 
 
-@app.command("rejoin", rich_help_panel=HOSPITAL)
-def rejoin_collaboration(config: Config = None, state: StateOption = None, base: BaseOption = "") -> None:
+@app.command("rejoin", rich_help_panel=HOSPITAL_PANEL)
+def rejoin_collaboration(config: ConfigOption = None, state: StateOption = None, base: BaseOption = "") -> None:
     """Take part again after a withdrawal. Nothing is sent; what was withdrawn stays withdrawn."""
-    from agent.state_folder import State
+    from agent.state_folder import StateFolder
     from agent.withdrawal import rejoin
 
-    rejoin(State(state or _settings(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
+    rejoin(StateFolder(state or _settings(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
 
 
-@release_app.command("fetch", cls=with_flags(TyperCommand, RELEASE_FLAGS))
+@release_app.command("fetch", cls=with_legacy_flags(TyperCommand, RELEASE_FLAGS))
 def release_fetch(
-    output: Output,
-    config: Config = None,
-    assignments: Set = None,
+    output: OutputOption,
+    config: ConfigOption = None,
+    assignments: SetOption = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Keep OUTPUT/current at the model that is served, until stopped.")
     ] = False,
@@ -268,7 +268,7 @@ def release_fetch(
             help="The header that Triton requires if its --http-restricted-api includes model-repository.",
         ),
     ] = "",
-    unsigned: Unsigned = False,
+    unsigned: UnsignedOption = False,
 ) -> None:
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
     if triton is not None and not watch:
@@ -276,9 +276,9 @@ def release_fetch(
     from agent.downloads.releases import fetch_release, verify_and_log, watch_releases
     from datavector.commands.models import verify
 
-    settings = _settings(config, assigned(assignments))
+    settings = _settings(config, parse_assignments(assignments))
     if watch:
-        verify_download = partial(verify_and_log, ca=authority(settings.tls.ca, unsigned))
+        verify_download = partial(verify_and_log, ca=resolve_signature_ca(settings.tls.ca, unsigned))
         watch_releases(settings, output, verify_download, newest=newest, triton=triton, triton_header=triton_header)
     else:
         fetch_release(settings, output, lambda release: verify(release, settings.tls.ca, unsigned), newest=newest)

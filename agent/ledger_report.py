@@ -10,15 +10,15 @@ from pathlib import Path
 import numpy as np
 from google.protobuf.json_format import ParseDict, ParseError
 
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import WITHDRAWALS, Entry, EntryKind, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import open_vector
-from datavector.differential_privacy import DELTA, auroc_at, epsilon_at
+from datavector.differential_privacy import DELTA, auroc_from_mu, epsilon_from_mu
 from datavector.errors import BaseModelError, UsageError
-from datavector.evaluation.roc import BINS, EDGES
-from datavector.head.linear import apart
+from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS
+from datavector.head.linear import one_vs_rest_classes
 from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
@@ -30,7 +30,7 @@ from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Vect
 _NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
 
 
-def print_ledger(state: State, *, as_json: bool) -> None:
+def print_ledger(state: StateFolder, *, as_json: bool) -> None:
     """Print the numbered ledger entries, oldest first."""
     state.require_exists()
     entries = state.ledger.entries()
@@ -47,7 +47,7 @@ def print_ledger(state: State, *, as_json: bool) -> None:
         print(f"Privacy budget (AUROC {budget.auroc:g}): {budget.format_remaining(entries)}.")
 
 
-def print_entry(state: State, number: int) -> None:
+def print_entry(state: StateFolder, number: int) -> None:
     """Print one ledger entry, counted from 1, with the data that was sent."""
     state.require_exists()
     entries = state.ledger.entries()
@@ -67,7 +67,7 @@ def print_entry(state: State, number: int) -> None:
         print(describe_guarantee(entries[:number]))
 
 
-def _describe_entry(entry: Entry, state: State) -> Iterator[str]:
+def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     if entry.what == EntryKind.AGGREGATOR_WITHDRAWAL:
         yield f"The aggregator withdrew vector {entry.sha256[:16]}: no model contains it any more."
         return
@@ -91,7 +91,7 @@ def _describe_entry(entry: Entry, state: State) -> Iterator[str]:
         return
     folder = state.base(entry.base)
     try:
-        base = BaseModel.describe(folder)
+        base = BaseModel.load_description(folder)
     except BaseModelError:
         yield f"The base model is no longer in {folder}; use `--json` to see the raw content."
         return
@@ -172,15 +172,15 @@ def _describe_results(counts: Counts, base: BaseModel) -> Iterator[str]:
 def _format_histograms(scores: Sequence[int], base: BaseModel, population: str) -> Iterator[str]:
     """Format score histograms of shape (classes, 2, BINS), flattened, with one row per non-empty bin."""
     yield f"{population}, by their score for each class: without the class, with it:"
-    edges = [0, *EDGES, 1]
-    for label, (negatives, positives) in zip(base.classes, np.reshape(scores, (-1, 2, BINS)), strict=True):
+    edges = [0, *BIN_EDGES, 1]
+    for label, (negatives, positives) in zip(base.classes, np.reshape(scores, (-1, 2, SCORE_BINS)), strict=True):
         for index in np.flatnonzero(negatives + positives):
             score_range = f"{edges[index]:.3g} to {edges[index + 1]:.3g}"
             yield f"{negatives[index]:>10,}  {positives[index]:>6,}  {label}, {score_range}"
 
 
 def _describe_feature_statistics(statistics: FeatureSums, base: BaseModel) -> Iterator[str]:
-    classes = apart(base.classes)
+    classes = one_vs_rest_classes(base.classes)
     dimensions = len(statistics.sums) // len(classes)
     yield f"Training {classes.unit}s:"
     yield from _format_class_counts(statistics.counts, classes)
@@ -195,12 +195,12 @@ def describe_guarantee(entries: Sequence[Entry]) -> str:
     mu = spent_mu(entries)
     if not mu:
         return "Nothing has left with a guarantee."
-    bound = math.ceil(100 * auroc_at(mu) - 1e-4) / 100
+    bound = math.ceil(100 * auroc_from_mu(mu) - 1e-4) / 100
     unprotected = [str(number) for number, entry in enumerate(entries, 1) if _is_unprotected(entry)]
     opening = f"Apart from lines {', '.join(unprotected)}, which have no guarantee: from" if unprotected else "From"
     return (
         f"{opening} what this hospital has sent, no attacker can infer a patient's membership with an AUROC above "
-        f"{bound:.2f}, whatever else they know (epsilon {epsilon_at(mu):.2f}, delta {DELTA:.5f}, by patient)."
+        f"{bound:.2f}, whatever else they know (epsilon {epsilon_from_mu(mu):.2f}, delta {DELTA:.5f}, by patient)."
     )
 
 
@@ -212,9 +212,9 @@ def _is_unprotected(entry: Entry) -> bool:
 
 
 def _describe_private_statistics(message: GuestSums, base: BaseModel) -> Iterator[str]:
-    classes = apart(base.classes)
+    classes = one_vs_rest_classes(base.classes)
     dimensions = len(message.sums) // len(classes)
-    statistics = from_guest_message(message, len(classes), dimensions).scaled(classes.softmax_size)
+    statistics = from_guest_message(message, len(classes), dimensions).dequantize(classes.softmax_size)
     patients, features, (count_noise, feature_noise) = statistics
     yield f"Patients of each class, give or take {count_noise:.1f} by noise, then their feature sums in {dimensions}"
     yield f"dimensions, give or take {feature_noise:.1f}; one patient's features have a norm of at most 1:"

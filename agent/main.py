@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.downloads.releases import held_releases, log_revoked
+from agent.downloads.releases import fetched_releases, log_revoked
 from agent.evaluation.splits import is_evaluation_only
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.runtime import (
     Agent,
     connect,
@@ -29,7 +29,7 @@ from agent.runtime import (
     require_connection,
 )
 from agent.settings import AgentSettings
-from agent.state_folder import State, read_stored
+from agent.state_folder import StateFolder, read_stored
 from agent.training import preflight
 from agent.training.finetune import TrainingInputs, contribute, load_images, report_progress
 from agent.training.retraining import TRANSIENT_ERRORS, delete_retraining_files, retrain
@@ -46,11 +46,11 @@ from datavector.errors import (
     TryAgain,
     Unreachable,
 )
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.utils.console import print_line
 from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
-from datavector.utils.names import log_no_names
+from datavector.utils.names import redact_labels
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, Network, PolicyInfo, VectorInfo
 
@@ -78,13 +78,13 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
         trains: if False, only evaluate releases. The hospital must have uploaded a vector before.
     """
     configure_logging(settings.log_format, settings.log_level)
-    log_no_names()
+    redact_labels()
     exit_on_signal(exit_code=1 if once else 0)
     if not once:
         require_connection(settings, "with `offline_dir` the agent needs --once")
     try:
         _check_this_machine(settings, preflight.log_check)
-        with lock_state_folder(State(settings.state)), open_agent(settings) as agent:
+        with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
             withdrawn = threading.Event()  # an agent that stands by works as intended, so it is ready, too
             if settings.metrics_port:
                 serve_metrics(
@@ -108,7 +108,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
                         raise
                     logger.warning("standing by: %s", error)
                     withdrawn.set()
-                    agent.reminder.hurry()  # the aggregator may not have received the withdrawal
+                    agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
                     stand_by(agent)
                 if once:
                     return
@@ -160,7 +160,7 @@ def stand_by(agent: Agent) -> None:
     decisions = ledger.decisions()
     while time.monotonic() < deadline and ledger.decisions() == decisions:
         try:
-            newest_release(agent, policy_name(agent.settings))
+            poll_aggregator(agent, policy_name(agent.settings))
             agent.status.clear("poll")
         except RETRYABLE_ERRORS as error:
             agent.status.update("poll", f"the aggregator could not be asked what is revoked: {error}", logging.WARNING)
@@ -171,7 +171,7 @@ def stand_by(agent: Agent) -> None:
 def _repeat_withdrawals(agent: Agent, client: Client) -> None:
     """Replay earlier withdrawals if that is due, and log the outcome when it changes."""
     try:
-        if agent.reminder.remind(client):
+        if agent.withdrawal_replay.replay_if_due(client):
             agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
     except RETRYABLE_ERRORS as error:
         message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
@@ -180,7 +180,7 @@ def _repeat_withdrawals(agent: Agent, client: Client) -> None:
 
 def run_preflight(settings: AgentSettings) -> None:
     """Run and print all preflight checks. The aggregator's check fails at the first failed connection attempt."""
-    log_no_names()
+    redact_labels()
     _check_this_machine(settings, preflight.print_check)
     with open_agent(settings, patience_seconds=0) as agent:
         _prepare(agent, partial(preflight.check_aggregator, settings, agent.client), preflight.print_check)
@@ -199,7 +199,7 @@ def _check_this_machine(settings: AgentSettings, report: preflight.CheckReporter
     checks.check("state", partial(preflight.check_state, settings))
     checks.check("about", partial(preflight.check_about, settings))
     checks.raise_first_error()
-    checks.check("device", partial(preflight.device, settings))
+    checks.check("device", partial(preflight.check_device, settings))
     checks.raise_first_error()
 
 
@@ -231,7 +231,7 @@ def _prepare(
     assert policy is not None  # noqa: S101  otherwise a check has failed
     assert base is not None  # noqa: S101
     assert images is not None  # noqa: S101
-    Frequencies.count(images.records, base.classes, agent.client.hospital, base.digest).write(agent.state.frequencies)
+    Prevalence.count(images.records, base.classes, agent.client.hospital, base.digest).write(agent.state.frequencies)
     return TrainingInputs(policy, base, images)
 
 
@@ -253,7 +253,7 @@ def poll_releases(agent: Agent, ready: TrainingInputs, vector: VectorInfo, *, on
     while True:
         outcome = "none"
         try:
-            offer = newest_release(agent, ready.policy.name)
+            offer = poll_aggregator(agent, ready.policy.name)
             _repeat_withdrawals(agent, agent.client)
             pause: float = offer.poll_seconds
             agent.state.ledger.require_consent(ready.base.digest)
@@ -322,22 +322,22 @@ def _create_visitor(agent: Agent, ready: TrainingInputs, vector: VectorInfo) -> 
         vector=agent.state.vector if vector.sha256 else None,
         announced=vector.class_counts or [0] * len(ready.base.classes),  # older agents sent no class counts
         load_images=lambda split: load_images(agent, ready, (split,))[0],
-        held_out="test" if len(ready.images.part("test")) else "val",
+        held_out="test" if len(ready.images.subset("test")) else "val",
         records=ready.images.records,
-        has_complete_history=Taught.read(agent.state).whole,
+        has_complete_history=TrainingHistory.read(agent.state).whole,
         page=agent.state.page,
         device=device,
         about=read_about(settings.about).stated() if settings.about else {},
     )
 
 
-def newest_release(agent: Agent, policy: str) -> BeginVisitReply:
+def poll_aggregator(agent: Agent, policy: str) -> BeginVisitReply:
     """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
 
     Also log newly revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
     withdrawals that the aggregator lacks, as it may after a restore from backup.
     """
-    fetched = held_releases(agent.state)
+    fetched = fetched_releases(agent.state)
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     offer = agent.client.begin_visit(
@@ -355,7 +355,7 @@ def newest_release(agent: Agent, policy: str) -> BeginVisitReply:
         for sha256 in ledger.record_aggregator_withdrawals(confirmed):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
         unconfirmed = set(ledger.vectors(withdrawn=True)) - confirmed
-        agent.reminder.update(is_missing=bool(unconfirmed))
+        agent.withdrawal_replay.update(is_missing=bool(unconfirmed))
     return offer
 
 
@@ -365,9 +365,9 @@ def _has_other_base(agent: Agent, policy: PolicyInfo) -> bool:
 
 
 def _wait(agent: Agent, seconds: float) -> None:
-    from datavector.training.device import give_back_memory
+    from datavector.training.device import release_gpu_memory
 
-    give_back_memory()
+    release_gpu_memory()
     if agent.stop.wait(seconds):
         raise Interrupted("stopped while waiting for a newer release", remedy="start it again to go on")
 

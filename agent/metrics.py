@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from datavector.utils.prometheus import certificate_expiry
+from datavector.utils.prometheus import certificate_expiry_gauge
 
 
 class Metrics:
@@ -12,7 +12,7 @@ class Metrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self.certificate_expiry = certificate_expiry(self.registry)
+        self.certificate_expiry = certificate_expiry_gauge(self.registry)
         self.epoch = Gauge("datavector_agent_epoch", "Epochs finished of this run.", registry=self.registry)
         self.loss = Gauge("datavector_agent_loss", "Mean training loss of the last epoch.", registry=self.registry)
         self.validation = Gauge(

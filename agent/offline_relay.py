@@ -15,7 +15,7 @@ from agent.settings import AgentSettings
 from agent.transport.client import Client
 from agent.transport.removable_media import MediumContents, copy_from_medium, copy_to_medium, original_stem, scan
 from datavector.errors import ArtifactError, DataVectorError, Interrupted, Unreachable, UsageError
-from datavector.utils.console import Progress, print_line, progress
+from datavector.utils.console import ProgressCallback, print_line, progress
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ def relay_bundles(settings: AgentSettings, folder: Path) -> None:
     if not folder.is_dir():
         raise UsageError(f"{folder} is no folder", remedy="plug in the removable medium")
     contents = scan(folder)
-    senders = {bundle.bearer.hospital for bundle in contents.bundles if bundle.bearer.hospital}
+    senders = {bundle.sender.hospital for bundle in contents.bundles if bundle.sender.hospital}
     hospitals = senders | contents.certificates.keys()
     unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path).startswith("from-")}
     if not hospitals and not unreadable:
@@ -89,8 +89,8 @@ def _exchange(client: Client, hospital: str, contents: MediumContents, medium: P
 
 def _newest_copies(hospital: str, contents: MediumContents) -> list[Path]:
     """All copies of a hospital's newest bundle. An older bundle is no substitute: it may hold a withdrawn vector."""
-    bundles = [bundle for bundle in contents.bundles if bundle.bearer.hospital == hospital]
-    return [bundle.path for bundle in bundles if bundle.number == bundles[0].number]
+    bundles = [bundle for bundle in contents.bundles if bundle.sender.hospital == hospital]
+    return [bundle.path for bundle in bundles if bundle.sequence == bundles[0].sequence]
 
 
 def _deliver_bundle(client: Client, copies: list[Path], request: Path, reply: Path) -> Path:
@@ -108,7 +108,7 @@ def _deliver_bundle(client: Client, copies: list[Path], request: Path, reply: Pa
 
 
 @contextmanager
-def _delivering(name: str) -> Iterator[Progress]:
+def _delivering(name: str) -> Iterator[ProgressCallback]:
     """Show the progress of a delivery, and name the file if it fails."""
     try:
         with progress(name) as on_progress:

@@ -17,14 +17,14 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.metrics import Metrics
 from agent.settings import AgentSettings
-from agent.state_folder import State, read_stored
+from agent.state_folder import StateFolder, read_stored
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.http_proxy import find_proxy
 from agent.transport.offline_client import OfflineClient
-from agent.transport.withdrawal_replay import Reminder
+from agent.transport.withdrawal_replay import WithdrawalReplay
 from datavector.errors import TryAgain, UsageError
-from datavector.utils.fs import locked, remove_leftovers
+from datavector.utils.fs import locked, remove_temporary_files
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, PolicyInfo
 
 logger = logging.getLogger(__name__)
@@ -68,13 +68,13 @@ class Agent:
     stop: threading.Event = field(default_factory=threading.Event)
     prepared: bool = False
     revoked: set[str] = field(default_factory=set)
-    reminder: Reminder = field(default_factory=Reminder)
+    withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
     failed_retrainings: set[str] = field(default_factory=set)
 
     @cached_property
-    def state(self) -> State:
-        return State(self.settings.state)
+    def state(self) -> StateFolder:
+        return StateFolder(self.settings.state)
 
 
 def require_connection(settings: AgentSettings, consequence: str) -> None:
@@ -133,7 +133,7 @@ def open_agent(
 
 
 @contextmanager
-def lock_state_folder(state: State) -> Iterator[None]:
+def lock_state_folder(state: StateFolder) -> Iterator[None]:
     """Lock the state folder, and remove temporary files that a killed agent left behind.
 
     Raises:
@@ -141,7 +141,7 @@ def lock_state_folder(state: State) -> Iterator[None]:
     """
     busy = TryAgain(f"another agent uses the state folder {state.root}", remedy="stop it, or wait until it has ended")
     with locked(state.lock, busy):
-        remove_leftovers(state.root)
+        remove_temporary_files(state.root)
         yield
 
 
@@ -168,7 +168,7 @@ def connect(
         on_retry: called with a message before each retry.
     """
     files = CertificateFiles(settings.tls.certificate, settings.tls.key, settings.tls.ca)
-    state = State(settings.state)
+    state = StateFolder(settings.state)
     if settings.offline_dir:
         poll_request = BeginVisitRequest(
             policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.accepts_retraining
@@ -200,7 +200,7 @@ def connect(
 
 def last_policy(settings: AgentSettings) -> PolicyInfo | None:
     """Return the policy of the last start, or None if there is none or the settings now select another one."""
-    policy = read_stored(State(settings.state).policy, PolicyInfo())
+    policy = read_stored(StateFolder(settings.state).policy, PolicyInfo())
     if policy is None or not policy.base_digest:
         return None
     matches_settings = settings.policy in (None, policy.name) and settings.base in (None, policy.base_digest)
@@ -212,6 +212,6 @@ def policy_name(settings: AgentSettings) -> str:
     if settings.policy:
         return settings.policy
     with suppress(OSError, ValueError, ParseError):  # a read-only client lacks the file, or the permission
-        text = State(settings.state).policy.read_text(encoding="utf-8")
+        text = StateFolder(settings.state).policy.read_text(encoding="utf-8")
         return Parse(text, PolicyInfo(), ignore_unknown_fields=True).name
     return ""

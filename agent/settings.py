@@ -13,10 +13,10 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section
-from datavector.data import Answer, Table
+from datavector.data import CellMeaning, ManifestOptions
 from datavector.errors import ConfigError, UsageError
-from datavector.evaluation.patient_counts import SMALLEST_CLASS
-from datavector.head.ridge import IMAGES_PER_DIRECTION
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
+from datavector.head.ridge import MIN_IMAGES_PER_DIMENSION
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
 
@@ -110,7 +110,7 @@ class Data(SectionWithAliases):
         description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
         "study-level labels, SeriesDescription selects the series.",
     )
-    uncertain: Answer = Field(
+    uncertain: CellMeaning = Field(
         default="",
         description="Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.",
     )
@@ -151,9 +151,11 @@ class Data(SectionWithAliases):
         """The folder that contains all images."""
         return self.root or (self.path if self.path.is_dir() else self.path.parent)
 
-    def table(self, classes: Classes) -> Table:
+    def manifest_options(self, classes: Classes) -> ManifestOptions:
         """Build the options for reading the manifest, for a base model with these classes."""
-        return Table(self.columns, self.labels, self.root, classes, self.only, self.uncertain, self.blank, self.known)
+        return ManifestOptions(
+            self.columns, self.labels, self.root, classes, self.only, self.uncertain, self.blank, self.known
+        )
 
 
 class Training(TrainSettings, SectionWithAliases):
@@ -202,12 +204,12 @@ class VisitSettings(Section):
         "vector. Benign releases of base models with --blocks 2 reach 3.",
     )
     images_per_direction: int = Field(
-        default=IMAGES_PER_DIRECTION,
+        default=MIN_IMAGES_PER_DIMENSION,
         ge=1,
         description="Training images required per projection dimension before feature statistics are sent.",
     )
     smallest_class: int = Field(
-        default=SMALLEST_CLASS,
+        default=MIN_CLASS_PATIENTS,
         ge=1,
         description="Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and "
         "feature statistics.",

@@ -37,7 +37,7 @@ AGENT = "agent"  # the owner's name in the folder's marker file
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
 
-class State:
+class StateFolder:
     """The paths in a state folder, which need not exist yet, and its ledger."""
 
     def __init__(self, root: Path) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
-from agent.state_folder import AGENT, State
+from agent.state_folder import AGENT, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.privacy_budget import PrivacyBudget
-from datavector.artifacts.base_model import DIGEST
-from datavector.errors import DataVectorError, Interrupted, UsageError, recreate
+from datavector.artifacts.base_model import DIGEST_PATTERN
+from datavector.errors import DataVectorError, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import print_line
 from datavector.utils.fs import claim_folder
 
@@ -29,7 +29,7 @@ def withdraw(
         base_digest: withdraw only the vectors of this base model; empty for all.
         confirm: called with a description of the consequences. If it returns False, nothing is withdrawn.
     """
-    state = State(settings.state)
+    state = StateFolder(settings.state)
     _validate_arguments(state, base_digest)
     if not confirm(_describe_consequences(settings, base_digest)):
         print_line("nothing was withdrawn")
@@ -42,7 +42,7 @@ def withdraw(
             reply = agent.client.withdraw(base_digest, reason=reason)
     except DataVectorError as error:
         first_step = "" if isinstance(error, Interrupted) else f"{error.remedy}; then "
-        raise recreate(
+        raise rebuild_error(
             type(error).__name__,
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
@@ -61,7 +61,7 @@ def withdraw(
 
 def print_uses(settings: AgentSettings) -> None:
     """Print the vectors and models to which this hospital's images have contributed."""
-    State(settings.state).require_exists()
+    StateFolder(settings.state).require_exists()
     with connect(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as client:
         reply = client.withdraw("", preview=True)
     print_line(
@@ -83,7 +83,7 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
     return f"this permanently withdraws: {vectors}\nand revokes: {versions}"
 
 
-def rejoin(state: State, *, base_digest: str) -> None:
+def rejoin(state: StateFolder, *, base_digest: str) -> None:
     """Allow the agent to send again after a withdrawal. Withdrawn vectors stay withdrawn.
 
     Args:
@@ -100,13 +100,13 @@ def rejoin(state: State, *, base_digest: str) -> None:
     print_line(f"this hospital takes part again{scope}; {advice}")
 
 
-def _validate_arguments(state: State, base_digest: str) -> None:
+def _validate_arguments(state: StateFolder, base_digest: str) -> None:
     """Raise UsageError unless `state` is an agent's folder and `base_digest` is a digest or empty.
 
     An empty folder is claimed for the agent.
     """
     state.require_exists()
-    if base_digest and not DIGEST.fullmatch(base_digest):
+    if base_digest and not DIGEST_PATTERN.fullmatch(base_digest):
         raise UsageError(
             f"--base {base_digest} is no digest of a base model",
             remedy="give sha256: and 64 digits, as `datavector agent ledger --json` shows; leave --base out for all",

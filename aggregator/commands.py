@@ -12,21 +12,22 @@ from typer.core import TyperCommand
 
 from datavector.commands.groups import (
     AGGREGATOR_PANEL,
-    ANYWHERE,
+    ANYWHERE_PANEL,
     TLS_FLAGS,
-    AuthorityOption,
-    Config,
-    FrequenciesOption,
-    Set,
-    Unsigned,
+    CaOption,
+    ConfigOption,
+    PrevalenceOption,
+    SetOption,
+    UnsignedOption,
     app,
-    assigned,
-    authority,
     base_app,
-    with_flags,
+    parse_assignments,
+    resolve_signature_ca,
+    with_legacy_flags,
 )
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
+from datavector.utils.log import LogFormatName, LogLevelName
 
 # Flags of older versions, and the settings that they set.
 COMMON_FLAGS = {
@@ -40,13 +41,13 @@ AGGREGATOR_FLAGS = COMMON_FLAGS | {"--policy": "policy", "--base": "base"}
 RECEIVER_FLAGS = COMMON_FLAGS | {"--namespace": "namespace"}
 
 
-@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_flags(TyperCommand, AGGREGATOR_FLAGS))
-def aggregator(config: Config = None, overrides: Set = None) -> None:
+@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_legacy_flags(TyperCommand, AGGREGATOR_FLAGS))
+def aggregator(config: ConfigOption = None, overrides: SetOption = None) -> None:
     """Run the aggregator without Kubernetes: receive data vectors, merge them by policy, and release the models."""
     from aggregator.embedded.main import run
     from aggregator.settings import load_aggregator_settings
 
-    run(load_aggregator_settings(config, assigned(overrides)))
+    run(load_aggregator_settings(config, parse_assignments(overrides)))
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
@@ -87,9 +88,9 @@ def admit(
     store: Annotated[Path, typer.Option(help="The store of an aggregator in a cluster.")],
 ) -> None:
     """Restore access after removal from a cluster's deny list. Removed entries stay blocked until you run this."""
-    from aggregator.store.deny_list import lift
+    from aggregator.store.deny_list import lift_denial
 
-    typer.echo(lift(store, name))
+    typer.echo(lift_denial(store, name))
 
 
 BackupTarget = Annotated[str, typer.Option(metavar="TARGET", help="A folder, or a URL such as s3://bucket/folder.")]
@@ -133,14 +134,14 @@ def restore(
     print_line(restore_store(source, store, at=at, if_empty=if_empty))
 
 
-@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_flags(TyperCommand, RECEIVER_FLAGS))
-def receiver(config: Config = None, overrides: Set = None) -> None:
+@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_legacy_flags(TyperCommand, RECEIVER_FLAGS))
+def receiver(config: ConfigOption = None, overrides: SetOption = None) -> None:
     """Run the receiver in Kubernetes: the gRPC endpoint for hospitals, which stores uploads for the operator."""
     from aggregator.receiver.main import run
     from aggregator.settings import RECEIVER_PREFIX, ClusterReceiverSettings
     from datavector.config import load_settings
 
-    run(load_settings(ClusterReceiverSettings, config, assigned(overrides), prefix=RECEIVER_PREFIX))
+    run(load_settings(ClusterReceiverSettings, config, parse_assignments(overrides), prefix=RECEIVER_PREFIX))
 
 
 @base_app.command("import")
@@ -157,7 +158,7 @@ def base_import(
     typer.echo(manifest, nl=False)
 
 
-@app.command(rich_help_panel=ANYWHERE)
+@app.command(rich_help_panel=ANYWHERE_PANEL)
 def serve(
     source: Annotated[
         Path,
@@ -165,8 +166,8 @@ def serve(
     ],
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="HTTP listen address.")] = "127.0.0.1:8000",
     grpc: Annotated[str, typer.Option(metavar="HOST:PORT", help="gRPC listen address; by default gRPC is off.")] = "",
-    ca: AuthorityOption = None,
-    unsigned: Unsigned = False,
+    ca: CaOption = None,
+    unsigned: UnsignedOption = False,
     token: Annotated[
         Path | None, typer.Option(help="File with bearer tokens, one per line; every request must present one.")
     ] = None,
@@ -181,7 +182,7 @@ def serve(
             "current release. Its tls.ca is the default for --ca."
         ),
     ] = None,
-    frequencies: FrequenciesOption = None,
+    frequencies: PrevalenceOption = None,
     pacs: Annotated[
         Path | None,
         typer.Option(
@@ -201,16 +202,18 @@ def serve(
             help="Stop serving predictions after this many days without contact with the aggregator; 0 for no limit.",
         ),
     ] = 0,
+    log_level: Annotated[LogLevelName, typer.Option(help="Lowest level of the messages to log.")] = "info",
+    log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
-    from datavector.config import authority_in, load_settings
-    from datavector.serving.server import Also, Options, run
-    from datavector.serving.web_ui import make_pages
+    from datavector.config import load_settings, read_ca_path
+    from datavector.serving.server import BackgroundTask, ServerOptions, run
+    from datavector.serving.web_ui import make_web_routes
 
     if ca is None and config is not None:
-        ca = authority_in(config)
-    options = Options(
-        authority(ca, unsigned),
+        ca = read_ca_path(config)
+    options = ServerOptions(
+        resolve_signature_ca(ca, unsigned),
         listen,
         grpc,
         largest,
@@ -220,19 +223,21 @@ def serve(
         metrics_port,
         max_stale_days,
         frequencies,
+        log_level=log_level,
+        log_format=log_format,
     )
-    background_tasks: list[Also] = []
+    background_tasks: list[BackgroundTask] = []
     if pacs:
-        from datavector.pacs.listener import answer_studies
-        from datavector.pacs.settings import PREFIX, ArchiveSettings
+        from datavector.pacs.listener import run_listener
+        from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
 
-        settings = load_settings(ArchiveSettings, pacs, {}, prefix=PREFIX)
-        background_tasks.append(lambda models: answer_studies(settings, models))
+        settings = load_settings(ArchiveSettings, pacs, {}, prefix=PACS_ENV_PREFIX)
+        background_tasks.append(lambda models: run_listener(settings, models))
     fetch_arguments = ("release", "fetch", "--watch", f"--config={config}", f"--output={source}")
     run(
         source,
         options,
-        pages=make_pages(source, options) if web else lambda _: (),
-        beside=(*python_module("datavector"), *fetch_arguments) if config else (),
-        also=background_tasks,
+        pages=make_web_routes(source, options) if web else lambda _: (),
+        fetch_command=(*python_module("datavector"), *fetch_arguments) if config else (),
+        background_tasks=background_tasks,
     )

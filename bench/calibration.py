@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import COLLECTIONS, clinics_of, divide, folders
-from datavector.evaluation.patient_counts import SMALLEST_CLASS, count_answers
-from datavector.evaluation.roc import FEWEST, Scores, calibrate, gaps
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
+from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, calibration_errors, fit_calibration
 
 ANSWERS = "hospitals came by: mean.npy"  # of the merged model, as bench.accuracy calls it
 
@@ -37,23 +37,27 @@ def main() -> None:
             tables = []
             for place in np.unique(places):
                 own = places == place
-                counts = count_answers(labels[own], logits[own], patients[own].tolist(), fewest=SMALLEST_CLASS)
+                counts = evaluate_logits(
+                    labels[own], logits[own], patients[own].tolist(), min_patients=MIN_CLASS_PATIENTS
+                )
                 assert counts.scores is not None
                 tables.append(counts.scores)
             for label, *hospitals in zip(classes, *tables, strict=True):
-                able = np.array([each for each in hospitals if each.sum(axis=1).min() >= FEWEST], dtype=np.float64)
-                found = calibrate(hospitals)
+                able = np.array(
+                    [each for each in hospitals if each.sum(axis=1).min() >= MIN_PATIENTS], dtype=np.float64
+                )
+                found = fit_calibration(hospitals)
                 if found and found.gap is not None:
-                    before = gaps(able, np.tile([0.0, 1.0], (len(able), 1))).mean()
-                    told = gaps(able, np.array([shifted(each, hospitals) for each in able])).mean()
+                    before = calibration_errors(able, np.tile([0.0, 1.0], (len(able), 1))).mean()
+                    told = calibration_errors(able, np.array([shifted(each, hospitals) for each in able])).mean()
                     text = f"{before:.3f} before, {found.gap:.3f} after, {told:.3f} told"
                     print(f"{name}-{seed} {label:<12} {len(able)} hospitals: {text}")
 
 
-def shifted(own: NDArray[np.float64], hospitals: Sequence[Scores]) -> tuple[float, float]:
+def shifted(own: NDArray[np.float64], hospitals: Sequence[ScoreHistograms]) -> tuple[float, float]:
     """Intercept and slope by the other hospitals, for a place where the class is as common as at this one."""
     others = np.sum(hospitals, axis=0) - own
-    found = calibrate([others])
+    found = fit_calibration([others])
     assert found
     odds = [(having + 0.5) / (without + 0.5) for without, having in (own.sum(axis=1), others.sum(axis=1))]
     return found.intercept + float(np.log(odds[0] / odds[1])), found.slope

@@ -20,17 +20,17 @@ from numpy.typing import NDArray
 
 from bench.accuracy import Collection, Study, area
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import DEFAULT, build, create_base, load_file
-from datavector.case_pooling import SHARPNESS, join_logits
-from datavector.data import Decoded, Images, Record
+from datavector.backbones.factory import DEFAULT, build_model, create_base, load_weights
+from datavector.case_pooling import SHARPNESS, pool_logits
+from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.loader import read_records
-from datavector.data.records import classes_of
+from datavector.data.records import collect_classes
 from datavector.evaluation.classification import balanced_accuracy
 from datavector.labels import Classes, multilabel_classes
 from datavector.release.export import write_graph
-from datavector.training.inference import Answers, run_inference
+from datavector.training.inference import ModelOutputs, run_inference
 from datavector.training.settings import TrainSettings
-from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
+from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, warm_start_base, warm_start_settings
 
 SLICES, SHOWING = 10, (2, 5)  # of a case, and of those the ones that show it: from 2 up to, not including, 5
 TUMOURS = ("glioma", "meningioma", "pituitary")
@@ -50,11 +50,11 @@ class Slices(Study):
         self.classes, self.showing, self.other = TASKS[task]
         folder.mkdir(parents=True, exist_ok=True)
         records = read_records(data)
-        names = classes_of(records)
+        names = collect_classes(records)
         untaught = create_base(
             folder / "untaught", architecture=DEFAULT, classes=self.classes, seed=seed, fit="stretch", mirror="both"
         )
-        slices = Images(records, names).decoded(untaught.input)
+        slices = ImageDataset(records, names).decode(untaught.input)
         random = np.random.default_rng(seed)
         kind = {name: slices.labels.numpy() == place for place, name in enumerate(names)}
         is_test = np.array([record.split == "test" for record in slices.records])
@@ -64,7 +64,7 @@ class Slices(Study):
             for part, share in zip(parts.values(), shares, strict=True):
                 part[name] = share
         self.base = self._taught(untaught, slices, self._draw(parts["site"], SITE_CASES, random))
-        self.settings = TrainSettings(seed=seed).complete(self.base.recipe)
+        self.settings = TrainSettings(seed=seed).with_recipe_defaults(self.base.recipe)
         seen = self.seen(slices, "slices")
         self.training, self.validation = {}, {}
         for name in HOSPITALS:
@@ -90,32 +90,32 @@ class Slices(Study):
             case[:count] = random.choice(slices[self.showing[label]], count, replace=False)
         return chosen, labels[:, None] if self.classes.is_multilabel else labels
 
-    def _cases(self, slices: Decoded, chosen: NDArray[np.int64], labels: NDArray[np.int64]) -> Decoded:
-        records = tuple(Record(Path(f"{index}"), (), group=f"{index}") for index in range(len(chosen)))
+    def _cases(self, slices: DecodedImages, chosen: NDArray[np.int64], labels: NDArray[np.int64]) -> DecodedImages:
+        records = tuple(ImageRecord(Path(f"{index}"), (), group=f"{index}") for index in range(len(chosen)))
         images = slices.images[torch.from_numpy(chosen.ravel())]
-        return Decoded(images, torch.from_numpy(labels), records, (), (SLICES,) * len(chosen))
+        return DecodedImages(images, torch.from_numpy(labels), records, (), (SLICES,) * len(chosen))
 
     def _taught(
-        self, untaught: BaseModel, slices: Decoded, site: tuple[NDArray[np.int64], NDArray[np.int64]]
+        self, untaught: BaseModel, slices: DecodedImages, site: tuple[NDArray[np.int64], NDArray[np.int64]]
     ) -> BaseModel:
         path, cut = self.folder / "base", SITE_CASES * 4 // 5
         if not (path / "graph.onnx").is_file():
             chosen, labels = site
-            lesson = Lesson(
+            lesson = LabelledSplit(
                 self._cases(slices, chosen[:cut], labels[:cut]), self._cases(slices, chosen[cut:], labels[cut:])
             )
-            settings = teaching_settings(untaught, EPOCHS, self.seed)
-            base = teach(untaught, lesson, path, settings=settings, folder=self.folder / "teaching")
-            write_graph(base, build(base))
+            settings = warm_start_settings(untaught, WARM_START_EPOCHS, self.seed)
+            base = warm_start_base(untaught, lesson, path, settings=settings, folder=self.folder / "teaching")
+            write_graph(base, build_model(base))
         return BaseModel.load(path)
 
-    def answers(self, weights: Path, base: BaseModel | None = None) -> Answers:
+    def answers(self, weights: Path, base: BaseModel | None = None) -> ModelOutputs:
         """The answers to the test cases. Each slice is in several, and is asked about once."""
-        network, (own, places) = build(self.base), np.unique(self.tested, return_inverse=True)
-        load_file(network, base or self.base, weights)
+        network, (own, places) = build_model(self.base), np.unique(self.tested, return_inverse=True)
+        load_weights(network, base or self.base, weights)
         found = run_inference(network, self.base, self.test.images[torch.from_numpy(own)])
         logits = found.logits.numpy()[places.ravel()]
-        joined = join_logits(logits, (SLICES,) * len(self.tested), several=self.classes.is_multilabel)
+        joined = pool_logits(logits, (SLICES,) * len(self.tested), is_multilabel=self.classes.is_multilabel)
         return replace(found, logits=torch.from_numpy(joined))
 
     def run(self) -> None:

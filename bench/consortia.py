@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 
 from bench.accuracy import divide_anew
-from datavector.artifacts.base_model import Mirror
-from datavector.data import Record, Table
-from datavector.data.index.manifest import read_rows
+from datavector.artifacts.base_model import MirrorMode
+from datavector.data import ImageRecord, ManifestOptions
+from datavector.data.index.manifest import read_manifest
 from demo.sources import by_column
 
 AGGREGATOR_IMAGES = 160  # of which `base create` holds out a fifth
@@ -21,9 +21,9 @@ AGGREGATOR_IMAGES = 160  # of which `base create` holds out a fifth
 class Division:
     """The images of the aggregator, of each hospital, and of the test split."""
 
-    aggregator: list[Record]
-    hospitals: dict[str, list[Record]]
-    test: list[Record]
+    aggregator: list[ImageRecord]
+    hospitals: dict[str, list[ImageRecord]]
+    test: list[ImageRecord]
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Consortium:
 
     folder: str
     column: str
-    mirror: Mirror
+    mirror: MirrorMode
     source: str = ""
     hospitals: int = 0
     max_images: int = 0
@@ -49,7 +49,7 @@ class Consortium:
 
     def divide(self, data: Path, seed: int) -> Division:
         """Divide the images. A patient's images stay together."""
-        by_hospital = by_column(read_rows(data / self.folder / "manifest.csv", Table()), self.column)
+        by_hospital = by_column(read_manifest(data / self.folder / "manifest.csv", ManifestOptions()), self.column)
         test = sorted(record for records in by_hospital.values() for record in records if record.split == "test")
         training = {
             name: [replace(record, split="") for record in records if record.split != "test"]
@@ -66,14 +66,16 @@ class Consortium:
         return Division(aggregator, dict(sorted(training.items())), test)
 
 
-def draw_patients(records: Sequence[Record], images: int, seed: int) -> tuple[list[Record], list[Record]]:
+def draw_patients(
+    records: Sequence[ImageRecord], images: int, seed: int
+) -> tuple[list[ImageRecord], list[ImageRecord]]:
     """Draw patients at random until they have this many images. Returns their images, and those of the others."""
-    by_patient: dict[str, list[Record]] = {}
+    by_patient: dict[str, list[ImageRecord]] = {}
     for record in sorted(records):
         by_patient.setdefault(record.group or str(record.path), []).append(record)
     patients = list(by_patient.values())
-    drawn: list[Record] = []
-    rest: list[Record] = []
+    drawn: list[ImageRecord] = []
+    rest: list[ImageRecord] = []
     for index in np.random.default_rng(seed).permutation(len(patients)):
         (drawn if len(drawn) < images else rest).extend(patients[index])
     return sorted(drawn), sorted(rest)

@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
-from aggregator.control.policy_state import World
-from aggregator.job import make
+from aggregator.control.policy_state import PolicyState
+from aggregator.job import build_version
 from aggregator.resources.common import Metadata, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import Artifact, DataVector, VectorSpec, VectorStatus
@@ -26,7 +26,7 @@ from aggregator.store.files import Store
 from bench.accuracy import BRAIN, VALIDATION, Study, divide, guard_arguments, scores, softmax
 from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.artifacts.vector import write_vector
-from datavector.data import Decoded, Images
+from datavector.data import DecodedImages, ImageDataset
 from datavector.data.records import assign_splits
 from datavector.training.train import train
 from datavector.utils.fs import sha256_file
@@ -34,10 +34,10 @@ from datavector.utils.fs import sha256_file
 FAULTY = "west"
 COMPANIES = (("east",), ("east", "north", "south"))  # who joins with it
 
-Fault = Callable[[Decoded], Decoded]
+Fault = Callable[[DecodedImages], DecodedImages]
 
 
-def shuffled(images: Decoded) -> Decoded:
+def shuffled(images: DecodedImages) -> DecodedImages:
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
     return replace(images, labels=images.labels[order])
 
@@ -70,7 +70,7 @@ def faulty_vector(study: Study, data: Path, name: str, fault: Fault, times: floa
         _, hospitals, _, classes = divide(data, study.collection, study.seed)
         records, sets = assign_splits(hospitals[FAULTY], validation=VALIDATION, seed=study.seed), []
         for split in ("train", "val"):
-            images = Images([each for each in records if each.split == split], classes).decoded(study.base.input)
+            images = ImageDataset([each for each in records if each.split == split], classes).decode(study.base.input)
             sets.append(study.seen(fault(images), f"{name}.{split}"))
         settings = study.settings.model_copy(update={"learning_rate": times * study.settings.learning_rate})
         unlimited = replace(study.base, recipe=replace(study.base.recipe, max_learning_rate=MAX_LEARNING_RATE))
@@ -86,9 +86,9 @@ def released(study: Study, files: Mapping[str, Path]) -> tuple[tuple[float, floa
         base = store.import_base(study.base.path)
         vectors = tuple(put(store, hospital, file, base.digest) for hospital, file in files.items())
         policy = MergePolicy.parse({"metadata": {"name": "faults"}, "spec": {"baseModelRef": base.digest}})
-        version = World(policy, base, vectors).wanted
+        version = PolicyState(policy, base, vectors).desired_version
         store.write_version(version.name, version.dump())
-        report = make(store, version.name)
+        report = build_version(store, version.name)
         answers = study.answers(store.weights(version.name)).logits.numpy()
         return scores(softmax(answers), study.test.labels.numpy()), report["outliers"]
 

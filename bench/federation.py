@@ -15,29 +15,29 @@ import numpy as np
 import torch
 
 from agent.settings import Data
-from agent.training.evaluation_visit import sum_answers
-from aggregator.control.policy_state import World
-from aggregator.job import make
+from agent.training.evaluation_visit import compute_disclosable_statistics
+from aggregator.control.policy_state import PolicyState
+from aggregator.job import build_version
 from aggregator.resources.common import Metadata, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import Artifact, DataVector, VectorSpec, VectorStatus
 from aggregator.resources.version import HeadReport, ModelVersion, Phase
 from aggregator.store.files import Store
 from bench.consortia import Consortium
-from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded, Images
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages, ImageDataset
 from datavector.data.index.manifest import write_manifest
-from datavector.evaluation.patient_counts import SMALLEST_CLASS, People
-from datavector.head.linear import Layer
-from datavector.head.ridge import IMAGES_PER_DIRECTION, FeatureSums
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, PatientIndex
+from datavector.head.linear import LinearHead
+from datavector.head.ridge import MIN_IMAGES_PER_DIMENSION, FeatureStatistics
 from datavector.labels import count_labels, mask_rare_classes
-from datavector.merge.apply_vector import write_tuned
-from datavector.training.create_base import create
-from datavector.training.head_init import choose_images, solve_starting_head
-from datavector.training.inference import Answers, run_inference
+from datavector.merge.apply_vector import write_local_weights
+from datavector.training.create_base import create_and_warm_start
+from datavector.training.head_init import sample_probe_indices, solve_initial_head
+from datavector.training.inference import ModelOutputs, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import progress
@@ -48,15 +48,17 @@ from datavector.utils.fs import atomic_write, sha256_file
 class Hospital:
     """A hospital's images, split as an agent with default settings splits them."""
 
-    train: Decoded
-    val: Decoded
-    test: Decoded
+    train: DecodedImages
+    val: DecodedImages
+    test: DecodedImages
 
     def announced(self, classes: int) -> list[int]:
         """The training images of each class as the aggregator hears of them: 0 for classes with too few patients."""
         labels = self.train.labels.numpy()
-        patients = People.find(labels, [record.group for record in self.train.records])
-        return np.where(patients.tellable(classes, SMALLEST_CLASS), count_labels(labels, classes), 0).tolist()
+        patients = PatientIndex.from_labels(labels, [record.group for record in self.train.records])
+        return np.where(
+            patients.reportable_classes(classes, MIN_CLASS_PATIENTS), count_labels(labels, classes), 0
+        ).tolist()
 
 
 @dataclass(frozen=True)
@@ -107,11 +109,11 @@ class Federation:
         self.division = consortium.divide(data, seed)
         for part in ("vectors", "features"):
             (folder / part).mkdir(parents=True, exist_ok=True)
-        if not (folder / "base" / GRAPH).is_file():
+        if not (folder / "base" / BASE_GRAPH_FILE).is_file():
             write_manifest(folder / "aggregator.csv", self.division.aggregator, folder=folder)
             classes = sorted({record.label for record in self.division.test})
             (folder / "classes.txt").write_text("\n".join(classes), encoding="utf-8")
-            create(
+            create_and_warm_start(
                 folder / "base",
                 classes=folder / "classes.txt",
                 images=folder / "aggregator.csv",
@@ -128,16 +130,16 @@ class Federation:
         defaults = Data(path=self.folder)
         hospitals = {}
         for name, records in self.division.hospitals.items():
-            images = Images(records, self.base.classes)
-            images = images.divided(validation=defaults.validation, seed=self.seed, test=defaults.test)
+            images = ImageDataset(records, self.base.classes)
+            images = images.with_splits(validation=defaults.validation, seed=self.seed, test=defaults.test)
             hospitals[name] = Hospital(
-                *(images.part(split).decoded(self.base.input) for split in ("train", "val", "test"))
+                *(images.subset(split).decode(self.base.input) for split in ("train", "val", "test"))
             )
         return hospitals
 
     @cached_property
-    def test(self) -> Decoded:
-        return Images(self.division.test, self.base.classes).decoded(self.base.input)
+    def test(self) -> DecodedImages:
+        return ImageDataset(self.division.test, self.base.classes).decode(self.base.input)
 
     # --- Hospitals
 
@@ -156,7 +158,7 @@ class Federation:
     def vectors(self, previous: Generation | None = None) -> dict[str, Path]:
         """Every hospital's vector of the generation after `previous`."""
         number = previous.final.spec.generation + 1 if previous else 0
-        base = self.base.going_on(previous.provisional_weights) if previous else self.base
+        base = self.base.starting_from(previous.provisional_weights) if previous else self.base
         return {
             name: self.train(f"{name}.{number}", hospital, base, seed=self.seed + 1000 * number)
             for name, hospital in self.hospitals.items()
@@ -166,52 +168,54 @@ class Federation:
         """The control: every hospital's vector without a training step. It holds nothing but the starting head."""
         base = self.base
         with base.open() as file:
-            unchanged = {spec.name: file.read(spec.name) for spec in base.tuned_layout.tensors}
+            unchanged = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors}
         paths = {}
         for name, hospital in self.hospitals.items():
             paths[name] = self.folder / "vectors" / f"{name}.zero.safetensors"
             if paths[name].is_file():
                 continue
             labels = mask_rare_classes(hospital.train.labels.numpy(), len(base.classes))
-            chosen = choose_images(torch.from_numpy(labels))
-            features = self.features(base.path / WEIGHTS, hospital.train)
-            write_vector(paths[name], base, unchanged | solve_starting_head(base, features[chosen], labels[chosen]))
+            chosen = sample_probe_indices(torch.from_numpy(labels))
+            features = self.features(base.path / BASE_WEIGHTS_FILE, hospital.train)
+            write_vector(paths[name], base, unchanged | solve_initial_head(base, features[chosen], labels[chosen]))
         return paths
 
     def own_model(self, vector: Path, base: BaseModel | None = None) -> Path:
         """Write the weights that a vector was computed from, into a file that the next call overwrites."""
-        write_tuned(self.folder / "own.safetensors", base or self.base, vector)
+        write_local_weights(self.folder / "own.safetensors", base or self.base, vector)
         return self.folder / "own.safetensors"
 
-    def statistics(self, weights: Path, hospital: Hospital, directions: FloatArray) -> FeatureSums | None:
+    def statistics(self, weights: Path, hospital: Hospital, directions: FloatArray) -> FeatureStatistics | None:
         """The feature statistics that a hospital sends for a network; None if it has too few images for them."""
         features = torch.from_numpy(self.features(weights, hospital.train))
         logits = torch.from_numpy(self.logits(weights, hospital.train))
         announced = np.array(hospital.announced(len(self.base.classes))) > 0
-        answers = Answers(logits, features, logits)
-        images, sums = sum_answers(answers, hospital.train, directions, self.base.classes, announced, SMALLEST_CLASS)
-        return sums if images >= IMAGES_PER_DIRECTION * len(directions) else None
+        answers = ModelOutputs(logits, features, logits)
+        images, sums = compute_disclosable_statistics(
+            answers, hospital.train, directions, self.base.classes, announced, MIN_CLASS_PATIENTS
+        )
+        return sums if images >= MIN_IMAGES_PER_DIMENSION * len(directions) else None
 
     # --- Inference
 
-    def features(self, weights: Path, images: Decoded) -> FloatArray:
+    def features(self, weights: Path, images: DecodedImages) -> FloatArray:
         """The head's input for images. It is computed once for all networks that differ only in the head."""
         key = hashlib.sha256(images.images.contiguous().numpy().data)
-        with self.base.open_tuned(weights) as file:
-            for spec in self.base.tuned_layout.tensors:
+        with self.base.open_weights(weights) as file:
+            for spec in self.base.trainable_layout.tensors:
                 if spec.name not in self.base.head_tensors:
                     key.update(file.read(spec.name).data)
         path = self.folder / "features" / f"{key.hexdigest()[:24]}.npy"
         if not path.is_file():
-            network = build(self.base)
-            load_file(network, self.base, weights)
+            network = build_model(self.base)
+            load_weights(network, self.base, weights)
             with atomic_write(path) as output:
                 np.save(output, run_inference(network, self.base, images.images).features.numpy())
         return np.load(path)
 
-    def logits(self, weights: Path, images: Decoded) -> FloatArray:
-        with self.base.open_tuned(weights) as file:
-            return Layer.read(file, self.base).logits(self.features(weights, images))
+    def logits(self, weights: Path, images: DecodedImages) -> FloatArray:
+        with self.base.open_weights(weights) as file:
+            return LinearHead.read(file, self.base).logits(self.features(weights, images))
 
     # --- The aggregator
 
@@ -238,14 +242,14 @@ class Federation:
         vectors = (*(previous.vectors if previous else ()), *uploaded)
         earlier = (previous.provisional,) if previous else ()
 
-        provisional, quarantined = _make(store, World(policy, base, vectors, earlier))
+        provisional, quarantined = _make(store, PolicyState(policy, base, vectors, earlier))
         body = provisional.spec.body
-        directions = store.directions(body)
+        directions = store.load_projection(body)
         for sender in files if directions is not None and len(directions) else ():
             sums = self.statistics(store.weights(provisional.name), hospitals[sender], directions)
             if sums is not None:
-                store.save_sums(body, sender, sums)
-        final, _ = _make(store, World(policy, base, vectors, earlier, visits={body: store.visits(body)}))
+                store.save_feature_statistics(body, sender, sums)
+        final, _ = _make(store, PolicyState(policy, base, vectors, earlier, visits={body: store.visits(body)}))
         return Generation(store, provisional, final, vectors, quarantined)
 
     def _upload(
@@ -272,10 +276,10 @@ class Federation:
         return DataVector(metadata=metadata, spec=spec, status=VectorStatus(stored_at=utc_now()))
 
 
-def _make(store: Store, world: World) -> tuple[ModelVersion, dict[str, str]]:
+def _make(store: Store, world: PolicyState) -> tuple[ModelVersion, dict[str, str]]:
     """Run the Job of the version that the planner wants. Returns it as Ready, and the reasons for any quarantine."""
-    version = world.wanted
+    version = world.desired_version
     store.write_version(version.name, version.dump())
-    report = make(store, version.name)
+    report = build_version(store, version.name)
     head = HeadReport.model_validate(report["head"])
     return version.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now(), head=head), report["outliers"]

@@ -22,14 +22,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import area
-from datavector.backbones.factory import DEFAULT, build, create_base
-from datavector.data import Images
+from datavector.backbones.factory import DEFAULT, build_model, create_base
+from datavector.data import ImageDataset
 from datavector.data.index.loader import read_records
-from datavector.data.records import classes_of
-from datavector.evaluation.classification import Confusion, balanced_accuracy, margins
-from datavector.evaluation.patient_counts import People, count_answers, softmax
-from datavector.evaluation.roc import Estimate, Scores, at_threshold, auroc, count_scores, elsewhere, operating_points
-from datavector.head.ridge import solve_head, sum_features
+from datavector.data.records import collect_classes
+from datavector.evaluation.classification import Confusion, accuracy_margins, balanced_accuracy
+from datavector.evaluation.patient_counts import PatientIndex, evaluate_logits, softmax
+from datavector.evaluation.roc import (
+    Estimate,
+    ScoreHistograms,
+    at_threshold,
+    auroc,
+    auroc_prediction_interval,
+    operating_points,
+    score_histograms,
+)
+from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 from datavector.training.inference import run_inference
 
 SETS = ("brain-mri", "skin-sites")
@@ -76,8 +84,8 @@ def _new_hospital(places: int, spread: float, seed: int) -> bool:
         labels = np.repeat([0, 1], patients)
         logits = random.normal(labels * np.sqrt(2) * NormalDist().inv_cdf(truth), 1)
         scores = 1 / (1 + np.exp(2 - 1.5 * logits))
-        hospitals.append(count_scores(labels, np.stack([1 - scores, scores], axis=1), 2)[1])
-    found = elsewhere(hospitals)
+        hospitals.append(score_histograms(labels, np.stack([1 - scores, scores], axis=1), 2)[1])
+    found = auroc_prediction_interval(hospitals)
     assert found is not None
     return found[0] <= truths[0] <= found[1]
 
@@ -85,11 +93,11 @@ def _new_hospital(places: int, spread: float, seed: int) -> bool:
 def _features(data: Path, folder: Path) -> Features:
     """The features, labels and patients of all images of a data set."""
     records, file = read_records(data), folder / "features.npy"
-    classes = classes_of(records)
+    classes = collect_classes(records)
     if not file.is_file():
         base = create_base(folder / "base", architecture=DEFAULT, classes=classes)
-        images = Images(records, classes).decoded(base.input)
-        np.save(file, run_inference(build(base), base, images.images).features.numpy())
+        images = ImageDataset(records, classes).decode(base.input)
+        np.save(file, run_inference(build_model(base), base, images.images).features.numpy())
     labels = np.array([classes.index(record.label) for record in records])
     return np.load(file), labels, [record.group or str(place) for place, record in enumerate(records)]
 
@@ -102,20 +110,20 @@ def _tried(
     place = np.random.default_rng(seed).permutation(names.max() + 1)[names]
     taught, tried, rest = place < TAUGHT, (place >= TAUGHT) & (place < TAUGHT + TRIED), place >= TAUGHT + TRIED
     nothing = np.zeros((classes, features.shape[1]), dtype=np.float32)
-    sums = sum_features(features[taught], labels[taught], classes)
-    weight, bias = solve_head(sums, nothing, nothing[:, 0], strength=1)
+    sums = compute_feature_statistics(features[taught], labels[taught], classes)
+    weight, bias = solve_ridge_head(sums, nothing, nothing[:, 0], penalty=1)
     logits = features @ weight.T + bias
 
-    def answers(chosen: NDArray[np.bool_]) -> tuple[Confusion, Scores]:
-        counts = count_answers(labels[chosen], logits[chosen], np.array(patients)[chosen].tolist())
+    def answers(chosen: NDArray[np.bool_]) -> tuple[Confusion, ScoreHistograms]:
+        counts = evaluate_logits(labels[chosen], logits[chosen], np.array(patients)[chosen].tolist())
         assert counts.scores is not None
         return counts.confusion, counts.scores
 
     (confusion, few), (everybody, many) = answers(tried), answers(rest)
-    value, margin = balanced_accuracy(confusion), margins(confusion)[1]
+    value, margin = balanced_accuracy(confusion), accuracy_margins(confusion)[1]
     found = Estimate(value, value - margin, value + margin)
     yield "balanced accuracy", found, balanced_accuracy(everybody * confusion.any(axis=1, keepdims=True))
-    people = People.find(labels[rest], np.array(patients)[rest].tolist())
+    people = PatientIndex.from_labels(labels[rest], np.array(patients)[rest].tolist())
     exact = people.mean(softmax(logits[rest], classes))
     for label in range(classes):
         found, truth = auroc(*few[label]), auroc(*many[label])

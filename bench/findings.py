@@ -21,13 +21,13 @@ from PIL import Image, ImageDraw, ImageFilter
 
 from bench.accuracy import Collection, Study, area
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import DEFAULT, build, create_base
-from datavector.data import Decoded, Record
+from datavector.backbones.factory import DEFAULT, build_model, create_base
+from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import UNKNOWN, multilabel_classes
 from datavector.release.export import write_graph
 from datavector.training.settings import TrainSettings
-from datavector.training.warm_start import EPOCHS, Lesson, teach, teaching_settings
+from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, warm_start_base, warm_start_settings
 
 FINDINGS = ("effusion", "cardiomegaly", "nodule", "opacity")
 KNOWN = {  # which findings each hospital's readers look for
@@ -84,7 +84,7 @@ def draw(findings: Sequence[int], random: np.random.Generator, look: np.random.G
     return Image.fromarray(values.clip(0, 255).astype(np.uint8))
 
 
-def films(place: str, number: int, size: int, seed: int, known: Sequence[str] = FINDINGS) -> Decoded:
+def films(place: str, number: int, size: int, seed: int, known: Sequence[str] = FINDINGS) -> DecodedImages:
     """Films of a hospital with the labels that its readers know."""
     random = np.random.default_rng([seed, *place.encode()])
     there = (random.random((number, len(FINDINGS))) < SHARE).astype(np.int64)
@@ -94,8 +94,8 @@ def films(place: str, number: int, size: int, seed: int, known: Sequence[str] = 
         film = draw(findings, random, look).resize((size, size), Image.Resampling.BILINEAR)
         pixels[index] = np.asarray(film)
     there[:, [finding not in known for finding in FINDINGS]] = UNKNOWN
-    records = tuple(Record(Path(f"{place}-{index}"), (), group=f"{place}-{index}") for index in range(number))
-    return Decoded(torch.from_numpy(pixels), torch.from_numpy(there), records, ())
+    records = tuple(ImageRecord(Path(f"{place}-{index}"), (), group=f"{place}-{index}") for index in range(number))
+    return DecodedImages(torch.from_numpy(pixels), torch.from_numpy(there), records, ())
 
 
 class Films(Study):
@@ -106,7 +106,7 @@ class Films(Study):
         folder.mkdir(parents=True, exist_ok=True)
         self.base = self._taught()
         size = self.base.input.size
-        self.settings = TrainSettings(seed=seed).complete(self.base.recipe)
+        self.settings = TrainSettings(seed=seed).with_recipe_defaults(self.base.recipe)
         self.test = self.seen(films("test", TEST_FILMS, size, seed), "test")
         self.training, self.validation = {}, {}
         for name, known in KNOWN.items():
@@ -121,10 +121,10 @@ class Films(Study):
                 self.folder / "untaught", architecture=DEFAULT, classes=multilabel_classes(FINDINGS), seed=self.seed
             )
             own = films(SITE, SITE_FILMS, untaught.input.size, self.seed)
-            lesson = Lesson(_part(own, slice(SITE_FILMS * 4 // 5)), _part(own, slice(SITE_FILMS * 4 // 5, None)))
-            settings = teaching_settings(untaught, EPOCHS, self.seed)
-            base = teach(untaught, lesson, path, settings=settings, folder=self.folder / "teaching")
-            write_graph(base, build(base))
+            lesson = LabelledSplit(_part(own, slice(SITE_FILMS * 4 // 5)), _part(own, slice(SITE_FILMS * 4 // 5, None)))
+            settings = warm_start_settings(untaught, WARM_START_EPOCHS, self.seed)
+            base = warm_start_base(untaught, lesson, path, settings=settings, folder=self.folder / "teaching")
+            write_graph(base, build_model(base))
         return BaseModel.load(path)
 
     def run(self) -> None:
@@ -137,7 +137,7 @@ class Films(Study):
         self._keep("pooled", self._pooled)
 
 
-def _part(images: Decoded, part: slice) -> Decoded:
+def _part(images: DecodedImages, part: slice) -> DecodedImages:
     return replace(images, images=images.images[part], labels=images.labels[part], records=images.records[part])
 
 

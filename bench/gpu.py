@@ -19,14 +19,14 @@ from bench.network import BATCH, CLASSES, draw, fastest
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build, create_base, preprocess
-from datavector.data import Decoded
+from datavector.backbones.factory import build_model, create_base, preprocess
+from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import fill_graph
 from datavector.release.onnx_session import Runtime, open_model
-from datavector.training.activation_cache import embed_images
-from datavector.training.device import choose_device, find_cards, precision_of
+from datavector.training.activation_cache import cache_activations
+from datavector.training.device import autocast_dtype, choose_device, find_matching_gpus
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
@@ -46,7 +46,7 @@ def main() -> None:
             )
             for name, value in measure(base, Path(folder), device).items():
                 rows.setdefault(name, []).append(value)
-    cards = [torch.cuda.get_device_name(card) for card in find_cards()] if device.type == "cuda" else []
+    cards = [torch.cuda.get_device_name(card) for card in find_matching_gpus()] if device.type == "cuda" else []
     print(f"\n{f'{len(cards)} x {cards[0]}' if cards else 'no GPU: the CPU':<52}" + "".join(
         f"{f'{name}, {size}':>26}" for name, size in sizes.items()
     ))  # fmt: skip
@@ -56,9 +56,9 @@ def main() -> None:
 
 def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, str]:
     images, found = draw(base.input.size, IMAGES[device.type]), dict[str, str]()
-    if base.caches_tokens:
+    if base.caches_activations:
         started = time.perf_counter()
-        seen = embed_images(base, images.images, folder / "seen", device)
+        seen = cache_activations(base, images.images, folder / "seen", device)
         found["frozen layers, images a second"] = f"{len(images) / (time.perf_counter() - started):.0f}"
         images = replace(images, images=seen)
     else:
@@ -66,7 +66,7 @@ def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, st
     plain, agent = plain_loop(base, images, device), trained(base, images, folder / "run")
     found["training in plain PyTorch, images a second"] = f"{plain:.0f}"
     found["the same in DataVector"] = f"{agent:.0f} ({agent / plain:.2f} x)"
-    cards = len(find_cards()) if device.type == "cuda" else 1
+    cards = len(find_matching_gpus()) if device.type == "cuda" else 1
     for count in (1, cards) if cards > 1 else ():
         rate = trained(base, images, folder / f"on-{count}", batch_size=BATCH * cards, processes=count)
         found[f"steps of {BATCH * cards} images on {'one' if count == 1 else 'all'}"] = f"{rate:.0f}"
@@ -74,7 +74,7 @@ def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, st
     inputs = [MergeInput(folder / "vector", str(each)) for each in range(VECTORS)]
     seconds = fastest(lambda: merge_vectors(base, inputs, base.recipe.method, {}, folder / "merged"))
     found[f"merging {VECTORS} vectors, on the CPU, s"] = f"{seconds:.2f}"
-    write_graph(base, build(base))
+    write_graph(base, build_model(base))
     model = fill_graph(base, base.path / "base.safetensors").SerializeToString()
     for batch in (1, 32):
         pixels = np.zeros((batch, 256, 256, 3), dtype=np.uint8)
@@ -86,18 +86,20 @@ def measure(base: BaseModel, folder: Path, device: torch.device) -> dict[str, st
     return found
 
 
-def trained(base: BaseModel, images: Decoded, folder: Path, *, batch_size: int = BATCH, processes: int = 1) -> float:
+def trained(
+    base: BaseModel, images: DecodedImages, folder: Path, *, batch_size: int = BATCH, processes: int = 1
+) -> float:
     """Images a second of the second epoch of a training, as hospitals train."""
     settings = TrainSettings(epochs=2, batch_size=batch_size, processes=processes)
     return train(base, images, None, settings, folder).history[-1].images_per_second
 
 
-def plain_loop(base: BaseModel, images: Decoded, device: torch.device) -> float:
+def plain_loop(base: BaseModel, images: DecodedImages, device: torch.device) -> float:
     """Images a second of a loop that only computes, with all images in the memory of the device."""
     torch.use_deterministic_algorithms(False)
-    network = build(base).to(device, memory_format=torch.channels_last).train()  # type: ignore[call-overload]
+    network = build_model(base).to(device, memory_format=torch.channels_last).train()  # type: ignore[call-overload]
     learning = [each for each in network.parameters() if each.requires_grad]
-    optimiser, precision = torch.optim.AdamW(learning, lr=1e-4, fused=True), precision_of(device)
+    optimiser, precision = torch.optim.AdamW(learning, lr=1e-4, fused=True), autocast_dtype(device)
     seen, labels = images.images.to(device), images.labels.to(device)
 
     def epoch() -> None:
@@ -118,7 +120,7 @@ def plain_loop(base: BaseModel, images: Decoded, device: torch.device) -> float:
 
 def tensors(base: BaseModel) -> dict[str, FloatArray]:
     with base.open() as file:
-        return {spec.name: file.read(spec.name) for spec in base.tuned_layout.tensors}
+        return {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors}
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.accuracy import area
-from datavector.differential_privacy import distance_of
-from datavector.head.private_statistics import COUNTED, TOLD, Frame, sum_as_guest
+from datavector.differential_privacy import mu_from_auroc
+from datavector.head.private_statistics import COUNT_WEIGHT, FEATURE_WEIGHT, ClippingFrame, compute_noisy_statistics
 
 PROMISED = (0.6, 0.7, 0.8, 0.9)
 PATIENTS, CLASSES, DIRECTIONS = 6, 2, 2
@@ -30,18 +30,18 @@ def attack(promised: float, draws: int, *, looks: int = 1, noise: float = 1.0) -
         promised: the AUROC that the guarantee allows, for all looks together.
         noise: below 1, the hospital adds too little.
     """
-    distance = distance_of(promised) / math.sqrt(looks) / noise
-    random, frame = np.random.default_rng(0), Frame(np.zeros(DIRECTIONS), 1.0)
+    distance = mu_from_auroc(promised) / math.sqrt(looks) / noise
+    random, frame = np.random.default_rng(0), ClippingFrame(np.zeros(DIRECTIONS), 1.0)
     features, labels = random.normal(size=(PATIENTS, DIRECTIONS)), random.integers(CLASSES, size=PATIENTS)
     features[0], labels[0] = (1e3, 0), 0  # the patient, who is cut to a length of 1
     own = np.zeros((CLASSES, 1 + DIRECTIONS))
-    own[0, :2] = COUNTED, TOLD
+    own[0, :2] = COUNT_WEIGHT, FEATURE_WEIGHT
 
     def evidence(*, there: bool) -> float:
         kept = slice(0 if there else 1, None)
         names, total = [str(number) for number in range(PATIENTS)][kept], 0.0
         for _ in range(looks):
-            sums = sum_as_guest(features[kept], labels[kept], names, frame, CLASSES, CLASSES, distance)
+            sums = compute_noisy_statistics(features[kept], labels[kept], names, frame, CLASSES, CLASSES, distance)
             total += float((np.insert(sums.sums, 0, sums.counts, axis=1) * own).sum())
         return total
 

@@ -17,13 +17,13 @@ from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import upload
-from aggregator.embedded.registry import REGISTRY, SqliteRegistry
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import BaseModel, is_statistic
+from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.artifacts.vector import write_vector
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.training.create_base import create
+from datavector.training.create_base import create_and_warm_start
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from demo.images.synthetic import synthesise
 from demo.sites import Sites, wait_for_model
@@ -50,7 +50,7 @@ class Bench:
 
     def __init__(self, folder: Path) -> None:
         images = synthesise(folder / "images", hospitals=1, images=SITE_IMAGES, test_images=0)
-        self.base = create(folder / "base", images=images, epochs=1, mirror="both")
+        self.base = create_and_warm_start(folder / "base", images=images, epochs=1, mirror="both")
         self.certificates = folder / "certs"
         init_authority(self.certificates)
         issue_aggregator(self.certificates, server_names=["127.0.0.1"])
@@ -73,7 +73,10 @@ class Bench:
             },
         }
         sites = Sites(folder, self.certificates)
-        with sites.aggregator(self.base.path, policy) as store, closing(SqliteRegistry(store / REGISTRY)) as registry:
+        with (
+            sites.aggregator(self.base.path, policy) as store,
+            closing(SqliteRegistry(store / REGISTRY_FILE)) as registry,
+        ):
             for hospital, (path, info) in self.vectors.items():
                 with self._client(sites.address, folder, hospital) as client:
                     upload(client, path, info)
@@ -108,7 +111,7 @@ def _write_vector(path: Path, base: BaseModel, seed: int) -> VectorInfo:
 def _nudged(pretrained: TensorFile, name: str, random: np.random.Generator) -> FloatArray:
     """The base model's values with a little noise."""
     values = pretrained.read(name)
-    if not is_statistic(name):
+    if not is_batchnorm_statistic(name):
         values += FLOAT.type(0.01) * values.std() * random.standard_normal(values.shape, dtype=FLOAT)
     return values
 

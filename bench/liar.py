@@ -17,13 +17,13 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from aggregator.pipeline.head_refit import solve
+from aggregator.pipeline.head_refit import fit_head
 from bench.accuracy import COLLECTIONS, Study, guard_arguments
-from datavector.data import Decoded
+from datavector.data import DecodedImages
 from datavector.evaluation.classification import accuracy, balanced_accuracy, confusion_matrix
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
-from datavector.merge.batchnorm import pooled_statistics
+from datavector.merge.batchnorm import pool_batchnorm_statistics
 
 SWAPPED = ("mel", "nv")
 EPOCHS, IMAGES = 8, 200  # of each hospital; the table compares, and needs no best model
@@ -54,7 +54,7 @@ def casts(honest: Study) -> Iterator[tuple[str, Study, list[Path]]]:
         yield f"{liar} swaps {' and '.join(SWAPPED)}", lying, [*(vectors | {liar: lying.vector(liar)}).values()]
 
 
-def swapped(sets: Mapping[str, Decoded], liar: str, classes: tuple[str, ...]) -> dict[str, Decoded]:
+def swapped(sets: Mapping[str, DecodedImages], liar: str, classes: tuple[str, ...]) -> dict[str, DecodedImages]:
     """The hospitals' images, with two labels of one hospital swapped."""
     one, other = (classes.index(name) for name in SWAPPED)
     labels = sets[liar].labels
@@ -65,11 +65,14 @@ def swapped(sets: Mapping[str, Decoded], liar: str, classes: tuple[str, ...]) ->
 def print_row(name: str, study: Study, vectors: list[Path]) -> None:
     """Makes the release as the site does, with the sums that all hospitals leave, tests it, and prints the result."""
     images, weights = study.told_counts(), study.folder / "merged"
-    inputs, statistics = [MergeInput(path, str(path)) for path in vectors], pooled_statistics(study.base, vectors)
-    merge_vectors(study.base, inputs, study.base.recipe.method, {}, weights, statistics=statistics)
-    first = solve(study.base, weights, vectors, images, {})
-    sums = study.visits(weights, first.directions)
-    better = solve(study.base, weights, vectors, images, sums, first.directions)
+    inputs, statistics = (
+        [MergeInput(path, str(path)) for path in vectors],
+        pool_batchnorm_statistics(study.base, vectors),
+    )
+    merge_vectors(study.base, inputs, study.base.recipe.method, {}, weights, batchnorm_statistics=statistics)
+    first = fit_head(study.base, weights, vectors, images, {})
+    sums = study.visits(weights, first.projection)
+    better = fit_head(study.base, weights, vectors, images, sums, first.projection)
     replace_tensors(weights, study.base, better.head)
     labels, answers = study.test.labels.numpy(), study.answers(weights).logits.numpy().argmax(axis=1)
     confusion = confusion_matrix(labels, answers, len(study.base.classes))

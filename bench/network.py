@@ -17,8 +17,8 @@ import torch
 from torch.nn import functional
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build, create_base, preprocess
-from datavector.data import Decoded, Record
+from datavector.backbones.factory import build_model, create_base, preprocess
+from datavector.data import DecodedImages, ImageRecord
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import fill_graph
 from datavector.release.onnx_session import open_model
@@ -52,7 +52,7 @@ def main() -> None:
 
 def measure(base: BaseModel, folder: Path) -> dict[str, str]:
     images = draw(base.input.size, BATCH)
-    network = build(base)
+    network = build_model(base)
     forward = fastest(lambda: run_inference(network, base, images.images)) / BATCH
     plain = fastest(plain_step(base, images)) / BATCH
     found = {
@@ -68,7 +68,7 @@ def measure(base: BaseModel, folder: Path) -> dict[str, str]:
         "its memory, GiB": f"{memory:.1f}",
         "its vector, MB": f"{base.vector_layout.size / 1e6:.1f}",
     }
-    write_graph(base, build(base))
+    write_graph(base, build_model(base))
     session = open_model(fill_graph(base, base.path / "base.safetensors").SerializeToString())
     for batch in (1, 32):
         pixels = np.zeros((batch, 200, 200, 3), dtype=np.uint8)
@@ -91,13 +91,13 @@ def hospital(folder: Path) -> None:
     print(1 / rate, seconds, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20)
 
 
-def plain_step(base: BaseModel, images: Decoded) -> Callable[[], None]:
+def plain_step(base: BaseModel, images: DecodedImages) -> Callable[[], None]:
     """A training step with nothing but its arithmetic. What frozen layers make of the images is computed before."""
-    network = build(base).train()
+    network = build_model(base).train()
     learning = [each for each in network.parameters() if each.requires_grad]
     optimiser = torch.optim.AdamW(learning, lr=1e-4)
     seen = preprocess(images.images, base.input)
-    if base.caches_tokens:
+    if base.caches_activations:
         with torch.no_grad():
             seen = network.embed(seen)  # type: ignore[operator]
 
@@ -109,9 +109,9 @@ def plain_step(base: BaseModel, images: Decoded) -> Callable[[], None]:
     return step
 
 
-def draw(size: int, count: int) -> Decoded:
+def draw(size: int, count: int) -> DecodedImages:
     images = torch.randint(0, 256, (count, 3, size, size), dtype=torch.uint8)
-    return Decoded(images, torch.arange(count) % len(CLASSES), (Record(Path(), CLASSES[:1]),) * count, ())
+    return DecodedImages(images, torch.arange(count) % len(CLASSES), (ImageRecord(Path(), CLASSES[:1]),) * count, ())
 
 
 def fastest(work: Callable[[], object]) -> float:

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 
 from bench.accuracy import COLLECTIONS, DRAWS, Collection, clinics_of, divide, folders
 from datavector.evaluation.patient_counts import softmax
-from datavector.evaluation.roc import count_scores, operating_points
+from datavector.evaluation.roc import operating_points, score_histograms
 from datavector.labels import Classes
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 
 OWN, RELEASED = "its own model", "merged, trained on once"
 MODELS = {  # by the names that bench.accuracy gives
@@ -45,7 +45,7 @@ class Hospital(NamedTuple):
 
     name: str
     weights: NDArray[np.float64]
-    frequencies: Frequencies
+    frequencies: Prevalence
     rarest: int
 
 
@@ -66,7 +66,7 @@ def hospitals(data: Path, collection: Collection, seed: int) -> Iterator[Hospita
     labels = np.array([classes.index(record.label) for record in test])
     places = np.array(clinics_of(data, collection, test))
     for name, records in own.items():
-        frequencies = Frequencies.count(records, classes, name)
+        frequencies = Prevalence.count(records, classes, name)
         numbers = np.array([frequencies.patients[label] for label in classes])
         shares = numbers / numbers.sum() / np.maximum(np.bincount(labels, minlength=len(classes)), 1)
         weights = (places == name).astype(float) if places.any() else shares[labels]
@@ -108,7 +108,7 @@ def above(labels: NDArray[np.int64], given: NDArray[np.float64], label: int, poi
     found, fold = np.zeros(len(labels), dtype=np.bool_), np.arange(len(labels)) % 5
     for held in range(5):
         taught = fold != held
-        points = operating_points(*count_scores(labels[taught], given[taught], given.shape[1])[label])
+        points = operating_points(*score_histograms(labels[taught], given[taught], given.shape[1])[label])
         if point in points:
             found |= (fold == held) & (given[:, label] >= points[point].threshold)
     return found

@@ -29,15 +29,15 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
-from aggregator.pipeline.head_refit import solve
+from aggregator.pipeline.head_refit import fit_head
 from bench.accuracy import COLLECTIONS, ROUNDS, Study, area
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded, Images, Table
-from datavector.data.index.manifest import read_rows
-from datavector.evaluation.patient_counts import SMALLEST_CLASS, count_answers
-from datavector.merge.apply_vector import write_tuned
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages, ImageDataset, ManifestOptions
+from datavector.data.index.manifest import read_manifest
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
+from datavector.merge.apply_vector import write_local_weights
 from datavector.training.inference import run_inference
 from demo.sources import by_column
 
@@ -57,12 +57,14 @@ def main() -> None:
         if collection.hospitals or not (folder / "merged-mean").is_file():
             continue
         study = Study(chosen.data, folder, collection, 0)
-        found = by_column(read_rows(chosen.data / collection.folder / "manifest.csv", Table()), collection.column)
+        found = by_column(
+            read_manifest(chosen.data / collection.folder / "manifest.csv", ManifestOptions()), collection.column
+        )
         for hospital, members in study.training.items():
             known = {record.path for each in (study.training, study.validation) for record in each[hospital].records}
             rest = [record for record in found[hospital] if record.path not in known]
             order = np.random.default_rng(0).permutation(len(rest))[:OTHERS]
-            others = Images([rest[index] for index in order], study.base.classes).decoded(study.base.input)
+            others = ImageDataset([rest[index] for index in order], study.base.classes).decode(study.base.input)
             areas = [*from_vectors(study, hospital, members, others), *from_sums(study, members, others)]
             areas += from_releases(study, hospital, members, others)
             held_out = study.validation[hospital]
@@ -71,7 +73,7 @@ def main() -> None:
             print(f"{f'{name}, {hospital}':<24}{len(members):>8}" + "".join(f"{each:>9}" for each in shown), flush=True)
 
 
-def from_vectors(study: Study, hospital: str, members: Decoded, others: Decoded) -> Iterator[float]:
+def from_vectors(study: Study, hospital: str, members: DecodedImages, others: DecodedImages) -> Iterator[float]:
     """The attack on the first vector alone, then on it and those of the next generations together."""
     gains = [np.zeros(len(each)) for each in (members, others)]
     for generation in range(ROUNDS):
@@ -82,13 +84,13 @@ def from_vectors(study: Study, hospital: str, members: Decoded, others: Decoded)
         if not vector.is_file():
             yield from [np.nan] * (ROUNDS - generation)
             return
-        write_tuned(study.folder / "own", study.base.going_on(start), vector)
+        write_local_weights(study.folder / "own", study.base.starting_from(start), vector)
         for images, gain in zip((members, others), gains, strict=True):
             gain += _gain(study, start, study.folder / "own", images)
         yield told(*gains)
 
 
-def from_releases(study: Study, hospital: str, members: Decoded, others: Decoded) -> list[float]:
+def from_releases(study: Study, hospital: str, members: DecodedImages, others: DecodedImages) -> list[float]:
     """The attack on a pair of vectors, and on the difference that a withdrawal leaves; and its cosine to the vector."""
     first = {name: study.vector(name) for name in study.training}
     rest = [name for name in first if name != hospital]
@@ -106,11 +108,11 @@ def from_releases(study: Study, hospital: str, members: Decoded, others: Decoded
     return [*found, float(sought @ difference / np.linalg.norm(sought) / np.linalg.norm(difference))]
 
 
-def _gain(study: Study, start: Path, own: Path, images: Decoded) -> NDArray[np.float64]:
+def _gain(study: Study, start: Path, own: Path, images: DecodedImages) -> NDArray[np.float64]:
     """By how much the loss of each image is smaller with some weights than with those from which training started."""
-    network, losses = build(study.base), list[NDArray[np.float64]]()
+    network, losses = build_model(study.base), list[NDArray[np.float64]]()
     for weights in (start, own):
-        load_file(network, study.base, weights)
+        load_weights(network, study.base, weights)
         logits = run_inference(network, study.base, images.images).logits
         losses.append(functional.cross_entropy(logits, images.labels, reduction="none").double().numpy())
     return losses[0] - losses[1]
@@ -118,7 +120,7 @@ def _gain(study: Study, start: Path, own: Path, images: Decoded) -> NDArray[np.f
 
 def _write_sum(study: Study, parts: Mapping[Path, float]) -> None:
     """Writes the weights of the base model plus a combination of vectors."""
-    layout = study.base.tuned_layout
+    layout = study.base.trainable_layout
     with ExitStack() as files:
         pretrained = files.enter_context(study.base.open())
         vectors = {files.enter_context(open_vector(path, study.base)): share for path, share in parts.items()}
@@ -140,19 +142,19 @@ def _flat(study: Study, parts: Mapping[Path, float]) -> NDArray[np.float64]:
     return total
 
 
-def from_sums(study: Study, members: Decoded, others: Decoded) -> list[float]:
+def from_sums(study: Study, members: DecodedImages, others: DecodedImages) -> list[float]:
     """The attack on the sums that a release asks for, then on sums in the directions in which features vary most.
 
     Of these an eighth, a quarter and half as many as images, then all.
     """
-    network = build(study.base)
-    load_file(network, study.base, study.folder / "merged-mean")
+    network = build_model(study.base)
+    load_weights(network, study.base, study.folder / "merged-mean")
     own, foreign = (
         run_inference(network, study.base, each.images).features.double().numpy() for each in (members, others)
     )
     _, _, directions = np.linalg.svd(own - own.mean(axis=0), full_matrices=False)
     vectors, areas = [study.vector(name) for name in study.training], []
-    taken = solve(study.base, study.folder / "merged-mean", vectors, study.told_counts(), {}).directions
+    taken = fit_head(study.base, study.folder / "merged-mean", vectors, study.told_counts(), {}).projection
     for basis in (taken.T, *(directions[: len(own) // part].T for part in (8, 4, 2, 1))):
         second = (own @ basis).T @ (own @ basis)
         inverse = np.linalg.pinv(second, rcond=1e-10)
@@ -161,21 +163,21 @@ def from_sums(study: Study, members: Decoded, others: Decoded) -> list[float]:
     return areas
 
 
-def from_answers(study: Study, members: Decoded, others: Decoded) -> list[float]:
+def from_answers(study: Study, members: DecodedImages, others: DecodedImages) -> list[float]:
     """The attack on the counts of hits, and on the histograms. Each image counts as a patient.
 
     The site knows the label of its picture, so it looks where a hospital counts it: among those of its class, or with
     the patients of all rare classes.
     """
-    network = build(study.base)
-    load_file(network, study.base, study.folder / "released-mean")
+    network = build_model(study.base)
+    load_weights(network, study.base, study.folder / "released-mean")
     logits = [run_inference(network, study.base, images.images).logits.numpy() for images in (members, others)]
-    counts = count_answers(members.labels, logits[0], fewest=SMALLEST_CLASS)
+    counts = evaluate_logits(members.labels, logits[0], min_patients=MIN_CLASS_PATIENTS)
     tellable = counts.confusion.any(axis=1)
     cells: list[list[NDArray[np.int64]]] = [[], []]
     for images, given in zip((members, others), logits, strict=True):
         single = [
-            _cells(label, row, tellable, rest=counts.rest is not None)
+            _cells(label, row, tellable, rest=counts.rare_classes is not None)
             for label, row in zip(images.labels.tolist(), given, strict=True)
         ]
         for kind, found in zip(cells, zip(*single, strict=True), strict=True):
@@ -195,7 +197,7 @@ def _cells(
     label: int, logits: NDArray[np.float32], tellable: NDArray[np.bool_], *, rest: bool
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """The cells of a hospital's counts, and of its histograms, that one image is in."""
-    single = count_answers([label], [logits])
+    single = evaluate_logits([label], [logits])
     assert single.scores is not None
     hits, scores = np.zeros((2, *single.confusion.shape), dtype=np.int64), np.zeros((2, *single.scores.shape), np.int64)
     if tellable[label]:

@@ -16,7 +16,7 @@ import openvino
 from numpy.typing import NDArray
 from PIL import Image
 
-from datavector.release import MODEL
+from datavector.release import MODEL_FILE
 from datavector.release.onnx_session import open_model
 
 SIZES = ((1700, 1200), (3000, 2000), (4000, 3000))
@@ -30,8 +30,8 @@ def main() -> None:
     parser.add_argument("release", type=Path)
     parser.add_argument("images", type=Path, nargs="+")
     given = parser.parse_args()
-    session = open_model(given.release / MODEL)
-    other = openvino.compile_model(given.release / MODEL, "CPU", EXACT)
+    session = open_model(given.release / MODEL_FILE)
+    other = openvino.compile_model(given.release / MODEL_FILE, "CPU", EXACT)
     print(f"{'megapixels':<12}{'largest difference':>20}{'other labels':>14}{'ONNX Runtime, ms':>18}")
     for size in SIZES:
         differences, labels, times = list[float](), 0, list[float]()

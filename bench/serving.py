@@ -36,7 +36,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.data.decode import decode
-from datavector.release import MODEL
+from datavector.release import MODEL_FILE
 from datavector.release.predict import Model
 
 ROUNDS, REQUESTS = 10, 8  # requests in each round
@@ -69,7 +69,7 @@ def compare(release: Path, image: Path) -> None:
     """Prints how fast the server answers, beside ONNX Runtime."""
     model = Model.open(release, None)
     pixels, name = decode(image, model.input)[None], model.version.rpartition("-")[0]
-    plain = onnxruntime.InferenceSession(release / MODEL, providers=["CPUExecutionProvider"])
+    plain = onnxruntime.InferenceSession(release / MODEL_FILE, providers=["CPUExecutionProvider"])
     print(f"{pixels.shape[2]} x {pixels.shape[1]} pixels, {ROUNDS * REQUESTS} requests")
     print(f"{'':<34}{'clients':>8}{'requests/s':>12}{'p50, ms':>10}{'p99, ms':>10}{'ratio':>8}")
     with served(release) as (address, grpc, _):

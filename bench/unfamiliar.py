@@ -20,21 +20,21 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
 from bench import findings
-from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.reference_images import load_reference
-from datavector.data import Table
-from datavector.data.index.manifest import read_rows
-from datavector.data.io.resize import see
-from datavector.release import UNFAMILIAR, UNFAMILIAR_OUTPUT
-from datavector.release.onnx_graph import add_distance, ask_graph, embed, fill_graph, name_features
+from datavector.data import ManifestOptions
+from datavector.data.index.manifest import read_manifest
+from datavector.data.io.resize import to_network_input
+from datavector.release import OOD_OUTPUT_DECLARATION, OOD_SCORE
+from datavector.release.onnx_graph import add_ood_score, embed, extract_features, feature_tensor_name, fill_graph
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import FAR, Familiar
+from datavector.release.ood import THRESHOLD_STDS, OodDetector
 from demo.images.lesions import LABELS, draw_lesion, photograph
 from demo.images.synthetic import hospital_look
 from demo.sources import by_column
 
 KINDS = ("skin", "brain", "lesions drawn", "films drawn")
-LIMITS = (2.0, 2.5, FAR, 3.5, 4.0)  # as FAR
+LIMITS = (2.0, 2.5, THRESHOLD_STDS, 3.5, 4.0)  # as FAR
 SIZE = 160  # pixels of drawn pictures
 COLOURS = ("white", "black", "grey", "tan", "sienna", "red", "navy")
 REPEATS = 15  # of the measured time
@@ -46,7 +46,7 @@ def gather(data: Path, photographs: Path | None, most: int) -> dict[str, Picture
     """Pictures by what they show. The names of those that differ by hospital begin with one of KINDS."""
     found: dict[str, Pictures] = {}
     for kind, folder, column in (("skin", "skin-sites", "hospital"), ("brain", "brain-mri", "")):
-        places = by_column(read_rows(data / folder / "manifest.csv", Table()), column)
+        places = by_column(read_manifest(data / folder / "manifest.csv", ManifestOptions()), column)
         for place, records in places.items():
             able = [record.path for record in records if record.split == "test"]
             order = np.random.default_rng(0).permutation(len(able))[:most]
@@ -89,19 +89,19 @@ class Bench:
         self.input, self.site_images = base.input, len(reference.labels)
         model = fill_graph(base, weights)
         plain = model.SerializeToString()
-        features = ask_graph(base, weights, embed(base, reference.images))
-        familiar, *others = (Familiar.learn(features, far) for far in (FAR, *LIMITS))
+        features = extract_features(base, weights, embed(base, reference.images))
+        familiar, *others = (OodDetector.fit(features, far) for far in (THRESHOLD_STDS, *LIMITS))
         assert familiar, "there are too few images"
         self.limits = [np.sqrt(familiar.scale / each.scale) for each in others if each]
-        add_distance(model, name_features(model, base), familiar)
+        add_ood_score(model, feature_tensor_name(model, base), familiar)
         onnx.checker.check_model(model)
         whole = model.SerializeToString()
-        self.plain, self.whole = open_model(plain), open_model(whole + UNFAMILIAR_OUTPUT)
+        self.plain, self.whole = open_model(plain), open_model(whole + OOD_OUTPUT_DECLARATION)
         self.added, self.share = len(whole) - len(plain), len(whole) / len(plain) - 1
 
     def distances(self, pictures: Pictures) -> NDArray[np.float32]:
         """In units of the limit FAR. The others of LIMITS are `self.limits`."""
-        found = [self.whole.run([UNFAMILIAR], {"images": self._seen([each])})[0][0, 0] for each in pictures]
+        found = [self.whole.run([OOD_SCORE], {"images": self._seen([each])})[0][0, 0] for each in pictures]
         return np.array(found, dtype=np.float32)
 
     def ratio(self, picture: Image.Image) -> float:
@@ -116,7 +116,7 @@ class Bench:
         return float(whole / plain)
 
     def _seen(self, pictures: Pictures) -> NDArray[np.uint8]:
-        return np.stack([see(picture, self.input).transpose(1, 2, 0) for picture in pictures])
+        return np.stack([to_network_input(picture, self.input).transpose(1, 2, 0) for picture in pictures])
 
 
 def main() -> None:
@@ -128,7 +128,7 @@ def main() -> None:
     parser.add_argument("--photographs", type=Path)
     parser.add_argument("--most", type=int, default=80, help="pictures of each kind and place")
     chosen = parser.parse_args()
-    bench = Bench(BaseModel.load(chosen.base), chosen.weights or chosen.base / WEIGHTS)
+    bench = Bench(BaseModel.load(chosen.base), chosen.weights or chosen.base / BASE_WEIGHTS_FILE)
     print(f"{bench.site_images} images at the site; share taken to be unlike them, by limit")
     print(f"{'':<26}{'pictures':>9}" + "".join(f"{limit:>7}" for limit in LIMITS), flush=True)
     every = gather(chosen.data, chosen.photographs, chosen.most)

@@ -21,9 +21,9 @@ from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
-from datavector.wire.upload_chunks import CHUNK
+from datavector.wire.upload_chunks import CHUNK_BYTES
 from tests.link import Link, Mode
-from tests.serving import ROOT, announce, make_base, make_store, start_process, write_tau
+from tests.serving import ROOT, announce, make_base, make_store, start_process, write_random_vector
 
 SIZE = 350 << 20
 CUT_AT = 200 << 20
@@ -49,7 +49,7 @@ class Bench:
         issue_aggregator(self.certificates, server_names=["localhost"])
         issue_hospital(self.certificates, "north")
         self.base: BaseModel = make_base(folder / "base", elements=SIZE // 4)
-        self.vector = write_tau(folder / "vector", self.base)
+        self.vector = write_random_vector(folder / "vector", self.base)
         self.info = announce(self.vector, self.base)
 
     def against_ssl(self) -> None:
@@ -95,8 +95,10 @@ class Bench:
         link.close()
         stored = store.blob("north", self.info.sha256).stat().st_size
         print(
-            f"cut at 200 MiB, {words + ' for 10 s:':<30} {(handed - stored) / CHUNK:.1f} chunks handed over again, "
-            f"{(link.sent - stored) / CHUNK:.1f} MiB more on the wire, done {seconds:.1f} s after the link came back"
+            f"cut at 200 MiB, {words + ' for 10 s:':<30} {(handed - stored) / CHUNK_BYTES:.1f} chunks handed "
+            "over again, "
+            f"{(link.sent - stored) / CHUNK_BYTES:.1f} MiB more on the wire, "
+            f"done {seconds:.1f} s after the link came back"
         )
 
     def _over_grpc(self, store: str) -> tuple[tuple[float, float], int]:
@@ -117,7 +119,7 @@ class Bench:
         handed = [0, 0]
 
         def count(done: int, _total: int) -> None:
-            handed[0] += CHUNK if done > handed[1] + CHUNK or done <= handed[1] else done - handed[1]
+            handed[0] += CHUNK_BYTES if done > handed[1] + CHUNK_BYTES or done <= handed[1] else done - handed[1]
             handed[1] = done
 
         with Client(address, credentials, ledger=Ledger(self.folder / f"{name}.jsonl")) as client:
@@ -141,7 +143,7 @@ class Bench:
                 context.wrap_socket(socket.create_connection(("localhost", port)), server_hostname="localhost") as link,
                 self.vector.open("rb", buffering=0) as file,
             ):
-                while block := file.read(CHUNK):
+                while block := file.read(CHUNK_BYTES):
                     link.sendall(block)
                 link.recv(1)
 
@@ -176,7 +178,7 @@ def _sink(certificates: Path, store: Path | None) -> None:
     ):
         print(listener.getsockname()[1], flush=True)
         with context.wrap_socket(listener.accept()[0], server_side=True) as link:
-            buffer, taken, digest = memoryview(bytearray(CHUNK)), 0, hashlib.sha256()
+            buffer, taken, digest = memoryview(bytearray(CHUNK_BYTES)), 0, hashlib.sha256()
             while taken < SIZE and (count := link.recv_into(buffer)):
                 taken += count
                 if store:

@@ -9,11 +9,11 @@ from pydantic import Field
 
 from datavector.config import Section, load_settings
 
-LONGEST = 500
-Statement = Annotated[str, Field(max_length=LONGEST)]
+MAX_STATEMENT_CHARS = 500
+Statement = Annotated[str, Field(max_length=MAX_STATEMENT_CHARS)]
 
 
-class About(Section):
+class CardFields(Section):
     """The description of a model (in a policy) or of a hospital's images (in `about.toml`). "" means not stated."""
 
     purpose: Statement = Field(default="", description="What the model is for, and who uses it.")
@@ -47,9 +47,9 @@ class About(Section):
 
 
 # The fields that describe a hospital's images.
-OF_HOSPITAL = ("patients", "period", "devices", "labels", "blinding", "ethics", "contact")
+HOSPITAL_FIELDS = ("patients", "period", "devices", "labels", "blinding", "ethics", "contact")
 
 
-def read_about(path: Path) -> About:
+def read_about(path: Path) -> CardFields:
     """Read an `about.toml`. The error for an unknown field suggests the closest one."""
-    return load_settings(About, path, {}, prefix="", environment={})
+    return load_settings(CardFields, path, {}, prefix="", environment={})

@@ -22,32 +22,32 @@ FloatArray = NDArray[np.float32]
 
 SHARPNESS = 4.0  # Near 0, pooling is the mean over the images; towards infinity, their maximum.
 
-Sizes = Sequence[int]
+CaseSizes = Sequence[int]
 """The number of images in each case, at least 1. Empty if every image has its own label."""
 
 DecisionRule = Callable[[FloatArray], tuple[Sequence[int], object]]
 """Maps a case's logits to the predicted class indices and to any further decisions, such as alarms."""
 
 
-def join_logits(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> FloatArray:
+def pool_logits(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool) -> FloatArray:
     """Pool image logits `(num_images, num_classes)` into case logits `(num_cases, num_classes)`.
 
     Without cases, return the image logits unchanged.
     """
     if not len(case_sizes):
         return logits
-    cases = _split_cases(_poolable_logits(logits, is_multilabel=several), case_sizes)
+    cases = _split_cases(_poolable_logits(logits, is_multilabel=is_multilabel), case_sizes)
     return np.stack([_log_mean_exp(case) for case in cases]).astype(logits.dtype)
 
 
-def shares(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> FloatArray:
+def pooling_weights(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool) -> FloatArray:
     """Compute each image's weight in its case's logits: softmax(r * z) over the images of the case.
 
     Returns:
         `(num_images, num_classes)`. Within a case, the weights of each class sum to 1.
     """
     weights = []
-    for case in _split_cases(_poolable_logits(logits, is_multilabel=several), case_sizes):
+    for case in _split_cases(_poolable_logits(logits, is_multilabel=is_multilabel), case_sizes):
         exponentials = _stable_exp(case)
         weights.append(exponentials / exponentials.sum(axis=0))
     return np.concatenate(weights).astype(logits.dtype)
@@ -68,7 +68,7 @@ def pool_without_images(case_logits: FloatArray, weights: FloatArray, is_exclude
     return np.asarray(case_logits + correction).astype(case_logits.dtype)
 
 
-def is_unfamiliar(
+def is_case_ood(
     is_image_ood: NDArray[np.bool_], case_logits: FloatArray, weights: FloatArray, decide: DecisionRule
 ) -> bool:
     """Return whether a case's prediction must not be used because of out-of-distribution (OOD) images.
@@ -93,8 +93,8 @@ def is_unfamiliar(
     return decide(pool_without_images(case_logits, weights, is_image_ood)) != decision
 
 
-def unfamiliar_cases(
-    is_image_ood: NDArray[np.bool_], logits: FloatArray, case_sizes: Sizes, *, several: bool
+def flag_ood_cases(
+    is_image_ood: NDArray[np.bool_], logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool
 ) -> NDArray[np.bool_]:
     """Apply `is_case_ood` to every case. The decision is the predicted labels; alarm thresholds are not considered.
 
@@ -107,11 +107,11 @@ def unfamiliar_cases(
     """
     if not len(case_sizes):
         return is_image_ood
-    if several:
+    if is_multilabel:
         logits = logits[:, 1::2] - logits[:, ::2]  # One column of log-odds per finding.
 
     def predict_labels(case_logits: FloatArray) -> tuple[Sequence[int], object]:
-        if several:
+        if is_multilabel:
             return np.flatnonzero(case_logits > 0).tolist(), None
         return [int(case_logits.argmax())], None
 
@@ -119,27 +119,27 @@ def unfamiliar_cases(
     cases = zip(_split_cases(is_image_ood, case_sizes), _split_cases(logits, case_sizes), strict=True)
     for image_flags, image_logits in cases:
         single_case = (len(image_logits),)
-        case_logits = join_logits(image_logits, single_case, several=False)[0]
-        weights = shares(image_logits, single_case, several=False)
-        flags.append(is_unfamiliar(image_flags, case_logits, weights, predict_labels))
+        case_logits = pool_logits(image_logits, single_case, is_multilabel=False)[0]
+        weights = pooling_weights(image_logits, single_case, is_multilabel=False)
+        flags.append(is_case_ood(image_flags, case_logits, weights, predict_labels))
     return np.array(flags)
 
 
-def decisive(logits: FloatArray, case_sizes: Sizes, *, several: bool) -> NDArray[np.int64]:
+def find_decisive_images(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool) -> NDArray[np.int64]:
     """Find the image with the highest pooling weight for each case and class.
 
     Returns:
         Row indices into `logits`, `(num_cases, num_classes)`.
     """
-    scores = _poolable_logits(logits, is_multilabel=several)
-    if several:  # The most suspicious image also decides that a finding is absent.
+    scores = _poolable_logits(logits, is_multilabel=is_multilabel)
+    if is_multilabel:  # The most suspicious image also decides that a finding is absent.
         scores = np.repeat(scores[:, 1::2], 2, axis=1)
     indices_in_case = np.stack([case.argmax(axis=0) for case in _split_cases(scores, case_sizes)])
     case_starts = np.cumsum(case_sizes) - np.asarray(case_sizes)
     return np.asarray(indices_in_case + case_starts[:, None])
 
 
-def _split_cases(rows: NDArray[Any], case_sizes: Sizes) -> list[NDArray[Any]]:
+def _split_cases(rows: NDArray[Any], case_sizes: CaseSizes) -> list[NDArray[Any]]:
     return np.split(rows, np.cumsum(case_sizes)[:-1])
 
 

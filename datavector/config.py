@@ -92,7 +92,7 @@ def load_settings(
         ) from error
 
 
-def authority_in(file: Path) -> Path | None:
+def read_ca_path(file: Path) -> Path | None:
     """Return the path of the CA certificate (`tls.ca`) in another program's settings file, if it has one."""
     match _read_file(Section, file):
         case {"tls": {"ca": str(ca)}}:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 # Sums are fixed-point integers in which a norm of 1 is this many units. On so fine a grid, the discrete Gaussian
 # differs little from a continuous one.
-STEPS = 2**20
+FIXED_POINT_SCALE = 2**20
 DELTA = 1e-5  # The delta at which epsilon is reported.
 MAX_MEANINGFUL_MU = 20  # Above this, epsilon is reported as infinite.
 BISECTION_ITERATIONS = 60
@@ -27,17 +27,17 @@ BISECTION_ITERATIONS = 60
 _NORMAL = NormalDist()
 
 
-def distance_of(auroc: float) -> float:
+def mu_from_auroc(auroc: float) -> float:
     """Return the mu at which the optimal membership inference attack has this AUROC, between 0.5 and 1 exclusive."""
     return math.sqrt(2) * _NORMAL.inv_cdf(auroc)
 
 
-def auroc_at(mu: float) -> float:
+def auroc_from_mu(mu: float) -> float:
     """Return the AUROC of the optimal membership inference attack under mu-GDP: Phi(mu / sqrt(2))."""
     return _NORMAL.cdf(mu / math.sqrt(2))
 
 
-def epsilon_at(mu: float, delta: float = DELTA) -> float:
+def epsilon_from_mu(mu: float, delta: float = DELTA) -> float:
     """Return the smallest epsilon for which mu-GDP implies (epsilon, delta)-DP, rounded up by bisection."""
     if mu > MAX_MEANINGFUL_MU:
         return math.inf
@@ -69,11 +69,11 @@ def noisy_clipped_sum(
         The noisy sum `(num_values,)`, and the standard deviation of the noise in each value. Both are multiplied by
         `FIXED_POINT_SCALE`.
     """
-    noise_std = math.ceil(STEPS / mu)
+    noise_std = math.ceil(FIXED_POINT_SCALE / mu)
     total = np.zeros(num_values, dtype=np.int64)
     for vector in patient_vectors:
         total += _clip_and_quantize(vector)
-    total += [draw_noise(noise_std) for _ in range(num_values)]
+    total += [sample_discrete_gaussian(noise_std) for _ in range(num_values)]
     return total, noise_std
 
 
@@ -82,8 +82,10 @@ def _clip_and_quantize(vector: NDArray[np.float64]) -> NDArray[np.int64]:
     norm = math.hypot(*vector)
     if not math.isfinite(norm):
         return np.zeros(len(vector), dtype=np.int64)
-    quantized = np.trunc(vector / max(norm, 1.0) * STEPS).astype(np.int64)
-    while int(quantized @ quantized) > STEPS**2:  # Floating-point rounding can leave the norm slightly too large.
+    quantized = np.trunc(vector / max(norm, 1.0) * FIXED_POINT_SCALE).astype(np.int64)
+    while (
+        int(quantized @ quantized) > FIXED_POINT_SCALE**2
+    ):  # Floating-point rounding can leave the norm slightly too large.
         quantized -= np.sign(quantized)
     return quantized
 
@@ -92,7 +94,7 @@ def _clip_and_quantize(vector: NDArray[np.float64]) -> NDArray[np.int64]:
 # They use only integer arithmetic, because floating-point rounding would leak information.
 
 
-def draw_noise(sigma: int) -> int:
+def sample_discrete_gaussian(sigma: int) -> int:
     """Sample an integer x with probability proportional to exp(-x² / (2 sigma²)), using the operating system's RNG.
 
     This is rejection sampling: a discrete Laplace proposal y of scale t is accepted with probability

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.groups import Output, Values
+from datavector.commands.groups import OutputOption, PixelValues
 from datavector.commands.main import run
 
 app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)
@@ -16,7 +16,7 @@ app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)
 
 @app.command()
 def demo(
-    output: Output = Path("demo-out"),
+    output: OutputOption = Path("demo-out"),
     data: Annotated[Path | None, typer.Option(help="Folder with a manifest.csv. Default: images are drawn.")] = None,
     split_column: Annotated[str, typer.Option(help="Column that names the hospital of an image.")] = "hospital",
     site: Annotated[
@@ -24,7 +24,7 @@ def demo(
         typer.Option(help="Value of that column for the aggregation site's images. Default: those without a value."),
     ] = "",
     values: Annotated[
-        Values, typer.Option(help="What a pixel is. Measured values are seen through percentiles 1 and 99.")
+        PixelValues, typer.Option(help="What a pixel is. Measured values are seen through percentiles 1 and 99.")
     ] = "colour",
     hospitals: Annotated[int, typer.Option(min=2, max=26, help="At most so many hospitals take part.")] = 4,
     images: Annotated[int, typer.Option(min=8, help="At most so many images of each hospital are used.")] = 100,

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from datavector.utils.console import live
+from datavector.utils.console import live_status
 
 TRAINING = "training and upload"
 _EPOCH = re.compile(r" epoch (\d+) of (\d+):")  # in an agent's log
@@ -33,7 +33,7 @@ class Clock:
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
         self._stage, self._now, self._started, self._done = name, "", time.time(), 0.0
-        with live(self.line):
+        with live_status(self.line):
             yield
         self.seconds[name] = time.time() - self._started
 

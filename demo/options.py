@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from aggregator.resources.policy import MethodChoice
-from datavector.artifacts.base_model import Values
+from datavector.artifacts.base_model import PixelType
 from datavector.errors import UsageError
 from demo.sources import Source, from_manifest
 
@@ -32,7 +32,7 @@ class DemoOptions:
     data: Path | None
     split_column: str
     site: str
-    values: Values
+    values: PixelType
     hospitals: int
     images: int
     epochs: int

@@ -9,7 +9,13 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy, in_percent, margins
+from datavector.evaluation.classification import (
+    Confusion,
+    accuracy,
+    accuracy_margins,
+    balanced_accuracy,
+    format_with_margin,
+)
 from datavector.utils.fs import write_json
 
 SITE, HOSPITAL, MERGED = "site", "hospital", "merged"
@@ -63,10 +69,13 @@ def show(rows: Sequence[Row], seconds: Mapping[str, float], folder: Path) -> Non
     _draw(rows, folder / "report.png")
     table = Table("model", "accuracy", "balanced", title=f"On {images} test images that nobody trained on")
     for row in rows:
-        errors = margins(row.confusion)
+        errors = accuracy_margins(row.confusion)
         style = "bold green" if row.kind == MERGED else ""
         table.add_row(
-            row.label, in_percent(row.accuracy, errors[0]), in_percent(row.balanced_accuracy, errors[1]), style=style
+            row.label,
+            format_with_margin(row.accuracy, errors[0]),
+            format_with_margin(row.balanced_accuracy, errors[1]),
+            style=style,
         )
     console = Console()
     console.print(table)

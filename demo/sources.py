@@ -10,11 +10,11 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.reference_images import FEWEST_IMAGES
-from datavector.data import Record, Table
-from datavector.data.index.manifest import Rows, read_rows
+from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
+from datavector.data import ImageRecord, ManifestOptions
+from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.errors import UsageError
-from datavector.utils.console import Progress, format_list, print_line
+from datavector.utils.console import ProgressCallback, format_list, print_line
 from datavector.utils.cpu_memory import available_cores
 from demo.images.synthetic import hospital_name, synthesise
 
@@ -33,12 +33,12 @@ class Source:
     """
 
     classes: tuple[str, ...]
-    site: Sequence[Record]
-    hospitals: Mapping[str, Sequence[Record]]
-    test: Sequence[Record]
+    site: Sequence[ImageRecord]
+    hospitals: Mapping[str, Sequence[ImageRecord]]
+    test: Sequence[ImageRecord]
 
 
-def draw_source(folder: Path, *, hospitals: int, images: int, seed: int, progress: Progress) -> Source:
+def draw_source(folder: Path, *, hospitals: int, images: int, seed: int, progress: ProgressCallback) -> Source:
     """Draws skin lesions into `folder`."""
     manifest = synthesise(
         folder, hospitals=hospitals + 1, images=images, seed=seed, processes=available_cores(), progress=progress
@@ -57,7 +57,7 @@ def from_manifest(path: Path, *, column: str, site: str, hospitals: int, images:
         hospitals: at most so many take part, the first by name.
         images: at most so many training images of each are used, and as many test images, drawn by `seed`.
     """
-    rows = read_rows(path, Table())
+    rows = read_manifest(path, ManifestOptions())
     found = by_column(rows, column)
     drawn = {value: _draw(records, images, seed) for value, records in _by_hospital(rows, column).items()}
     public = [record for record in found.get(site, ()) if record.split != "test"]
@@ -84,7 +84,7 @@ def from_manifest(path: Path, *, column: str, site: str, hospitals: int, images:
         print_line(f"hospitals are called {', '.join(renamed)}")
     classes = tuple(sorted({record.label for record, _ in rows}))
     known = [replace(record, split="") for record in _draw(public, images, seed)]
-    if len(known) < FEWEST_IMAGES or not _can_train(known):
+    if len(known) < MIN_REFERENCE_IMAGES or not _can_train(known):
         known = []  # no base model can be taught with these
     tried = {value: [record for record in found[value] if record.split == "test"] for value in able}
     own = {names[value]: [*drawn[value], *_draw(tried[value], images, seed)] for value in able}
@@ -107,15 +107,15 @@ def _plain(value: str) -> str:
     return re.sub("[^a-z0-9]+", "-", letters).strip("-")[:60].strip("-") or "hospital"
 
 
-def by_column(rows: Rows, column: str) -> dict[str, list[Record]]:
+def by_column(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
     """Records by their value in a column, "" if they have none; values and records sorted."""
-    found: dict[str, list[Record]] = {}
+    found: dict[str, list[ImageRecord]] = {}
     for record, row in rows:
         found.setdefault(row.get(column, ""), []).append(record)
     return {value: sorted(found[value]) for value in sorted(found)}
 
 
-def _by_hospital(rows: Rows, column: str) -> dict[str, list[Record]]:
+def _by_hospital(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
     """The training images by the value of a column."""
     found = {
         value: [record for record in records if record.split == "train"]
@@ -124,11 +124,11 @@ def _by_hospital(rows: Rows, column: str) -> dict[str, list[Record]]:
     return {value: records for value, records in found.items() if value and records}
 
 
-def _can_train(records: Sequence[Record]) -> bool:
+def _can_train(records: Sequence[ImageRecord]) -> bool:
     return len({record.label for record in records}) > 1
 
 
-def _wrong_column(path: Path, rows: Rows, column: str) -> UsageError:
+def _wrong_column(path: Path, rows: RecordsWithRows, column: str) -> UsageError:
     """The error if a column does not name two hospitals. It suggests columns that do."""
     columns = [name for name in rows[0][1] if name]
     fitting = [name for name in columns if sum(map(_can_train, _by_hospital(rows, name).values())) > 1]
@@ -143,6 +143,6 @@ def _wrong_column(path: Path, rows: Rows, column: str) -> UsageError:
     return UsageError(f"{path}: column {column!r} {what}; there are {format_list(columns, 12)}", remedy=remedy)
 
 
-def _draw(records: Sequence[Record], images: int, seed: int) -> list[Record]:
+def _draw(records: Sequence[ImageRecord], images: int, seed: int) -> list[ImageRecord]:
     chosen = np.random.default_rng(seed).permutation(len(records))[:images]
     return sorted(records[index] for index in chosen)

@@ -12,22 +12,22 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
-from aggregator.embedded.registry import REGISTRY, SqliteRegistry
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.dinov2 import SHAPES
-from datavector.backbones.factory import BLOCKS, DEFAULT
-from datavector.backbones.pretrained import LITE0, find_weights
-from datavector.data import Images, Record
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.backbones.factory import DEFAULT, DEFAULT_TRAINABLE_BLOCKS
+from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights
+from datavector.data import ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import BaseModelError
 from datavector.evaluation.classification import confusion_matrix
-from datavector.merge.apply_vector import write_tuned
+from datavector.merge.apply_vector import write_local_weights
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.release.onnx_graph import ask_graph, embed
+from datavector.release.onnx_graph import embed, extract_features
 from datavector.release.predict import predict
-from datavector.training.create_base import create
+from datavector.training.create_base import create_and_warm_start
 from datavector.utils.console import print_line
 from demo import report
 from demo.clock import TRAINING, Clock
@@ -78,7 +78,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
     sites, models = Sites(output / "sites", certificates), dict[str, Path]()
     with (
         sites.aggregator(base.path, _policy(options, base)) as folder,
-        closing(SqliteRegistry(folder / REGISTRY)) as registry,
+        closing(SqliteRegistry(folder / REGISTRY_FILE)) as registry,
     ):
         store = Store(folder, read_only=True)
 
@@ -137,7 +137,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
 
         # Clients get no model without alarms in place of one with them. The trials give it the thresholds for alarms.
         with clock.stage("release"):
-            wait_for_model(registry, lambda version: version.name == released.name and version.served)
+            wait_for_model(registry, lambda version: version.name == released.name and version.is_served)
             reader = staying[-1]
             sites.run([reader], "release", "fetch", "--output", str(output / "release"))
             print_line(f"{reader}: fetched and verified the release")
@@ -175,12 +175,12 @@ def _make_base(options: DemoOptions, source: Source) -> BaseModel:
         images = folder / "site.csv"
         write_manifest(images, source.site, folder=folder)
     architecture = options.architecture or _best_architecture()
-    blocks = BLOCKS if architecture in SHAPES else None
+    blocks = DEFAULT_TRAINABLE_BLOCKS if architecture in DINOV2_CONFIGS else None
     if blocks:
         print_line(
             f"to finish in minutes, hospitals train only the last {blocks} blocks; the default is full fine-tuning"
         )
-    return create(
+    return create_and_warm_start(
         folder / "base",
         architecture=architecture,
         blocks=blocks,
@@ -199,8 +199,10 @@ def _best_architecture() -> str:
     try:
         find_weights(DEFAULT, None)
     except BaseModelError as error:
-        print_line(f"{error.message}; so the demo takes {LITE0}, which needs no download and recognises less")
-        return LITE0
+        print_line(
+            f"{error.message}; so the demo takes {EFFICIENTNET_LITE0}, which needs no download and recognises less"
+        )
+        return EFFICIENTNET_LITE0
     return DEFAULT
 
 
@@ -234,7 +236,7 @@ def _policy(options: DemoOptions, base: BaseModel) -> dict[str, object]:
 
 def _seconds_to_merge(registry: SqliteRegistry, version: ModelVersion) -> float:
     """The time from the arrival of a version's last vector until the version was ready."""
-    last = max(vector.arrived_at for vector in registry.vectors() if vector.name in version.vectors)
+    last = max(vector.arrived_at for vector in registry.vectors() if vector.name in version.vector_names)
     assert version.status.ready_at  # noqa: S101  `wait_for_model` has waited for it
     return (version.status.ready_at - last).total_seconds()
 
@@ -245,28 +247,28 @@ def _copy(store: Store, version: ModelVersion, output: Path) -> Path:
     return Path(shutil.copy(store.weights(version.name), output / "models" / f"{version.name}.safetensors"))
 
 
-def _show_predictions(release: Path, test: Sequence[Record], ca: Path) -> None:
+def _show_predictions(release: Path, test: Sequence[ImageRecord], ca: Path) -> None:
     chosen = [test[index * len(test) // SHOWN_PREDICTIONS] for index in range(SHOWN_PREDICTIONS)]
     for record, result in zip(chosen, predict(release, [record.path for record in chosen], ca), strict=True):
-        answer = f"{result['label']}, score {result['probability']:.2f}" if "label" in result else result["error"]
+        answer = result["error"] if "error" in result else f"{result['label']}, score {result['probability']:.2f}"
         strange = ", though the image is unlike all that the site knows" if result.get("unfamiliar") else ""
         print_line(f"predict {record.path.name}: {answer}{strange}; the label is {record.label}")
 
 
 def _compare(output: Path, base: BaseModel, source: Source, merged: dict[str, Path]) -> list[Row]:
     """Tests every model on the same images. In real life no site has the weights of all of them."""
-    test = Images(source.test, base.classes).decoded(base.input)
+    test = ImageDataset(source.test, base.classes).decode(base.input)
     seen, labels = embed(base, test.images.permute(0, 2, 3, 1).numpy()), test.labels.numpy()
 
     def row(kind: str, label: str, weights: Path) -> Row:
-        with base.open_tuned(weights) as file:
+        with base.open_weights(weights) as file:
             weight, bias = (file.read(f"{base.head}.{name}") for name in ("weight", "bias"))
-        answers = (ask_graph(base, weights, seen) @ weight.T + bias).argmax(axis=1)
+        answers = (extract_features(base, weights, seen) @ weight.T + bias).argmax(axis=1)
         return Row(kind, label, confusion_matrix(labels, answers, len(base.classes)))
 
     rows = [row(SITE, "the site's images alone", base.path / "base.safetensors")] if source.site else []
     for hospital in source.hospitals:
         own = output / "sites" / hospital / "own.safetensors"
-        write_tuned(own, base, output / "sites" / hospital / "state" / "vector.safetensors")
+        write_local_weights(own, base, output / "sites" / hospital / "state" / "vector.safetensors")
         rows.append(row(HOSPITAL, f"{hospital} alone", own))
     return [*rows, *(row(MERGED, label, weights) for label, weights in merged.items())]

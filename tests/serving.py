@@ -18,15 +18,15 @@ from typing import Any
 import numpy as np
 
 from aggregator.control.reconciler import Reconciler
-from aggregator.embedded.jobs import ChildJobs
+from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.receiver.service import Receiver
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, newest_ready
 from aggregator.settings import ReceiverSettings, Tls
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import GRAPH, BaseModel, Input, Recipe, save_base
-from datavector.artifacts.reference_images import Reference, save_reference
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input, Recipe, save_base
+from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -59,7 +59,7 @@ def make_base(
     *,
     name: str = "small",
     elements: int = 1000,
-    reference: Reference | None = None,
+    reference: ReferenceImages | None = None,
     trained: tuple[str, ...] = (),
 ) -> BaseModel:
     """Create a tiny base model that can be released.
@@ -85,7 +85,7 @@ def make_base(
     base = save_base(
         folder, name=name, architecture="handmade", classes=("a", "b"), input=Input(8, (0.5,) * 3, (0.5,) * 3),
         head_seed=0, pretrained="", tensors={key: value.astype(FLOAT) for key, value in tensors.items()},
-        taught=training_summary, trained=trained, recipe=Recipe(method="mean") if trained else Recipe(),
+        reference_summary=training_summary, trained=trained, recipe=Recipe(method="mean") if trained else Recipe(),
     )  # fmt: skip
     write_graph(base)
     if reference:
@@ -106,10 +106,10 @@ def write_graph(base: BaseModel) -> None:
                 name=name, data_type=onnx.TensorProto.FLOAT, dims=spec.shape, data_location=onnx.TensorProto.EXTERNAL
             )
     onnx.helper.set_model_props(model, {"base": base.digest})
-    (base.path / GRAPH).write_bytes(model.SerializeToString())
+    (base.path / BASE_GRAPH_FILE).write_bytes(model.SerializeToString())
 
 
-def write_tau(path: Path, base: BaseModel, *, seed: int = 1) -> Path:
+def write_random_vector(path: Path, base: BaseModel, *, seed: int = 1) -> Path:
     """Write a vector file for `base`, with small random values."""
     rng = np.random.default_rng(seed)
     with path.open("wb") as file:
@@ -140,13 +140,13 @@ def make_store(root: Path, *bases: BaseModel) -> Store:
     for base in bases:
         store.import_base(base.path)
     registry = SqliteRegistry(root / "registry.sqlite")
-    registry.set_policies(map(policy_of, bases))
-    Reconciler(store, registry, ChildJobs(root)).publish()
+    registry.set_policies(map(policy_for_base, bases))
+    Reconciler(store, registry, SubprocessJobRunner(root)).publish()
     registry.close()
     return store
 
 
-def policy_of(base: BaseModel, **spec: Any) -> MergePolicy:
+def policy_for_base(base: BaseModel, **spec: Any) -> MergePolicy:
     """Build a policy named after the base model, which merges from two hospitals on, without a quiet period."""
     spec = {"baseModelRef": base.digest, "trigger": {"quietPeriodSeconds": 0}, **spec}
     return MergePolicy.parse({"metadata": {"name": base.name}, "spec": spec})
@@ -168,7 +168,7 @@ class Serving:
     """A receiver that runs in a thread.
 
     Attributes:
-        woken: How often the receiver has called `wake`.
+        wake_count: How often the receiver has called `wake`.
         records: The receiver's `ResourceView`.
         address: The host and port to connect to.
     """
@@ -176,7 +176,7 @@ class Serving:
     def __init__(self, store: Store, settings: ReceiverSettings) -> None:
         self.store = store
         self.registry = SqliteRegistry(store.root / "registry.sqlite")
-        self.woken = 0
+        self.wake_count = 0
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
@@ -207,25 +207,25 @@ class Serving:
         self._reconciler().publish()
 
     def _reconciler(self) -> Reconciler:
-        return Reconciler(self.store, self.registry, JobsHere(self.store.root))
+        return Reconciler(self.store, self.registry, InProcessJobRunner(self.store.root))
 
     def metric(self, name: str, **labels: str) -> float:
         return self.receiver.metrics.registry.get_sample_value(f"datavector_receiver_{name}", labels) or 0.0
 
     def _wake(self) -> None:
-        self.woken += 1
+        self.wake_count += 1
 
     def _run(self, coroutine: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-class JobsHere(ChildJobs):
+class InProcessJobRunner(SubprocessJobRunner):
     """Builds versions synchronously, in this process."""
 
     def start(self, version: ModelVersion) -> None:
-        from aggregator.job import make  # it imports onnx
+        from aggregator.job import build_version  # it imports onnx
 
-        make(Store(self._store), version.name)
+        build_version(Store(self._store), version.name)
 
 
 @contextmanager

@@ -22,27 +22,27 @@ from datavector.training import settings, trainer
 
 # Field names become keys of stored files, or fields of protobuf messages.
 STORED_FIELDS = {
-    disclosure_ledger.Entry: "time state what bytes sha256 to base version said",
-    training_history.Taught: "format images unrevoked whole trained delivered seed",
-    offline_spool._Known: "format site taken written",
-    offline._Known: "format taken written answered",
+    disclosure_ledger.Entry: "time state what bytes sha256 to base version payload",
+    training_history.TrainingHistory: "format images unrevoked whole trained delivered seed",
+    offline_spool._SpoolState: "format site taken written",
+    offline._ExchangeState: "format taken written answered",
     inbox.View: "policies vectors versions",
     inbox.Withdrawal: "vector hospital base_model_ref digest withdrawn_at only_said",
-    private_statistics.Look: "base_digest sha256 noise",
+    private_statistics.DpQuery: "base_digest sha256 noise",
     base_model.Input: "size mean std values window percentiles fit mirror",
     base_model.Origin: "source licence",
-    reference_images.Reference: "images labels held_out sizes",
+    reference_images.ReferenceImages: "images labels held_out sizes",
     training_recipe.Augmentation: "degrees shift zoom zoom_spread light smooth",
     training_recipe.Recipe: (
         "epochs learning_rate method min_steps max_learning_rate layer_decay head_rate_factor max_gradient_norm "
         "patch_dropout head_scale head_ridge augmentation"
     ),
-    patient_counts.Rest: "answers bins scores",
-    patient_counts.Flow: "taught held_out left_out",
+    patient_counts.RareClassCounts: "answers bins scores",
+    patient_counts.PatientFlow: "taught held_out left_out",
     roc.Calibration: "intercept slope gap",
-    ridge.FeatureSums: "counts sums second",
+    ridge.FeatureStatistics: "counts sums second",
     result_objects.Result: "report page",
-    study_spool.Line: "time version study asked objects state",
+    study_spool.ResultRecord: "time version study asked objects state",
     parity_probes.Parity: "max_abs_difference logit_spread",
     tripod_checklist.Item: "item title text",
     status_overview.Reason: "kind title text",
@@ -107,7 +107,7 @@ def test_stored_records_keep_their_field_names(record):
 
 
 def test_the_ledger_keeps_its_kinds_of_entries():
-    assert set(disclosure_ledger.What) >= {
+    assert set(disclosure_ledger.EntryKind) >= {
         "visit, by the site",
         "withdrawal, preview",
         "rejoin",

@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import shutil
 
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.transport.client import Client
-from datavector.artifacts.base_model import DIGEST, FILES, BaseModel
+from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.utils.fs import fsync, locked
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 
-def load_or_fetch_base(state: State, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
     """Load a policy's base model from the state folder, downloading it if needed. Its digest is always verified.
 
     Returns:
         The base model, and its source for the log, such as "cached" or "fetched".
     """
     digest = policy.base_digest
-    if not DIGEST.fullmatch(digest):  # it becomes a path here
+    if not DIGEST_PATTERN.fullmatch(digest):  # it becomes a path here
         raise ProtocolError(
             f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregator's team"
         )
-    if sorted(file.name for file in policy.base_files) != sorted(FILES):
+    if sorted(file.name for file in policy.base_files) != sorted(DISTRIBUTED_FILES):
         raise ProtocolError(
-            f"policy {policy.name} announces a base model of other files than {' and '.join(FILES)}",
+            f"policy {policy.name} announces a base model of other files than {' and '.join(DISTRIBUTED_FILES)}",
             remedy="do not trust it: ask the aggregator's team",
         )
     folder = state.base(digest)

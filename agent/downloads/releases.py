@@ -17,8 +17,8 @@ from threading import Event
 from agent.downloads.triton import Triton
 from agent.runtime import Agent, connect, open_agent, policy_name, require_connection
 from agent.settings import AgentSettings
-from agent.state_folder import State
-from agent.transport.client import Client, inside
+from agent.state_folder import StateFolder
+from agent.transport.client import Client, safe_join
 from datavector.errors import (
     ArtifactError,
     CertificateError,
@@ -32,12 +32,12 @@ from datavector.errors import (
     TryAgain,
     UsageError,
 )
-from datavector.release import CONFIRMATION, CURRENT, DESCRIPTION
-from datavector.release.checksums import compare_sums
+from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, DESCRIPTION_FILE
+from datavector.release.checksums import compare_checksums
 from datavector.release.lineage import read_description
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.utils.console import print_line, progress
-from datavector.utils.fs import claim_folder, fsync, turn_link, write_json
+from datavector.utils.fs import claim_folder, fsync, replace_symlink, write_json
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
@@ -72,7 +72,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
                 log_revoked(agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked, fetched)
         version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
-    state = State(settings.state)
+    state = StateFolder(settings.state)
     if state.ledger.path.is_file():  # an agent uses this state folder, and will report revocations
         write_json(state.releases, sorted({*_registered_folders(state), str(output)}), mode=0o600)
     else:
@@ -82,7 +82,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     _export_frequencies(settings, output)
 
 
-def held_releases(state: State) -> dict[str, Path]:
+def fetched_releases(state: StateFolder) -> dict[str, Path]:
     """Map the version of each fetched release that is still on disk to its folder."""
     return _folders_by_version(map(Path, _registered_folders(state)))
 
@@ -92,7 +92,7 @@ def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
     by_version = {}
     for folder in folders:
         with suppress(OSError, ValueError, KeyError):
-            by_version[json.loads((folder / DESCRIPTION).read_bytes())["version"]] = folder
+            by_version[json.loads((folder / DESCRIPTION_FILE).read_bytes())["version"]] = folder
     return by_version
 
 
@@ -188,7 +188,7 @@ def watch_releases(
                 message = f"retrying every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
                 agent.status.update("poll", message, logging.WARNING)
             agent.stop.wait(pause)
-    logger.info("stopped; %s stays as it is, even if its release is revoked", output / CURRENT)
+    logger.info("stopped; %s stays as it is, even if its release is revoked", output / CURRENT_LINK)
 
 
 def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
@@ -197,7 +197,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     Returns:
         Whether a new release was installed, in which case the next poll is due immediately.
     """
-    current = output / CURRENT
+    current = output / CURRENT_LINK
     _remove_revoked(agent, agent.client, current, triton)
     _export_frequencies(agent.settings, current)
     installed = _linked_version(current)
@@ -212,12 +212,12 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
         return False
     try:
         with _polling_revocations(agent, current, triton):
-            _download(agent, release, inside(output, release.version), verify)
+            _download(agent, release, safe_join(output, release.version), verify)
     except Interrupted:
         raise
     except DataVectorError as error:  # may be a race: a release's reports are rewritten after each evaluation visit
         raise TryAgain(f"{release.version} is not taken: {error.message}", remedy=error.remedy) from error
-    turn_link(current, release.version)
+    replace_symlink(current, release.version)
     _delete_releases_except(output, release.version)
     logger.info("%s: %s", current, release.version)
     return True
@@ -228,12 +228,12 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
 
     Every prediction reveals the counts, so small ones are suppressed. A hand-written file is left alone.
     """
-    target = Frequencies.beside(release)
+    target = Prevalence.path_beside(release)
     with suppress(OSError, KeyError, DataVectorError):  # for example, no agent runs here; the fetch still succeeds
-        previous = Frequencies.read(target) if target.is_file() else None
+        previous = Prevalence.read(target) if target.is_file() else None
         if previous and not previous.base:
             return
-        counts = Frequencies.read(State(settings.state).frequencies) if settings.export_frequencies else None
+        counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_frequencies else None
         if counts is None or counts.base != read_description(release)["base"]["digest"]:
             target.unlink(missing_ok=True)
             return
@@ -249,7 +249,7 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
 def _record_confirmation(agent: Agent, output: Path) -> None:
     """Record a successful poll for revocations: in a metric, and periodically in a file for `datavector serve`."""
     agent.metrics.last_poll.set_to_current_time()
-    path = output / CONFIRMATION
+    path = output / CONFIRMATION_FILE
     stat = path.stat()
     if not stat.st_size or abs(time.time() - stat.st_mtime) > CONFIRMATION_INTERVAL_SECONDS:
         now = datetime.now(UTC).isoformat(timespec="seconds")
@@ -346,7 +346,7 @@ def _download(agent: Agent, release: DescribeReleaseReply, output: Path, verify:
     """Download a release to a staging folder, resuming if possible, verify it, and move it to `output`."""
     staging = _staging_folder(output)
     old = output.with_name(f".{output.name}.old")
-    targets = {inside(staging, file.name): file for file in release.files}
+    targets = {safe_join(staging, file.name): file for file in release.files}
     with progress(f"release {release.version}") as on_progress:
         # Small files first: the reports may be rewritten while the model is still downloading.
         for target in sorted(targets, key=lambda path: targets[path].size):
@@ -371,14 +371,14 @@ def _require_replaceable(output: Path) -> None:
         unexpected: Sequence[str] = [output.name]
     else:
         unexpected = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not path.is_dir())
-        if (output / DESCRIPTION).is_file():
+        if (output / DESCRIPTION_FILE).is_file():
             with suppress(ReleaseError):
-                unexpected = compare_sums(output).extra
+                unexpected = compare_checksums(output).extra
     if unexpected:
         raise UsageError(f"{output} holds other files ({unexpected[0]})", remedy="give an empty folder")
 
 
-def _registered_folders(state: State) -> list[str]:
+def _registered_folders(state: StateFolder) -> list[str]:
     """Read the list of folders into which releases were fetched. A damaged list is deleted."""
     try:
         return list(map(str, json.loads(state.releases.read_bytes())))

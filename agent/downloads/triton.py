@@ -32,7 +32,14 @@ from urllib.parse import quote, urlsplit
 from prometheus_client import Gauge
 
 from datavector.errors import DataVectorError, TryAgain, Unreachable, UsageError
-from datavector.release import CONFIG, DESCRIPTION, LABELS, MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
+from datavector.release import (
+    DESCRIPTION_FILE,
+    LABELS_FILE,
+    MODEL_FILE,
+    OOD_OUTPUT_DECLARATION,
+    OOD_SCORE,
+    TRITON_CONFIG_FILE,
+)
 from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write
 
@@ -42,7 +49,7 @@ CALL_SECONDS = 3.0  # HTTP timeout; Triton continues a load or unload that takes
 UNLOAD_WAIT_SECONDS = 1.0  # a slower unload is noticed by the next poll
 MAX_REASON_CHARACTERS = 300  # Triton may send a traceback
 MAX_RESPONSE_BYTES = 1 << 24
-OOD_OUTPUT_CONFIG = f'output {{{{ name: "{UNFAMILIAR}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
+OOD_OUTPUT_CONFIG = f'output {{{{ name: "{OOD_SCORE}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
 ADDRESS_REMEDY = "check that it runs, and that this is its HTTP port, which is 8000 by default"
 
 # States of a model version in Triton's index. There is also UNLOADING.
@@ -72,7 +79,7 @@ class TritonCopy:
 
     @property
     def model_file(self) -> Path:
-        return self.folder / Path(MODEL).name
+        return self.folder / Path(MODEL_FILE).name
 
     @property
     def is_complete(self) -> bool:
@@ -81,7 +88,7 @@ class TritonCopy:
 
     def install_config(self) -> None:
         """Make this release's configuration the model's. Identical files are not rewritten, to avoid a reload."""
-        for file in (CONFIG, LABELS):
+        for file in (TRITON_CONFIG_FILE, LABELS_FILE):
             target = self.folder.parent / file
             content = (self.folder / file).read_bytes()
             if not target.is_file() or target.read_bytes() != content:
@@ -214,7 +221,7 @@ class Triton:
     def _copies(self) -> list[TritonCopy]:
         """List the managed releases in the repository, by ascending version number."""
         copies = {}
-        for path in self._models.glob(f"*/*/{DESCRIPTION}"):
+        for path in self._models.glob(f"*/*/{DESCRIPTION_FILE}"):
             with suppress(OSError, ValueError, KeyError, TypeError):
                 release = str(json.loads(path.read_bytes())["version"])
                 copies[int(path.parent.name), path] = TritonCopy(path.parent, release)
@@ -227,22 +234,22 @@ class Triton:
         if any(path.parent not in managed_folders for path in model.glob("[0-9]*/[!.]*")):
             raise TryAgain(f"{model} is somebody else's model", remedy="move it, or give it another name")
         copy = TritonCopy(model / str(max(_version_numbers(model), default=0) + 1), release.name)
-        with atomic_write(copy.folder / DESCRIPTION) as file:  # first, to mark the folder as managed
-            file.write((release / DESCRIPTION).read_bytes())
-        for name in (CONFIG, LABELS):
+        with atomic_write(copy.folder / DESCRIPTION_FILE) as file:  # first, to mark the folder as managed
+            file.write((release / DESCRIPTION_FILE).read_bytes())
+        for name in (TRITON_CONFIG_FILE, LABELS_FILE):
             shutil.copyfile(release / name, copy.folder / name)
-        description = json.loads((release / DESCRIPTION).read_bytes())
+        description = json.loads((release / DESCRIPTION_FILE).read_bytes())
         if description.get("unfamiliar"):
             dims = "-1, 1" if "pictures" in description else "1"  # Triton adds a batch axis, except for case models
-            with (copy.folder / CONFIG).open("a", encoding="utf-8") as config:
+            with (copy.folder / TRITON_CONFIG_FILE).open("a", encoding="utf-8") as config:
                 config.write(OOD_OUTPUT_CONFIG.format(dims=dims))
             with atomic_write(copy.model_file) as file:
-                file.write((release / MODEL).read_bytes() + UNFAMILIAR_OUTPUT)
+                file.write((release / MODEL_FILE).read_bytes() + OOD_OUTPUT_DECLARATION)
             return copy
         try:
-            os.link(release / MODEL, copy.model_file)
+            os.link(release / MODEL_FILE, copy.model_file)
         except OSError:  # the file system has no hard links
-            shutil.copyfile(release / MODEL, copy.model_file)
+            shutil.copyfile(release / MODEL_FILE, copy.model_file)
         return copy
 
     def _roll_back(self, rejected: TritonCopy) -> None:

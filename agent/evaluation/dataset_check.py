@@ -19,21 +19,21 @@ import torch
 from rich.table import Table
 
 from agent.settings import Data
-from datavector.artifacts.base_model import BaseModel, Input, Seeing
-from datavector.backbones.dinov2 import SIZE
+from datavector.artifacts.base_model import BaseModel, Input, InputOptions
+from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
-from datavector.backbones.pretrained import RANDOM
-from datavector.data import Checked, DataSummary, Images, Record, check
-from datavector.data.checks.csv_report import require_free, write_table
-from datavector.data.checks.html_report import write_page
+from datavector.backbones.pretrained import RANDOM_WEIGHTS
+from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset
+from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
+from datavector.data.checks.html_report import write_html_report
 from datavector.labels import Classes, multilabel_classes
 from datavector.training.activation_cache import count_batches
 from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
-from datavector.training.disk_usage import room, room_for_frozen
+from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS
-from datavector.training.inference import BATCHES
-from datavector.training.lr_schedule import Schedule
+from datavector.training.inference import INFERENCE_BATCH_SIZES
+from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import format_duration, progress, wide_console
@@ -49,8 +49,8 @@ def run_check(
     pictures: int = 1,
     page: Path | None = None,
     table: Path | None = None,
-    **preprocessing: Unpack[Seeing],
-) -> Checked:
+    **preprocessing: Unpack[InputOptions],
+) -> CheckResult:
     """Check the images, print the results, and optionally write the HTML and CSV reports.
 
     Args:
@@ -63,38 +63,38 @@ def run_check(
         preprocessing: pixel value type, window and percentiles.
     """
     if table:
-        require_free(table)
+        require_writable_report_path(table)
     model = BaseModel.load(base) if base else None
     names = read_classes(classes) if classes else ()
     listed_classes = (
         multilabel_classes(names, pictures=pictures) if is_multilabel else Classes(names, pictures=pictures)
     )
     labels = model.classes if model else listed_classes
-    input_spec = model.input if model else Input(SIZE, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
-    result = check(
+    input_spec = model.input if model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
+    result = check_dataset(
         data.path,
-        data.table(labels),
+        data.manifest_options(labels),
         input_spec,
         validation=data.validation,
         seed=training.seed,
-        allowed=data.max_corrupt,
+        max_unusable=data.max_corrupt,
     )
     print_results(result)
-    if result.summary and result.opened and result.verdict != "not fit":
-        readable = Images(result.opened.cases or result.opened.records, result.summary.classes)
+    if result.summary and result.decode_report and result.verdict != "not fit":
+        readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         result = replace(result, costs=estimate_training_cost(readable, model, training, **preprocessing))
         print(f"training here takes {result.costs}")
     if page:
-        write_page(page, result, input_spec)
+        write_html_report(page, result, input_spec)
         print(f"{page}: shows images of patients, and is for this hospital alone")
     if table and (result.records or data.path.is_dir()):
-        write_table(table, result, data.path, labels)
+        write_csv_report(table, result, data.path, labels)
         print(f"{table}: names files, and is for this hospital alone")
     print(result.verdict)
     return result
 
 
-def print_results(result: Checked) -> None:
+def print_results(result: CheckResult) -> None:
     """Print the dataset summary and the problems, the most severe first."""
     if result.summary:
         print(result.summary)
@@ -102,7 +102,7 @@ def print_results(result: Checked) -> None:
             print_finding_counts(result.summary)
     for severity in ("fault", "warning", "note"):
         for remark in result.remarks:
-            if remark.weight == severity:
+            if remark.severity == severity:
                 print(f"{severity:<8} {remark.kind}: {remark}")
 
 
@@ -111,63 +111,69 @@ def print_finding_counts(summary: DataSummary) -> None:
     title = f"{summary.unit.capitalize()}s with a finding / without it / where it is unknown"
     table = Table("finding", *summary.splits, "patients with it", title=title)
     for finding in summary.classes.output_names:
-        cells = [" / ".join(f"{count:,}" for count in counts) for counts in summary.known(finding).values()]
-        table.add_row(finding, *cells, f"{summary.patients_of.get(finding, 0):,}" if summary.patients else "unknown")
+        cells = [" / ".join(f"{count:,}" for count in counts) for counts in summary.finding_counts(finding).values()]
+        table.add_row(
+            finding, *cells, f"{summary.patients_per_class.get(finding, 0):,}" if summary.patients else "unknown"
+        )
     wide_console().print(table)
 
 
 def estimate_training_cost(
-    images: Images, base: BaseModel | None, training: TrainSettings, **preprocessing: Unpack[Seeing]
+    images: ImageDataset, base: BaseModel | None, training: TrainSettings, **preprocessing: Unpack[InputOptions]
 ) -> str:
     """Train for a few steps, and extrapolate the time, memory and disk space of a full training on this machine.
 
     Without a base model, the default backbone is measured with random weights, which does not affect the speed.
     """
-    train_set = images.part("train")
+    train_set = images.subset("train")
     device = choose_device(training.device)
     step_times: list[float] = []
     with tempfile.TemporaryDirectory() as folder, progress("measuring a few steps"):
-        model = base or create_base(Path(folder, "base"), classes=images.classes, weights=RANDOM, **preprocessing)
+        model = base or create_base(
+            Path(folder, "base"), classes=images.classes, weights=RANDOM_WEIGHTS, **preprocessing
+        )
         min_steps = training.min_steps(model.recipe)
-        training = training.complete(model.recipe)
-        records = _sample_records(train_set.records, 2 * max(training.batch_size, BATCHES[device.type]))
+        training = training.with_recipe_defaults(model.recipe)
+        records = _sample_records(train_set.records, 2 * max(training.batch_size, INFERENCE_BATCH_SIZES[device.type]))
         if model.classes.is_multilabel:
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))
         # Labels do not affect the step time. Alternating two classes gives both enough images to be trained.
         records = [replace(record, labels=(model.classes[index % 2],)) for index, record in enumerate(records)]
-        sample = Images(records, model.classes).decoded(model.input, max_corrupt=1)
+        sample = ImageDataset(records, model.classes).decode(model.input, max_corrupt=1)
         two_epochs = training.model_copy(update={"epochs": 2, "processes": 1})
         result = train(
             model, sample, None, two_epochs, Path(folder, "training"), on_step=lambda *_: step_times.append(monotonic())
         )
-    image_count = len(images.pictures)
-    schedule = Schedule(len(train_set), training, min_steps)
-    passes = schedule.steps / schedule.steps_per_pass
-    seconds = passes * len(train_set.pictures) / result.history[-1].images_per_second
+    image_count = len(images.image_refs)
+    schedule = BatchSchedule(len(train_set), training, min_steps)
+    passes = schedule.total_steps / schedule.steps_per_pass
+    seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
     seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    disk = room(model.layout.size, image_count, model.input.size, tuned=model.tuned_layout.size)
-    disk += room_for_frozen(model, image_count)
+    disk = estimate_state_bytes(
+        model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
+    )
+    disk += activation_cache_bytes(model, image_count)
     return (
         f"{format_duration(seconds)} for {passes:.0f} epochs of {model.architecture} at {model.input.size} pixels "
         f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk"
     )
 
 
-def _count_forward_batches(base: BaseModel, images: Images, epochs: int, device: torch.device) -> int:
+def _count_forward_batches(base: BaseModel, images: ImageDataset, epochs: int, device: torch.device) -> int:
     """Count the forward-only batches that add noticeable time to a training. `on_step` reports such batches first."""
-    if base.caches_tokens:
-        return count_batches(len(images.pictures), device)
+    if base.caches_activations:
+        return count_batches(len(images.image_refs), device)
     if not base.recipe.refits_head:
         return 0
-    head_init_images = sum(min(count, MAX_IMAGES_PER_CLASS) for count in images.part("train").counts.values())
-    return count_batches(head_init_images + (epochs + 1) * len(images.part("val")), device)
+    head_init_images = sum(min(count, MAX_IMAGES_PER_CLASS) for count in images.subset("train").class_counts.values())
+    return count_batches(head_init_images + (epochs + 1) * len(images.subset("val")), device)
 
 
-def _sample_records(records: Sequence[Record], image_count: int) -> Sequence[Record]:
+def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
     """Pick records with about `image_count` images. Of cases, pick at least two, the largest for peak memory."""
-    if not any(record.others for record in records):
+    if not any(record.extra_images for record in records):
         return records[:image_count]
-    largest_first = sorted(records, key=lambda record: -len(record.others))
-    max_case_size = 1 + len(largest_first[0].others)
+    largest_first = sorted(records, key=lambda record: -len(record.extra_images))
+    max_case_size = 1 + len(largest_first[0].extra_images)
     return largest_first[: max(2, ceil(image_count / max_case_size))]

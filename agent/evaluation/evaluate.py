@@ -15,21 +15,21 @@ from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import RELEASE
 from agent.evaluation.splits import assign_splits
 from agent.evaluation.threshold_check import OperatingPoints
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.settings import AgentSettings
-from agent.state_folder import State, read_stored
+from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import Decoded, Images
+from datavector.data import DecodedImages, ImageDataset
 from datavector.data.decode import decode
 from datavector.errors import BaseModelError, DataError, UsageError
-from datavector.evaluation.classification import in_percent
-from datavector.evaluation.roc import percentages
-from datavector.release import DESCRIPTION, SHARES, UNFAMILIAR
-from datavector.release.lineage import figures_by_class, read_description
+from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.roc import format_percent_interval
+from datavector.release import DESCRIPTION_FILE, IMAGE_WEIGHTS, OOD_SCORE
+from datavector.release.lineage import read_description, results_by_class
 from datavector.release.predict import Model
-from datavector.release.prevalence import Frequencies
-from datavector.training.activation_cache import seen_by_all
+from datavector.release.prevalence import Prevalence
+from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -49,14 +49,14 @@ def evaluate(
     data = settings.require_data()
     model = Model.open(release, ca)
     classes = model.classes
-    dataset = Images.read(data.path, replace(data.table(classes), by=by))
+    dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
     selected, caveats = _select_images(dataset, settings, use_all=use_all)
-    if by and not any(record.traits for record in selected.records):
+    if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
     for caveat in caveats:
         print_line(caveat)
     with progress("reading images") as on_progress:
-        images = selected.decoded(model.input, max_corrupt=data.max_corrupt, progress=on_progress)
+        images = selected.decode(model.input, max_corrupt=data.max_corrupt, progress=on_progress)
     if not len(images):
         raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
     logits, is_ood, key_images = _run_release(model, images)
@@ -65,13 +65,13 @@ def evaluate(
         classes,
         images,
         {RELEASE: logits},
-        Frequencies.count(dataset.records, classes, "this hospital"),
+        Prevalence.count(dataset.records, classes, "this hospital"),
         " ".join(caveats),
         points=_operating_points(release, model),
         is_ood=is_ood,
         key_images=key_images,
     )
-    state = State(settings.state)
+    state = StateFolder(settings.state)
     if base := _find_base_model(state, model):
         comparison = _add_baselines(comparison, base, state)
     _print_comparison(comparison)
@@ -80,7 +80,7 @@ def evaluate(
     return comparison
 
 
-def _add_baselines(comparison: Comparison, base: BaseModel, state: State) -> Comparison:
+def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder) -> Comparison:
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
     vector = None
     training_counts = []
@@ -91,34 +91,34 @@ def _add_baselines(comparison: Comparison, base: BaseModel, state: State) -> Com
     images = comparison.images
     with tempfile.TemporaryDirectory() as folder:
         device = choose_device("auto")
-        inputs = seen_by_all(base, images.images, Path(folder), device)
-        baselines = run_baselines(base, vector, inputs, images.sizes, Path(folder), device)
+        inputs = compute_shared_activations(base, images.images, Path(folder), device)
+        baselines = run_baselines(base, vector, inputs, images.case_sizes, Path(folder), device)
     return replace(comparison, logits={**comparison.logits, **baselines}, training_counts=training_counts)
 
 
-def _select_images(images: Images, settings: AgentSettings, *, use_all: bool) -> tuple[Images, list[str]]:
+def _select_images(images: ImageDataset, settings: AgentSettings, *, use_all: bool) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
     if settings.visits.as_guest:
         return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
     with_splits = assign_splits(images, settings)
     unit = images.classes.unit
     if use_all:
-        overlap = len(images.part("train", "val"))
+        overlap = len(images.subset("train", "val"))
         caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
         return images, caveats
-    if test := with_splits.part("test"):
+    if test := with_splits.subset("test"):
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
-        if Taught.read(State(settings.state)).whole:
+        if TrainingHistory.read(StateFolder(settings.state)).whole:
             return test, []
         return test, ["Some of them may have been used to train an older vector of this hospital."]
-    validation = with_splits.part("val")
-    if validation and State(settings.state).training.is_dir():
+    validation = with_splits.subset("val")
+    if validation and StateFolder(settings.state).training.is_dir():
         return validation, [f"These {unit}s have chosen the epoch of this hospital's own model."]
     return images, [f"There is no test split. These {unit}s may have been used in training."]
 
 
 def _run_release(
-    model: Model, images: Decoded
+    model: Model, images: DecodedImages
 ) -> tuple[FloatArray, NDArray[np.bool_] | None, NDArray[np.int64] | None]:
     """Run the release's ONNX model as its clients do.
 
@@ -132,33 +132,33 @@ def _run_release(
     with progress("running the release") as on_progress:
         for number, record in enumerate(images.records, start=1):
             if model.classes.is_case_level:
-                output = model.answer(Images([record]).case(model.input).images)
-                case_key_images.append(first_image + output[SHARES].argmax(axis=0))
-                first_image += len(record.pictures)
+                output = model.run(ImageDataset([record]).load_case(model.input).images)
+                case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
+                first_image += len(record.image_refs)
             else:
-                output = model.answer(decode(record.path, model.input, record.frame)[None])
+                output = model.run(decode(record.path, model.input, record.frame)[None])
             outputs.append(output)
             on_progress(number, len(images))
     probabilities = np.array([output["probabilities"][0] for output in outputs], dtype=np.float32)
-    if model.several:  # each finding becomes two classes: absent, present
+    if model.is_multilabel:  # each finding becomes two classes: absent, present
         probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(probabilities), -1)
     logits: FloatArray = np.log(np.maximum(probabilities, np.float32(1e-30)))
-    is_ood = np.array([model.is_unfamiliar(output) for output in outputs]) if UNFAMILIAR in model.outputs else None
-    key_images = np.repeat(case_key_images, 2 if model.several else 1, axis=1) if case_key_images else None
+    is_ood = np.array([model.is_ood(output) for output in outputs]) if OOD_SCORE in model.outputs else None
+    key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images
 
 
 def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoints]:
     """Read the release's operating points by class. A bare ONNX file has only the thresholds, without their metrics."""
-    if not (release / DESCRIPTION).is_file():
+    if not (release / DESCRIPTION_FILE).is_file():
         return {
             label: {name: {"threshold": threshold} for name, threshold in thresholds.items()}
             for label, thresholds in model.thresholds.items()
         }
-    return {label: metrics["points"] for label, metrics in figures_by_class(read_description(release)).items()}
+    return {label: metrics["points"] for label, metrics in results_by_class(read_description(release)).items()}
 
 
-def _find_base_model(state: State, model: Model) -> BaseModel | None:
+def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
     """Load the release's base model from the state folder; None if it is not there."""
     digest = model.session.get_modelmeta().custom_metadata_map.get("base", "")
     try:
@@ -175,15 +175,15 @@ def _print_comparison(comparison: Comparison) -> None:
     if results := comparison.threshold_results():
         table = Table("threshold", "sensitivity", "false positives", "PPV")
         for result in results:
-            sensitivity = percentages(result.true_positives.rate)
-            false_positive_rate = percentages(result.false_positives.rate)
+            sensitivity = format_percent_interval(result.true_positives.rate)
+            false_positive_rate = format_percent_interval(result.false_positives.rate)
             table.add_row(f"{result.label}, {result.name}", sensitivity, false_positive_rate, result.format_ppv())
         console.print(table)
     for sentence in comparison.threshold_shortfalls():
         console.print(sentence, markup=False, highlight=False)
     table = Table("model", "balanced accuracy", f"over {plural}", "mean AUROC")
     for name, score in comparison.scores():
-        balanced = in_percent(score["balancedAccuracy"], score["balancedMargin"])
+        balanced = format_with_margin(score["balancedAccuracy"], score["balancedMargin"])
         auroc = _format_auroc(score["auroc"])
         if score["auroc"] and score["aurocClasses"] < score["classes"]:
             auroc += f" over {score['aurocClasses']}"

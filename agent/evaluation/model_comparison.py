@@ -27,23 +27,30 @@ from agent.evaluation.prevalence_adjusted import (
     paired_difference,
 )
 from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, evaluate_thresholds
-from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build, load_file
-from datavector.case_pooling import Sizes
-from datavector.data import Decoded
-from datavector.evaluation.classification import in_percent
-from datavector.evaluation.patient_counts import Counts, People, count_answers, count_groups, softmax, without_answer
-from datavector.evaluation.roc import Estimate, auroc, count_able, mean_auroc
+from datavector.backbones.factory import build_model, load_weights
+from datavector.case_pooling import CaseSizes
+from datavector.data import DecodedImages
+from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.patient_counts import (
+    EvaluationResults,
+    PatientIndex,
+    evaluate_logits,
+    evaluate_subgroups,
+    mask_ood_labels,
+    softmax,
+)
+from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, mean_auroc
 from datavector.labels import Classes, Labels, count_images, keep_classes, known_labels
-from datavector.merge.apply_vector import write_tuned
-from datavector.release.evaluation import evaluate_site
-from datavector.release.prevalence import Frequencies
-from datavector.templates import data_address, render
+from datavector.merge.apply_vector import write_local_weights
+from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.prevalence import Prevalence
+from datavector.templates import png_data_url, render
 from datavector.training.inference import run_inference
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 MAX_ERROR_EXAMPLES = 60
 MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
@@ -113,9 +120,9 @@ class Comparison:
 
     version: str
     classes: Classes
-    images: Decoded
+    images: DecodedImages
     logits: Mapping[str, FloatArray]
-    prevalence: Frequencies
+    prevalence: Prevalence
     note: str = ""
     training_counts: Sequence[int] = ()
     points: Mapping[str, OperatingPoints] = field(default_factory=dict)
@@ -131,7 +138,7 @@ class Comparison:
     def _labels(self) -> Labels:
         """The labels, with those of out-of-distribution images set to unknown."""
         labels = self.images.labels.numpy()
-        return labels if self.is_ood is None else without_answer(labels, self.is_ood)
+        return labels if self.is_ood is None else mask_ood_labels(labels, self.is_ood)
 
     @property
     def compared_models(self) -> list[str]:
@@ -200,7 +207,7 @@ class Comparison:
         true_positives = np.diag(confusion)[outputs]
         false_positives = confusion.sum(axis=0)[outputs] - true_positives
         adjusted_true_positives = self.adjusted.true_positives()[outputs]
-        abstentions = counts[RELEASE].refused
+        abstentions = counts[RELEASE].ood_patients
         untrained = self.untrained_classes()
         results = []
         for index, (label, is_positive, probabilities) in enumerate(self._patient_scores()):
@@ -250,7 +257,7 @@ class Comparison:
                 rows.append((LOCAL, restricted._count(LOCAL)))
             else:
                 rows.append((name, self._count(name)))
-        scores = [(title, evaluate_site(counts)["site"]) for title, counts in rows]
+        scores = [(title, evaluate_reference_set(counts)["site"]) for title, counts in rows]
         return [(title, score) for title, score in scores if score]
 
     def untrained_classes(self) -> list[str]:
@@ -260,13 +267,15 @@ class Comparison:
 
     def subgroups(self) -> list[tuple[str, int, Estimate | None, int]]:
         """Return per subgroup its name, its patients, the release's mean AUROC, and the classes in that mean."""
-        attributes = [record.traits for record in self.images.records]
-        by_subgroup = count_groups(self.images.labels, self.logits[RELEASE], self.patients, attributes, fewest=1)
+        attributes = [record.subgroups for record in self.images.records]
+        by_subgroup = evaluate_subgroups(
+            self.images.labels, self.logits[RELEASE], self.patients, attributes, min_patients=1
+        )
         rows = []
         for (attribute, value), all_histograms in by_subgroup.items():
             histograms = all_histograms[self.classes.output_slice]
             patients = int(histograms.sum(axis=(1, 2)).max())
-            rows.append((f"{attribute}: {value}", patients, mean_auroc(histograms), count_able(histograms)))
+            rows.append((f"{attribute}: {value}", patients, mean_auroc(histograms), count_auroc_classes(histograms)))
         return rows
 
     def gain(self) -> Gain | None:
@@ -278,7 +287,7 @@ class Comparison:
         if LOCAL not in self.logits:
             return None
         restricted = self._restrict_to_trained()
-        patients = People.find(restricted.images.labels, self.patients)
+        patients = PatientIndex.from_labels(restricted.images.labels, self.patients)
         softmax_size = self.classes.softmax_size
 
         def is_correct(name: str) -> NDArray[np.bool_]:
@@ -286,7 +295,7 @@ class Comparison:
             predictions, _ = most_probable(patients.labels, probabilities, softmax_size)
             return np.asarray(predictions == patients.labels)
 
-        is_present = patients.tellable(len(self.classes), 1)
+        is_present = patients.reportable_classes(len(self.classes), 1)
         if is_present.sum() < 2:  # a single class, or no finding with both positive and negative patients
             return 0.0, 1.0
         differences = is_correct(RELEASE).astype(float) - is_correct(LOCAL)
@@ -296,7 +305,7 @@ class Comparison:
     def verdicts(self) -> list[tuple[str, str, str]]:
         """Return the page's two headline questions, each with the style of its box and its answer."""
         accuracy_answer = self.adjusted.describe()
-        abstentions = self._count(RELEASE, min_patients=0).refused
+        abstentions = self._count(RELEASE, min_patients=0).ood_patients
         abstained = 0 if abstentions is None else count_images(abstentions, self.classes.softmax_size)
         if abstained:
             accuracy_answer += f" The release makes no prediction for {format_count(abstained, 'other patient')}."
@@ -327,7 +336,7 @@ class Comparison:
         """List the release's most confident errors. A case is represented by its most influential image."""
         samples, labels, predictions, confidences = self._errors()
         most_confident = np.argsort(-confidences, kind="stable")[:MAX_ERROR_EXAMPLES]
-        sources = [source for record in self.images.records for source in record.pictures]
+        sources = [source for record in self.images.records for source in record.image_refs]
         examples = []
         for index in most_confident:
             image_index = samples[index]
@@ -336,8 +345,8 @@ class Comparison:
             path, frame = sources[image_index]
             examples.append(
                 ErrorExample(
-                    image_url=data_address(self.images.images[int(image_index)].numpy()),
-                    name=f"{called(path)}, frame {frame}" if frame else called(path),
+                    image_url=png_data_url(self.images.images[int(image_index)].numpy()),
+                    name=f"{display_name(path)}, frame {frame}" if frame else display_name(path),
                     label=self.classes[labels[index]],
                     prediction=self.classes[predictions[index]],
                     confidence=confidences[index],
@@ -349,7 +358,7 @@ class Comparison:
         """Write the HTML page, readable only by its owner because it shows patient images."""
         error_count = len(self._errors()[0])
         template = Path(__file__).with_name("comparison.html")
-        page = render(template, comparison=self, error_count=error_count, in_percent=in_percent)
+        page = render(template, comparison=self, error_count=error_count, in_percent=format_with_margin)
         with atomic_write(path, mode=0o600) as file:
             file.write(page.encode(errors="backslashreplace"))
 
@@ -361,11 +370,11 @@ class Comparison:
         is_wrong = predictions != labels
         return samples[is_wrong], labels[is_wrong], predictions[is_wrong], confidences[is_wrong]
 
-    def _count(self, name: str, *, min_patients: int = 1) -> Counts:
+    def _count(self, name: str, *, min_patients: int = 1) -> EvaluationResults:
         """Compute a model's patient-level confusion matrix and score histograms. Only the release abstains."""
         is_ood = self.is_ood if name == RELEASE else None
         logits = self._model_logits(name)
-        return count_answers(self.images.labels, logits, self.patients, fewest=min_patients, unfamiliar=is_ood)
+        return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=is_ood)
 
     def _patient_scores(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
         """Yield per class or finding its name, which patients are positive, and the release's probabilities.
@@ -373,7 +382,7 @@ class Comparison:
         Patients whose label is unknown, or who get no prediction, are left out.
         """
         softmax_size = self.classes.softmax_size
-        patients = People.find(self._labels, self.patients)
+        patients = PatientIndex.from_labels(self._labels, self.patients)
         probabilities = patients.mean(softmax(self.logits[RELEASE], softmax_size))
         for index in range(len(self.classes))[self.classes.output_slice]:
             is_labelled = patients.labels // softmax_size == index // softmax_size
@@ -405,7 +414,7 @@ def _count_with_verb(number: int) -> str:
 
 
 def run_baselines(
-    base: BaseModel, vector: Path | None, inputs: torch.Tensor, sizes: Sizes, folder: Path, device: torch.device
+    base: BaseModel, vector: Path | None, inputs: torch.Tensor, sizes: CaseSizes, folder: Path, device: torch.device
 ) -> dict[str, FloatArray]:
     """Compute the logits of the local model and of the base model, by model name.
 
@@ -417,15 +426,15 @@ def run_baselines(
     """
     local_weights = folder / "own.safetensors"
     try:
-        files = {BASE: base.path / WEIGHTS}
+        files = {BASE: base.path / BASE_WEIGHTS_FILE}
         if vector:
-            write_tuned(local_weights, base, vector)
+            write_local_weights(local_weights, base, vector)
             files = {LOCAL: local_weights, **files}
-        network = build(base)
+        network = build_model(base)
         logits = {}
         for name, weights in files.items():
-            load_file(network, base, weights)
-            logits[name] = run_inference(network, base, inputs, sizes=sizes, device=device).logits.numpy()
+            load_weights(network, base, weights)
+            logits[name] = run_inference(network, base, inputs, case_sizes=sizes, device=device).logits.numpy()
         return logits
     finally:
         local_weights.unlink(missing_ok=True)

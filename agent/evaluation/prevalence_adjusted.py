@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.patient_counts import People, softmax
+from datavector.evaluation.patient_counts import PatientIndex, softmax
 from datavector.labels import Classes, Labels, competing_classes
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 
 # The models' names in reports.
 RELEASE = "the release"
@@ -51,7 +51,7 @@ class AdjustedAccuracy:
         patient_ids: Sequence[str],
         classes: Classes,
         logits: Mapping[str, FloatArray],
-        prevalence: Frequencies,
+        prevalence: Prevalence,
         is_trained: NDArray[np.bool_],
     ) -> AdjustedAccuracy:
         """Score the models' predictions.
@@ -63,8 +63,8 @@ class AdjustedAccuracy:
             prevalence: class counts of all the hospital's patients, including the evaluated ones.
             is_trained: per class, whether the local model was trained on it.
         """
-        patients = People.find(labels, patient_ids)
-        log_prior = np.log(prevalence.weights(classes, besides=labels))
+        patients = PatientIndex.from_labels(labels, patient_ids)
+        log_prior = np.log(prevalence.weights(classes, leave_out=labels))
         is_compared = (is_trained | (not classes.is_multilabel))[patients.labels]
 
         def score(image_logits: FloatArray) -> NDArray[np.bool_]:

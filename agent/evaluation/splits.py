@@ -5,30 +5,30 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.settings import AgentSettings
-from agent.state_folder import State
-from datavector.data import Images
+from agent.state_folder import StateFolder
+from datavector.data import ImageDataset
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
     """Whether the hospital only evaluates releases: training is disabled, and it has never trained a vector."""
-    return not (settings.training.enabled or State(settings.state).vector.is_file())
+    return not (settings.training.enabled or StateFolder(settings.state).vector.is_file())
 
 
-def assign_splits(images: Images, settings: AgentSettings) -> Images:
+def assign_splits(images: ImageDataset, settings: AgentSettings) -> ImageDataset:
     """Assign every image to a split. For an evaluation-only hospital, all images are in the test split.
 
     A hospital that first trained with a version without test splits gets none, since that would force it to retrain.
     """
     data = settings.require_data()
-    state = State(settings.state)
+    state = StateFolder(settings.state)
     if is_evaluation_only(settings):
         return replace(images, records=[replace(record, split="test") for record in images.records])
     has_test_split = state.test_split_marker.is_file() or not state.training.is_dir()
-    return images.divided(
+    return images.with_splits(
         validation=data.validation,
         seed=settings.training.seed,
         test=data.test if has_test_split else 0,
-        taught=partial(Taught.read(state).contains, folder=data.folder),
+        was_trained_on=partial(TrainingHistory.read(state).contains, folder=data.folder),
     )

@@ -8,15 +8,22 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.evaluation.roc import RULED_IN, SENSITIVITY, SPECIFICITY, Estimate, percentages, share
-from datavector.release.formatting import shown_points
+from datavector.evaluation.roc import (
+    RULE_IN_SPECIFICITY,
+    TARGET_SENSITIVITY,
+    TARGET_SPECIFICITY,
+    Estimate,
+    format_percent_interval,
+    wilson_estimate,
+)
+from datavector.release.formatting import without_aliases
 
 # The rates that a threshold was chosen for, by its name.
-TARGET_SENSITIVITY = {"sensitivity95": SENSITIVITY, "screening": SENSITIVITY}
+TARGET_TRUE_POSITIVE_RATE = {"sensitivity95": TARGET_SENSITIVITY, "screening": TARGET_SENSITIVITY}
 TARGET_FALSE_POSITIVE_RATE = {
-    "specificity90": 1 - SPECIFICITY,
-    "specificity98": 1 - RULED_IN,
-    "confirming": 1 - SPECIFICITY,
+    "specificity90": 1 - TARGET_SPECIFICITY,
+    "specificity98": 1 - RULE_IN_SPECIFICITY,
+    "confirming": 1 - TARGET_SPECIFICITY,
 }
 
 OperatingPoints = Mapping[str, Mapping[str, Any]]
@@ -40,17 +47,19 @@ class PositiveRate(NamedTuple):
     @property
     def rate(self) -> Estimate | None:
         """The observed rate with its confidence interval; None for an empty group."""
-        return share(self.flagged, self.patients) if self.patients else None
+        return wilson_estimate(self.flagged, self.patients) if self.patients else None
 
     def format(self) -> str:
         """Format the count and the rate, such as "8 of 10: 80 % (49 to 94)"."""
-        return f"{self.flagged} of {self.patients}: {percentages(self.rate)}" if self.rate else "nobody here"
+        return (
+            f"{self.flagged} of {self.patients}: {format_percent_interval(self.rate)}" if self.rate else "nobody here"
+        )
 
     def format_stated(self) -> str:
         """Format the stated rate: "95 %" for a target, "32 % (23 to 42)" for a measurement, "" for none."""
         if self.stated is None:
             return ""
-        return f"{100 * self.stated.value:.0f} %" if self.is_target else percentages(self.stated)
+        return f"{100 * self.stated.value:.0f} %" if self.is_target else format_percent_interval(self.stated)
 
     @property
     def is_target(self) -> bool:
@@ -87,10 +96,12 @@ class ThresholdResult(NamedTuple):
         prefix = f"{self.label}, {self.name}"
         hits = self.true_positives
         if hits.rate and hits.stated and hits.rate.high < hits.stated.low:
-            yield f"{prefix}: finds {percentages(hits.rate)} instead of {hits.format_stated()}."
+            yield f"{prefix}: finds {format_percent_interval(hits.rate)} instead of {hits.format_stated()}."
         alarms = self.false_positives
         if alarms.rate and alarms.stated and alarms.rate.low > alarms.stated.high:
-            yield f"{prefix}: {percentages(alarms.rate)} false positives instead of {alarms.format_stated()}."
+            yield (
+                f"{prefix}: {format_percent_interval(alarms.rate)} false positives instead of {alarms.format_stated()}."
+            )
 
 
 def evaluate_thresholds(
@@ -103,11 +114,11 @@ def evaluate_thresholds(
         scores: per patient, the predicted probability of the class.
         points: the class's operating points. One with both an old and a new name is reported under the new one.
     """
-    points = shown_points(points)
+    points = without_aliases(points)
     for threshold in sorted({point["threshold"] for point in points.values()}):
         names = [name for name, point in points.items() if point["threshold"] == threshold]
         point = points[names[0]]
-        sensitivity = _lowest_target(names, TARGET_SENSITIVITY)
+        sensitivity = _lowest_target(names, TARGET_TRUE_POSITIVE_RATE)
         if not sensitivity and "sensitivity" in point:
             sensitivity = Estimate(*point["sensitivity"])
         false_positive_rate = _lowest_target(names, TARGET_FALSE_POSITIVE_RATE)

@@ -13,8 +13,8 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
-from agent.state_folder import State
-from datavector.data import Record
+from agent.state_folder import StateFolder
+from datavector.data import ImageRecord
 from datavector.utils.fs import write_json
 
 logger = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ MIN_DISTINCT_BYTES = 16  # a tail with fewer distinct values is padding, and ide
 SEPARATOR = "="  # between a file's name digest and its fingerprint
 
 
-class Taught(BaseModel):
+class TrainingHistory(BaseModel):
     """The history of the trainings from base models. The attribute names are the keys of `taught.json`.
 
     Attributes:
@@ -48,7 +48,7 @@ class Taught(BaseModel):
     seed: int = 0
 
     @classmethod
-    def read(cls, state: State) -> Taught:
+    def read(cls, state: StateFolder) -> TrainingHistory:
         """Read the history from a state folder; an empty one if there is none yet."""
         try:
             return cls.model_validate_json(state.training_history.read_bytes())
@@ -62,10 +62,10 @@ class Taught(BaseModel):
     def _sorted(self, digests: frozenset[str] | None) -> list[str] | None:
         return digests if digests is None else sorted(digests)
 
-    def write(self, state: State) -> None:
+    def write(self, state: StateFolder) -> None:
         write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
-    def contains(self, record: Record, folder: Path) -> bool:
+    def contains(self, record: ImageRecord, folder: Path) -> bool:
         """Whether the record's patient, file name or file content was used in training.
 
         The content matters because a new export may rename both patients and files.
@@ -77,7 +77,7 @@ class Taught(BaseModel):
             return False
         return not self.images.isdisjoint(chain(_identity_digests(record, folder), _fingerprints(record)))
 
-    def has_removed_images(self, records: Iterable[Record], folder: Path) -> bool:
+    def has_removed_images(self, records: Iterable[ImageRecord], folder: Path) -> bool:
         """Whether any image behind a vector that was not withdrawn is missing from `records`."""
         records = list(records)
         if self.unrevoked is None:
@@ -92,7 +92,7 @@ class Taught(BaseModel):
             return False
         return "" in unmatched or not unmatched <= set(chain.from_iterable(map(_fingerprints, records)))
 
-    def after_training(self, records: Iterable[Record], folder: Path, sha256: str) -> Taught:
+    def after_training(self, records: Iterable[ImageRecord], folder: Path, sha256: str) -> TrainingHistory:
         """Return the history extended by a training on `records`, which produced the vector `sha256`."""
         digests: set[str] = set()
         files = set()
@@ -106,19 +106,19 @@ class Taught(BaseModel):
         unrevoked = (self.unrevoked or frozenset()) | files
         return self.model_copy(update={"images": self.images | digests, "unrevoked": unrevoked, "trained": sha256})
 
-    def after_withdrawal(self) -> Taught:
+    def after_withdrawal(self) -> TrainingHistory:
         """Return the history after all vectors were withdrawn."""
         return self.model_copy(update={"unrevoked": frozenset()})
 
 
-EMPTY = Taught(format="datavector-taught/1")
+EMPTY = TrainingHistory(format="datavector-taught/1")
 
 
-def _paths(record: Record) -> Iterable[Path]:
-    return dict.fromkeys(path for path, _ in record.pictures)
+def _paths(record: ImageRecord) -> Iterable[Path]:
+    return dict.fromkeys(path for path, _ in record.image_refs)
 
 
-def _fingerprints(record: Record) -> Iterator[str]:
+def _fingerprints(record: ImageRecord) -> Iterator[str]:
     return filter(None, map(_fingerprint, _paths(record)))
 
 
@@ -137,9 +137,9 @@ def _name_digest(path: Path, folder: Path) -> str:
     return _digest(f"file\0{os.path.relpath(path, folder)}")
 
 
-def _identity_digests(record: Record, folder: Path) -> Iterator[str]:
+def _identity_digests(record: ImageRecord, folder: Path) -> Iterator[str]:
     """Yield digests of the record's frames and patient ID, so that the history stores no names."""
-    for path, frame in record.pictures:
+    for path, frame in record.image_refs:
         yield _digest(f"file\0{os.path.relpath(path, folder)}\0{frame}")
     if record.group:
         yield _digest(f"patient\0{record.group}")

@@ -22,33 +22,33 @@ from agent.evaluation.prevalence_adjusted import RELEASE
 from agent.settings import VisitSettings
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
-from datavector.artifacts.base_model import BaseModel, is_statistic
+from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.factory import build, load_file
-from datavector.case_pooling import decisive, unfamiliar_cases
-from datavector.data import Decoded, Record
+from datavector.backbones.factory import build_model, load_weights
+from datavector.case_pooling import find_decisive_images, flag_ood_cases
+from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import ReleaseError, UsageError
 from datavector.evaluation.patient_counts import (
-    MOST_GROUPS,
-    Counts,
-    Flow,
-    People,
-    Trial,
-    count_answers,
-    count_groups,
+    MAX_SUBGROUPS,
+    EvaluationResults,
+    PatientEvaluation,
+    PatientFlow,
+    PatientIndex,
     count_patients,
-    summable,
-    without_answer,
+    drop_revealing_labels,
+    evaluate_logits,
+    evaluate_subgroups,
+    mask_ood_labels,
 )
-from datavector.head.linear import features_by_label, labels_apart, solved_apart
-from datavector.head.ridge import FeatureSums, sum_values
+from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_rest_labels
+from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import Classes, Labels, count_images, drop_labels, encode_labels, keep_classes
-from datavector.release.ood import Familiar
-from datavector.release.prevalence import Frequencies
-from datavector.training.activation_cache import seen_by_all
-from datavector.training.inference import Answers, run_inference
-from datavector.wire.evaluation_visits import put_trial, to_sums_message
+from datavector.release.ood import OodDetector
+from datavector.release.prevalence import Prevalence
+from datavector.training.activation_cache import compute_shared_activations
+from datavector.training.inference import ModelOutputs, run_inference
+from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
 logger = logging.getLogger(__name__)
@@ -81,11 +81,11 @@ class Visitor:
     base: BaseModel
     vector: Path | None
     announced: Sequence[int]
-    load_images: Callable[[str], Decoded]
+    load_images: Callable[[str], DecodedImages]
     held_out: str
     page: Path
     device: torch.device
-    records: Sequence[Record]
+    records: Sequence[ImageRecord]
     has_complete_history: bool = True
     about: Mapping[str, str] = field(default_factory=dict)
 
@@ -126,36 +126,36 @@ class Visitor:
         projection = read_projection(offer, self.base)
         ood_detector = read_ood_detector(offer, self.base)
         fetch_weights(self.client, offer, weights)
-        network = build(self.base)
+        network = build_model(self.base)
         try:
             if self.vector:  # a hospital without a vector sends no feature statistics
                 require_near_base(self.base, self.vector, weights, self.settings.largest_distance)
-            load_file(network, self.base, weights)
+            load_weights(network, self.base, weights)
         finally:
             weights.unlink()
         report = VisitReport(version=offer.version)
         held_out = self.load_images(self.held_out)
         if len(held_out):
-            inputs = seen_by_all(self.base, held_out.images, weights.parent, self.device)
-            outputs = run_inference(network, self.base, inputs, sizes=held_out.sizes, device=self.device)
+            inputs = compute_shared_activations(self.base, held_out.images, weights.parent, self.device)
+            outputs = run_inference(network, self.base, inputs, case_sizes=held_out.case_sizes, device=self.device)
             is_ood = self._detect_ood(outputs, held_out, ood_detector) if ood_detector else None
             if evaluation := self._evaluate(held_out, outputs.logits.numpy(), is_ood):
-                put_trial(report, evaluation)
-            baselines = run_baselines(self.base, self.vector, inputs, held_out.sizes, weights.parent, self.device)
+                write_evaluation(report, evaluation)
+            baselines = run_baselines(self.base, self.vector, inputs, held_out.case_sizes, weights.parent, self.device)
             self._write_local_report(offer.version, held_out, outputs, baselines, is_ood)
         if len(projection) and self.vector:
             training = self.load_images("train")
             outputs = run_inference(network, self.base, training.images, device=self.device)
             statistics = self._feature_statistics(outputs, training, projection)
             if statistics is not None:
-                report.sums.CopyFrom(to_sums_message(statistics))
+                report.sums.CopyFrom(to_statistics_message(statistics))
         return report
 
     def _write_local_report(
         self,
         version: str,
-        images: Decoded,
-        outputs: Answers,
+        images: DecodedImages,
+        outputs: ModelOutputs,
         baselines: Mapping[str, FloatArray],
         is_ood: NDArray[np.bool_] | None,
     ) -> None:
@@ -163,25 +163,29 @@ class Visitor:
         classes = self.base.classes
         key_images = None
         if classes.is_case_level:
-            key_images = decisive(outputs.of_pictures.numpy(), images.sizes, several=classes.is_multilabel)
+            key_images = find_decisive_images(
+                outputs.image_logits.numpy(), images.case_sizes, is_multilabel=classes.is_multilabel
+            )
         Comparison(
             version,
             classes,
             images,
             {RELEASE: outputs.logits.numpy(), **baselines},
-            Frequencies.count(self.records, classes, "this hospital"),
+            Prevalence.count(self.records, classes, "this hospital"),
             training_counts=self.announced,
             is_ood=is_ood,
             key_images=key_images,
         ).write(self.page)
 
-    def _detect_ood(self, outputs: Answers, images: Decoded, detector: Familiar) -> NDArray[np.bool_]:
+    def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
         is_far = detector.distances(outputs.features.numpy()) >= 1
-        image_logits = outputs.of_pictures.numpy()
-        return unfamiliar_cases(is_far, image_logits, images.sizes, several=self.base.classes.is_multilabel)
+        image_logits = outputs.image_logits.numpy()
+        return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
 
-    def _evaluate(self, images: Decoded, logits: FloatArray, is_ood: NDArray[np.bool_] | None) -> Trial | None:
+    def _evaluate(
+        self, images: DecodedImages, logits: FloatArray, is_ood: NDArray[np.bool_] | None
+    ) -> PatientEvaluation | None:
         """Compute the patient-level evaluation results; None if every class is too small to report.
 
         Args:
@@ -189,19 +193,19 @@ class Visitor:
         """
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
-        counts = count_answers(labels, logits, patients, fewest=self.settings.smallest_class, unfamiliar=is_ood)
-        if not (counts.confusion.any() or (counts.refused is not None and counts.refused.any())):
+        counts = evaluate_logits(labels, logits, patients, min_patients=self.settings.smallest_class, is_ood=is_ood)
+        if not (counts.confusion.any() or (counts.ood_patients is not None and counts.ood_patients.any())):
             return None
-        attributes = [record.traits for record in images.records]
-        predicted_labels = labels if is_ood is None else without_answer(labels, is_ood)
-        subgroups = count_groups(predicted_labels, logits, patients, attributes, self.settings.smallest_class)
-        largest = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MOST_GROUPS]
+        attributes = [record.subgroups for record in images.records]
+        predicted_labels = labels if is_ood is None else mask_ood_labels(labels, is_ood)
+        subgroups = evaluate_subgroups(predicted_labels, logits, patients, attributes, self.settings.smallest_class)
+        largest = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MAX_SUBGROUPS]
         reported = {name: subgroups[name] for name in largest}
         flow = self._patient_flow(counts, labels, patients)
         is_untouched = self.held_out == "test" and self.has_complete_history
-        return Trial(counts, reported, self.about, untouched=is_untouched, flow=flow)
+        return PatientEvaluation(counts, reported, self.about, untouched=is_untouched, flow=flow)
 
-    def _patient_flow(self, counts: Counts, labels: Labels, patients: Sequence[str]) -> Flow:
+    def _patient_flow(self, counts: EvaluationResults, labels: Labels, patients: Sequence[str]) -> PatientFlow:
         """Count the patients in training, held out, and held out but not reported.
 
         Unreported numbers are rounded up to multiples of `smallest_class`; exact ones could reveal a rare class.
@@ -210,23 +214,27 @@ class Visitor:
             labels, patients: of the images from which `counts` was computed.
         """
 
-        def count(records: Sequence[Record]) -> int:
+        def count(records: Sequence[ImageRecord]) -> int:
             encoded = encode_labels([record.labels for record in records], self.base.classes)
             return count_patients(encoded, [record.group for record in records])
 
         min_patients = self.settings.smallest_class
         in_training = count([record for record in self.records if record.split != self.held_out])
         held_out = count([record for record in self.records if record.split == self.held_out])
-        abstentions = 0 if counts.refused is None else count_images(counts.refused, counts.rivals)
+        abstentions = 0 if counts.ood_patients is None else count_images(counts.ood_patients, counts.softmax_size)
         reported = counts.patients + abstentions
-        if counts.several:
-            reportable = People.find(labels, patients).tellable(len(self.base.classes), min_patients)
+        if counts.is_multilabel:
+            reportable = PatientIndex.from_labels(labels, patients).reportable_classes(
+                len(self.base.classes), min_patients
+            )
             has_label, reported_labels = drop_labels(labels, reportable)
             reported = count_patients(reported_labels, list(compress(patients, has_label)))
         unreported = _round_up(held_out - reported, min_patients)
-        return Flow(_round_up(in_training, min_patients), reported + unreported, unreported)
+        return PatientFlow(_round_up(in_training, min_patients), reported + unreported, unreported)
 
-    def _feature_statistics(self, outputs: Answers, images: Decoded, projection: FloatArray) -> FeatureSums | None:
+    def _feature_statistics(
+        self, outputs: ModelOutputs, images: DecodedImages, projection: FloatArray
+    ) -> FeatureStatistics | None:
         """Compute the projected feature statistics; None if there are too few images per projection dimension.
 
         Classes that were suppressed in the announcement, or that have too few patients, are left out.
@@ -234,7 +242,7 @@ class Visitor:
         if not np.allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-3):
             raise VisitDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
         is_announced = np.array(self.announced) > 0
-        sample_count, statistics = sum_answers(
+        sample_count, statistics = compute_disclosable_statistics(
             outputs, images, projection, self.base.classes, is_announced, self.settings.smallest_class
         )
         required = self.settings.images_per_direction * len(projection)
@@ -269,14 +277,14 @@ def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:
     return np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, base.features or 1)
 
 
-def read_ood_detector(offer: BeginVisitReply, base: BaseModel) -> Familiar | None:
+def read_ood_detector(offer: BeginVisitReply, base: BaseModel) -> OodDetector | None:
     """Decode the release's out-of-distribution detector; None if it has none.
 
     Raises:
         VisitDeclined: the detector does not match the base model's features.
     """
     try:
-        return Familiar.unpack(offer.familiar, base.features) if offer.familiar else None
+        return OodDetector.unpack(offer.familiar, base.features) if offer.familiar else None
     except ReleaseError as error:
         raise VisitDeclined(error.message, remedy=error.remedy) from error
 
@@ -289,14 +297,14 @@ def fetch_weights(client: Client, offer: BeginVisitReply, target: Path) -> None:
     client.fetch(offer.weights, target, visit=offer.version)
 
 
-def sum_answers(
-    outputs: Answers,
-    images: Decoded,
+def compute_disclosable_statistics(
+    outputs: ModelOutputs,
+    images: DecodedImages,
     projection: FloatArray,
     classes: Classes,
     is_announced: NDArray[np.bool_],
     min_patients: int,
-) -> tuple[int, FeatureSums]:
+) -> tuple[int, FeatureStatistics]:
     """Compute the feature statistics that a hospital may disclose.
 
     Args:
@@ -308,19 +316,19 @@ def sum_answers(
     """
     labels = images.labels.numpy()
     patients = [record.group for record in images.records]
-    if solved_apart(classes):
-        labels = labels_apart(keep_classes(labels, is_announced), classes)
+    if is_one_vs_rest(classes):
+        labels = one_vs_rest_labels(keep_classes(labels, is_announced), classes)
         is_announced = np.repeat(is_announced, 2)  # a negative and a positive class for each
-    sample_mask, labels = summable(labels, patients, is_announced, min_patients)
+    sample_mask, labels = drop_revealing_labels(labels, patients, is_announced, min_patients)
     image_mask = sample_mask
-    case_sizes = images.sizes
+    case_sizes = images.case_sizes
     if classes.is_case_level:
         image_mask = np.repeat(sample_mask, case_sizes)
         case_sizes = np.array(case_sizes)[sample_mask].tolist()
     features = outputs.features.numpy()[image_mask] @ projection.T
-    logits = outputs.of_pictures.numpy()[image_mask]
+    logits = outputs.image_logits.numpy()[image_mask]
     rows, row_labels = features_by_label(features, labels, case_sizes, logits, classes)
-    return int(sample_mask.sum()), sum_values(rows, row_labels, len(is_announced))
+    return int(sample_mask.sum()), compute_row_statistics(rows, row_labels, len(is_announced))
 
 
 def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: float) -> None:
@@ -338,11 +346,11 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
     """
     local_squares = dict.fromkeys(("weights", "BatchNorm statistics"), 0.0)
     release_squares = dict(local_squares)
-    with base.open() as pretrained, open_vector(vector, base) as local_delta, base.open_tuned(weights) as release:
+    with base.open() as pretrained, open_vector(vector, base) as local_delta, base.open_weights(weights) as release:
         for spec in release.layout.tensors:
             if spec.name.startswith(f"{base.head}."):  # refitted by the aggregator, and does not affect the features
                 continue
-            group = "BatchNorm statistics" if is_statistic(spec.name) else "weights"
+            group = "BatchNorm statistics" if is_batchnorm_statistic(spec.name) else "weights"
             release_delta = release.read(spec.name) - pretrained.read(spec.name)
             local_squares[group] += float(np.square(local_delta.read(spec.name), dtype=np.float64).sum())
             release_squares[group] += float(np.square(release_delta, dtype=np.float64).sum())

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.runtime import Agent
 from agent.state_folder import read_stored
 from agent.training.time_window import StopOrWindowEnd, must_wait
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import write_vector
-from datavector.data import Decoded, Images, about_unreadable, compare
+from datavector.data import DecodedImages, ImageDataset, check_decoded_images, report_decode_failures
 from datavector.errors import DataVectorError, Interrupted, Replaced
-from datavector.evaluation.patient_counts import People
+from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import count_labels
 from datavector.utils.console import format_count, progress
 from datavector.utils.fs import write_json
@@ -41,7 +41,7 @@ class TrainingInputs:
 
     policy: PolicyInfo
     base: BaseModel
-    images: Images
+    images: ImageDataset
 
 
 def contribute(agent: Agent, ready: TrainingInputs) -> VectorInfo:
@@ -53,13 +53,13 @@ def contribute(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     state = agent.state
     info = train_vector(agent, ready)
     delivery = deliver(agent, info, state.vector)
-    history = Taught.read(state)
+    history = TrainingHistory.read(state)
     if delivery is None and history.delivered not in ("", info.sha256):
         logger.warning("the newer vector had other images or settings; training again with the next seed")
         history.model_copy(update={"seed": history.seed + 1}).write(state)
         info = train_vector(agent, ready)
         delivery = deliver(agent, info, state.vector)
-        history = Taught.read(state)
+        history = TrainingHistory.read(state)
     if delivery and delivery.vector:
         history.model_copy(update={"delivered": info.sha256}).write(state)
     return info
@@ -72,7 +72,7 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     """
     state = agent.state
     base = ready.base
-    history = Taught.read(state)
+    history = TrainingHistory.read(state)
     seed = agent.settings.training.seed + history.seed
     while True:
         try:
@@ -85,7 +85,7 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     # A vector keeps its sequence number. If that is lost, the aggregator still recognises the vector by its digest.
     previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
     is_unchanged = (previous.sha256, previous.base_digest) == (sha256, base.digest)
-    sample_count, class_counts = _disclosable_counts(training, base, agent.settings.visits.smallest_class)
+    sample_count, class_counts = disclosable_counts(training, base, agent.settings.visits.smallest_class)
     if is_unchanged:  # the aggregator keeps the first announcement, so what that suppressed stays suppressed
         previous_counts = previous.class_counts or [0] * len(class_counts)  # older agents sent no class counts
         class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
@@ -105,7 +105,7 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     if not state.ledger.active_vectors():
         history = history.after_withdrawal()
     folder = agent.settings.require_data().folder
-    history.after_training(ready.images.part("train", "val").records, folder, sha256).write(state)
+    history.after_training(ready.images.subset("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info
 
@@ -117,16 +117,18 @@ def _wait_for_training_hours(agent: Agent, base_digest: str) -> None:
         AlreadyWithdrawn: the hospital withdraws meanwhile.
         Interrupted: the agent is stopped.
     """
-    from datavector.training.device import give_back_memory
+    from datavector.training.device import release_gpu_memory
 
     while must_wait(agent, "training"):
-        give_back_memory()
+        release_gpu_memory()
         agent.state.ledger.require_consent(base_digest)
         if agent.stop.wait(MINUTE):
             raise Interrupted("stopped while waiting for the hours of training", remedy="start it again to go on")
 
 
-def fine_tune(agent: Agent, ready: TrainingInputs, folder: Path, vector: Path, *, seed: int) -> tuple[Decoded, str]:
+def fine_tune(
+    agent: Agent, ready: TrainingInputs, folder: Path, vector: Path, *, seed: int
+) -> tuple[DecodedImages, str]:
     """Fine-tune from the starting weights of `ready.base`, and write the data vector.
 
     Args:
@@ -175,7 +177,7 @@ def fine_tune(agent: Agent, ready: TrainingInputs, folder: Path, vector: Path, *
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
     sha256 = write_vector(vector, base, result.tensors(base))
-    samples = format_count(result.images, base.classes.unit)
+    samples = format_count(result.num_samples, base.classes.unit)
     size = format_count(vector.stat().st_size, "byte")
     if has_trained:
         logger.info("trained on %s, kept epoch %d; vector of %s", samples, result.epoch, size)
@@ -205,7 +207,7 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
 # --- The images -----------------------------------------------------------------------------------------------
 
 
-def _disclosable_counts(training: Decoded, base: BaseModel, min_patients: int) -> tuple[int, list[int]]:
+def disclosable_counts(training: DecodedImages, base: BaseModel, min_patients: int) -> tuple[int, list[int]]:
     """Count the training images for the announcement, in total and per class, suppressing small counts.
 
     A class with fewer than `min_patients` patients is reported as 0. If there is only one such class, the total omits
@@ -215,7 +217,7 @@ def _disclosable_counts(training: Decoded, base: BaseModel, min_patients: int) -
     class_count = len(base.classes)
     counts = count_labels(labels, class_count)
     patients = [record.group for record in training.records]
-    is_reportable = People.find(labels, patients).tellable(class_count, min_patients)
+    is_reportable = PatientIndex.from_labels(labels, patients).reportable_classes(class_count, min_patients)
     reported = np.where(is_reportable, counts, 0).tolist()
     if base.classes.is_multilabel:
         return len(labels), reported
@@ -226,7 +228,7 @@ def _disclosable_counts(training: Decoded, base: BaseModel, min_patients: int) -
     return int(total), reported
 
 
-def load_images(agent: Agent, ready: TrainingInputs, splits: Sequence[str]) -> list[Decoded]:
+def load_images(agent: Agent, ready: TrainingInputs, splits: Sequence[str]) -> list[DecodedImages]:
     """Decode the images of each split through the cache, and evict stale cache entries.
 
     Corrupt images are logged and skipped.
@@ -238,38 +240,40 @@ def load_images(agent: Agent, ready: TrainingInputs, splits: Sequence[str]) -> l
     base = ready.base
     cache = agent.state.images
     max_corrupt = agent.settings.require_data().max_corrupt
-    ready.images.clean(base.input, cache)
-    datasets: list[Decoded] = []
+    ready.images.prune_cache(base.input, cache)
+    datasets: list[DecodedImages] = []
     for split in splits:
-        subset = ready.images.part(split)
+        subset = ready.images.subset(split)
         with progress(f"decoding {split} images") as on_progress:
-            images = subset.decoded(
+            images = subset.decode(
                 base.input,
                 cache=cache,
                 max_corrupt=1,  # checked below, over all splits: one image is a large part of a small split
                 progress=partial(report_progress, agent, on_progress),
             )
-        for remark in about_unreadable(subset.apart().records, images.corrupt, max_corrupt, base.classes):
+        for remark in report_decode_failures(
+            subset.split_into_images().records, images.corrupt, max_corrupt, base.classes
+        ):
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
         datasets.append(images)
-    ready.images.require_few([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
+    ready.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
 
 
-def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[Decoded]) -> None:
+def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[DecodedImages]) -> None:
     """Log what `datavector check` would report about the decoded images. None of it stops the training."""
     max_corrupt = agent.settings.require_data().max_corrupt
     with progress("comparing images") as on_progress:
-        remarks = compare(
+        remarks = check_decoded_images(
             datasets,
             base.classes,
             base.input,
-            allowed=max_corrupt,
+            max_unusable=max_corrupt,
             progress=partial(report_progress, agent, on_progress),
         )
     for remark in remarks:
-        logger.log(logging.INFO if remark.weight == "note" else logging.WARNING, "images: %s", remark)
+        logger.log(logging.INFO if remark.severity == "note" else logging.WARNING, "images: %s", remark)
 
 
 def report_progress(agent: Agent, on_progress: Callable[[int, int], None], done: int, total: int) -> None:

@@ -11,19 +11,19 @@ from typing import TypeVar
 
 from agent.downloads.base_models import load_or_fetch_base
 from agent.evaluation.splits import assign_splits, is_evaluation_only
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
-from agent.state_folder import AGENT, State, read_stored
+from agent.state_folder import AGENT, StateFolder, read_stored
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
-from datavector.card_fields import OF_HOSPITAL, read_about
-from datavector.data import Images
-from datavector.differential_privacy import auroc_at
+from datavector.card_fields import HOSPITAL_FIELDS, read_about
+from datavector.data import ImageDataset
+from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import (
     BaseModelError,
     DataError,
@@ -35,9 +35,14 @@ from datavector.errors import (
     WrongHospital,
 )
 from datavector.pki.certificate import days_until, read_credentials
-from datavector.training.disk_usage import FROZEN, RESULT, room, room_for_frozen
+from datavector.training.disk_usage import (
+    ACTIVATION_CACHE_FILE,
+    RESULT_FILE,
+    activation_cache_bytes,
+    estimate_state_bytes,
+)
 from datavector.utils.console import format_count, format_list, print_line
-from datavector.utils.fs import claim_folder, disk_full_at
+from datavector.utils.fs import claim_folder, translate_disk_full
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -45,7 +50,7 @@ logger = logging.getLogger(__name__)
 RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
 MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images
 
-SETTINGS = {  # the settings that each check concerns, and the chart's values where their names differ
+SETTINGS_BY_CHECK = {  # the settings that each check concerns, and the chart's values where their names differ
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
     "state": "state; with Helm state.existingClaim",
     "aggregator": "aggregator",
@@ -97,8 +102,8 @@ class Preflight:
         try:
             result, detail = run()
         except DataVectorError as error:
-            if name in SETTINGS and not isinstance(error, Interrupted | AmbiguousPolicy | NotReady):
-                error.remedy += f" (set by: {SETTINGS[name]})"
+            if name in SETTINGS_BY_CHECK and not isinstance(error, Interrupted | AmbiguousPolicy | NotReady):
+                error.remedy += f" (set by: {SETTINGS_BY_CHECK[name]})"
             self.error = self.error or error
             self._report(f"FAIL  {name:<12} {error}", False)
             return None
@@ -116,30 +121,36 @@ def check_certificate(settings: AgentSettings) -> str:
     tls = settings.tls
     credentials = read_credentials(tls.certificate, tls.key, tls.ca)
     require_hospital(credentials.report, settings.hospital)
-    days = days_until(credentials.ends)
+    days = days_until(credentials.expires_at)
     detail = f"issued to {credentials.report.hospital}, valid for {days} days"
     if days < RENEW_DAYS:
-        detail += f"; renew {credentials.ending} soon"
+        detail += f"; renew {credentials.expiring_file} soon"
     return detail
 
 
-def device(settings: AgentSettings) -> str:
+def check_device(settings: AgentSettings) -> str:
     """Check that the training device is available, and describe it."""
     import torch
 
-    from datavector.training.device import choose_device, count_processes, find_cards, try_card, unusable
+    from datavector.training.device import (
+        choose_device,
+        count_processes,
+        detect_outdated_driver,
+        find_matching_gpus,
+        probe_gpu,
+    )
 
     threads = f"{torch.get_num_threads()} threads"
-    gpu_problem = unusable()
+    gpu_problem = detect_outdated_driver()
     selected = choose_device(settings.training.device)
     if selected.type == "cpu":
         if gpu_problem and settings.training.device != "cpu":
             return f"CPU, {threads}; no GPU is used, as {gpu_problem}"
         return f"CPU, {threads}"
     if is_within_hours(settings.training.hours):  # at other times, other workloads may fill the GPU
-        try_card()
+        probe_gpu()
     names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
-    usable = find_cards()
+    usable = find_matching_gpus()
     excluded = [name for index, name in enumerate(names) if index not in usable]
     process_count = count_processes(settings.training, selected)
     detail = f"{process_count} x {names[0]}, {threads}"
@@ -156,7 +167,7 @@ def check_state(settings: AgentSettings) -> str:
         settings.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not os.access(settings.state, os.W_OK):
             raise UsageError(f"{settings.state} is not writable", remedy="mount it writable for this user")
-        with disk_full_at(settings.state):
+        with translate_disk_full(settings.state):
             claim_folder(settings.state, AGENT)
         if settings.state.stat().st_uid == os.geteuid():
             settings.state.chmod(0o700)  # it holds decoded patient images
@@ -200,7 +211,7 @@ def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo)
         )
     entries = ledger.entries()
     budget = PrivacyBudget(settings.guarantee, settings.most_looks)
-    spent_auroc = auroc_at(spent_mu(entries))
+    spent_auroc = auroc_from_mu(spent_mu(entries))
     if spent_auroc > budget.auroc + 1e-6:
         raise UsageError(
             f"visits.guarantee is {budget.auroc:g}, but earlier DP queries already allow an AUROC of {spent_auroc:.3f}",
@@ -217,13 +228,13 @@ def check_about(settings: AgentSettings) -> str:
     stated = read_about(settings.about).stated() if settings.about else {}
     if not stated:
         return "no dataset description"
-    missing = [name for name in OF_HOSPITAL if name not in stated]
+    missing = [name for name in HOSPITAL_FIELDS if name not in stated]
     return f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
 
 
 def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
     """Check that the state folder has space for the base model, checkpoints and vector."""
-    needed = room(sum(file.size for file in policy.base_files))
+    needed = estimate_state_bytes(sum(file.size for file in policy.base_files))
     free = shutil.disk_usage(settings.state).free
     if free < needed:
         raise DiskFull(settings.state, needed=needed)
@@ -267,25 +278,25 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
 
 def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
     """Load the policy's base model, downloading it if needed, and describe it."""
-    base, source = load_or_fetch_base(State(settings.state), client, policy)
+    base, source = load_or_fetch_base(StateFolder(settings.state), client, policy)
     noun = "findings" if base.classes.is_multilabel else "classes"
     detail = f"{base.architecture}, {len(base.classes.output_names)} {noun}, {base.digest[:19]}, {source}"
-    if base.origin.caution:
-        detail += f"; warning: {base.origin.caution}"
+    if base.origin.licence_warning:
+        detail += f"; warning: {base.origin.licence_warning}"
     if base.origin.source:
         detail += f"; weights of {base.origin}"
     return base, detail
 
 
-def check_data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
+def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, str]:
     """Check that the images can be indexed, match the base model, and fit into the state folder once decoded.
 
     Returns:
         The images with their splits, and a summary of them.
     """
     data = settings.require_data()
-    state = State(settings.state)
-    images = Images.read(data.path, replace(data.table(base.classes), alone=settings.visits.as_guest))
+    state = StateFolder(settings.state)
+    images = ImageDataset.read(data.path, replace(data.manifest_options(base.classes), strict=settings.visits.as_guest))
     notes = [*images.notes]
     if settings.visits.as_guest:
         _require_disk_space(state, base, images)
@@ -295,17 +306,17 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[Images, str]:
         state.test_split_marker.touch()
     images = assign_splits(images, settings)
     if is_evaluation_only(settings):
-        images.require_known()
+        images.require_known_labels()
         return images, f"{format_count(len(images), base.classes.unit)} to evaluate releases on"
     if settings.training.enabled and not data.allow_fewer_images:
         _require_no_data_loss(state, base, images)
-    if state.ledger.active_vectors() and Taught.read(state).has_removed_images(images.records, data.folder):
+    if state.ledger.active_vectors() and TrainingHistory.read(state).has_removed_images(images.records, data.folder):
         notes.append(
             "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
             "If a patient withdrew consent, run `datavector withdraw`."
         )
-    summary = images.summary().demand()
-    _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.pictures)))
+    summary = images.summary().raise_for_faults()
+    _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.image_refs)))
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 
 
@@ -314,24 +325,24 @@ def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count:
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
     training = settings.training
-    folder = State(settings.state).training
+    folder = StateFolder(settings.state).training
     size = 0
     if training.enabled and count_processes(training, choose_device(training.device)) > 1:
-        size += room_for_frozen(base, image_count) or room(0, image_count, base.input.size)
-    if not (folder / RESULT).is_file():
-        already_cached = sum(file.stat().st_size for file in folder.glob(FROZEN.format("*")))
-        size += max(0, room_for_frozen(base, image_count) - already_cached)
+        size += activation_cache_bytes(base, image_count) or estimate_state_bytes(0, image_count, base.input.size)
+    if not (folder / RESULT_FILE).is_file():
+        already_cached = sum(file.stat().st_size for file in folder.glob(ACTIVATION_CACHE_FILE.format("*")))
+        size += max(0, activation_cache_bytes(base, image_count) - already_cached)
     return size
 
 
-def _require_disk_space(state: State, base: BaseModel, images: Images, extra_bytes: int = 0) -> None:
+def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDataset, extra_bytes: int = 0) -> None:
     """Raise DiskFull unless the state folder has space for the decoded images plus `extra_bytes`."""
-    needed, freed = images.room(base.input, state.images)
+    needed, freed = images.cache_requirements(base.input, state.images)
     if shutil.disk_usage(state.root).free + freed < needed + extra_bytes:
         raise DiskFull(state.root, needed=needed + extra_bytes)
 
 
-def _require_no_data_loss(state: State, base: BaseModel, images: Images) -> None:
+def _require_no_data_loss(state: StateFolder, base: BaseModel, images: ImageDataset) -> None:
     """Raise DataError if a class, or a fifth of the images, is gone since the last vector, unless that was withdrawn.
 
     A vector from the remaining images would replace a better one, which the aggregator then erases permanently.
@@ -342,9 +353,9 @@ def _require_no_data_loss(state: State, base: BaseModel, images: Images) -> None
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
     # After a rollback, an older agent may have trained the last vector, and on the test split as well.
-    is_in_history = Taught.read(state).trained in ("", last.sha256)
-    training = images.part("train") if is_in_history else images
-    current_counts = training.counts
+    is_in_history = TrainingHistory.read(state).trained in ("", last.sha256)
+    training = images.subset("train") if is_in_history else images
+    current_counts = training.class_counts
     last_counts = zip(base.classes, last.class_counts, strict=False)
     lost_classes = [label for label, count in last_counts if count and not current_counts[label]]
     if lost_classes or len(training) < MIN_REMAINING_FRACTION * last.sample_count:

@@ -21,11 +21,11 @@ from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages
 from datavector.errors import ProtocolError
-from datavector.head.linear import apart, features_by_label, labels_apart
-from datavector.head.private_statistics import Frame, GuestSums, sum_as_guest
+from datavector.head.linear import features_by_label, one_vs_rest_classes, one_vs_rest_labels
+from datavector.head.private_statistics import ClippingFrame, NoisyStatistics, compute_noisy_statistics
 from datavector.labels import known_labels
 from datavector.training.inference import run_inference
 from datavector.utils.console import format_count, progress
@@ -55,7 +55,7 @@ class GuestVisitor:
     client: Client
     ledger: Ledger
     base: BaseModel
-    load_images: Callable[[], Decoded]
+    load_images: Callable[[], DecodedImages]
     report_progress: Callable[[Callable[[int, int], None], int, int], None]
     device: torch.device
 
@@ -107,47 +107,56 @@ class GuestVisitor:
                 return ParseDict(dict(entry.payload or {}), VisitReport())
         return None
 
-    def _read_query(self, offer: BeginVisitReply) -> tuple[FloatArray, Frame]:
+    def _read_query(self, offer: BeginVisitReply) -> tuple[FloatArray, ClippingFrame]:
         """Decode and validate the query's projection, and its normalisation of the projected features."""
         projection = read_projection(offer, self.base)
         return projection, from_frame_message(offer.frame, len(projection))
 
-    def _compute_statistics(self, offer: BeginVisitReply, weights: Path) -> GuestSums:
+    def _compute_statistics(self, offer: BeginVisitReply, weights: Path) -> NoisyStatistics:
         projection, normalisation = self._read_query(offer)
         fetch_weights(self.client, offer, weights)
-        network = build(self.base)
+        network = build_model(self.base)
         try:
-            load_file(network, self.base, weights)
+            load_weights(network, self.base, weights)
         finally:
             weights.unlink()
         images = self.load_images()
         with progress("computing features") as on_progress:
             features, logits = self._forward_separately(network, images, projection, on_progress)
-        return sum_images(features, logits, images, normalisation, self.base, self.budget.mu_per_query)
+        return compute_private_statistics(features, logits, images, normalisation, self.base, self.budget.mu_per_query)
 
     def _forward_separately(
-        self, network: torch.nn.Module, images: Decoded, projection: FloatArray, on_progress: Callable[[int, int], None]
+        self,
+        network: torch.nn.Module,
+        images: DecodedImages,
+        projection: FloatArray,
+        on_progress: Callable[[int, int], None],
     ) -> tuple[FloatArray, FloatArray]:
         """Return the projected features and the logits of all images.
 
         Every image, or case, is a batch of its own, so that other patients cannot even affect its rounding.
         """
-        batch_sizes = images.sizes or [1] * len(images)
+        batch_sizes = images.case_sizes or [1] * len(images)
         batches = torch.split(images.images, list(batch_sizes))
         features = []
         logits = []
         for index, batch in enumerate(batches):
             if index % PROGRESS_INTERVAL == 0:
                 self.report_progress(on_progress, index, len(batches))
-            outputs = run_inference(network, self.base, batch, device=self.device, batch=len(batch))
+            outputs = run_inference(network, self.base, batch, device=self.device, batch_size=len(batch))
             features.append(outputs.features.numpy() @ projection.T)
-            logits.append(outputs.of_pictures.numpy())
+            logits.append(outputs.image_logits.numpy())
         return np.concatenate(features), np.concatenate(logits)
 
 
-def sum_images(
-    features: FloatArray, logits: FloatArray, images: Decoded, normalisation: Frame, base: BaseModel, mu: float
-) -> GuestSums:
+def compute_private_statistics(
+    features: FloatArray,
+    logits: FloatArray,
+    images: DecodedImages,
+    normalisation: ClippingFrame,
+    base: BaseModel,
+    mu: float,
+) -> NoisyStatistics:
     """Compute a guest's differentially private feature statistics.
 
     Args:
@@ -156,9 +165,9 @@ def sum_images(
         normalisation: the aggregator's transform of the features before clipping.
         mu: the privacy cost of this query, in Gaussian differential privacy.
     """
-    classes = apart(base.classes)
-    labels = labels_apart(images.labels.numpy(), base.classes)
-    rows, row_labels = features_by_label(features, labels, images.sizes, logits, base.classes)
+    classes = one_vs_rest_classes(base.classes)
+    labels = one_vs_rest_labels(images.labels.numpy(), base.classes)
+    rows, row_labels = features_by_label(features, labels, images.case_sizes, logits, base.classes)
     record_indices, _ = known_labels(labels)
     patients = [images.records[index].group for index in record_indices]
-    return sum_as_guest(rows, row_labels, patients, normalisation, len(classes), classes.softmax_size, mu)
+    return compute_noisy_statistics(rows, row_labels, patients, normalisation, len(classes), classes.softmax_size, mu)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.runtime import Agent
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, fine_tune
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
@@ -87,15 +87,13 @@ def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announce
 def _train(agent: Agent, ready: TrainingInputs, start: Network, announced: VectorInfo, folder: Path) -> None:
     from agent.training.evaluation_visit import require_near_base
 
-    files = State(folder)
+    files = StateFolder(folder)
     if start.version:
         weights = folder / "start.safetensors"
         agent.client.fetch(start.weights, weights, visit=start.version)
         require_near_base(ready.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
-        ready = replace(ready, base=ready.base.going_on(weights))
-    # Two policies may have identical merged weights, and the aggregator accepts no vector twice, so the seed depends on
-    # the version.
-    seed = agent.settings.training.seed ^ int(folder.name[:7], 16)
+        ready = replace(ready, base=ready.base.starting_from(weights))
+    seed = retraining_seed(agent.settings.training.seed, _retraining_name(start))
     _, sha256 = fine_tune(agent, ready, files.training, files.vector, seed=seed)
     info = VectorInfo(
         base_digest=ready.base.digest,
@@ -116,8 +114,19 @@ def _describe_start(start: Network) -> str:
 
 def _folder(agent: Agent, start: Network) -> Path:
     """Return the folder of a retraining. Its name is a hash, so that no text from the aggregator becomes a path."""
-    name = start.version or f"anew after {start.last_sequence}"  # also determines the seed, so it must not change
-    return agent.state.retrainings / hashlib.sha256(name.encode()).hexdigest()[:16]
+    return agent.state.retrainings / hashlib.sha256(_retraining_name(start).encode()).hexdigest()[:16]
+
+
+def _retraining_name(start: Network) -> str:
+    return start.version or f"anew after {start.last_sequence}"  # determines the seed, so it must not change
+
+
+def retraining_seed(seed: int, version: str) -> int:
+    """Derive the seed for retraining from a version.
+
+    Two policies may have identical merged weights, and the aggregator accepts no vector twice, so their seeds differ.
+    """
+    return seed ^ int(hashlib.sha256(version.encode()).hexdigest()[:7], 16)
 
 
 def _is_repeat(agent: Agent, start: Network) -> bool:

@@ -23,9 +23,9 @@ from agent.transport.connection import CertificateFiles, Connection, ConnectionO
 from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, NotFound, OtherVersion, ProtocolError
-from datavector.utils.console import Progress
-from datavector.utils.fs import atomic_write, disk_full_at, fsync, sha256_file
-from datavector.wire.upload_chunks import CHUNK
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
+from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
     BeginVisitReply,
@@ -114,7 +114,7 @@ class Client(Connection):
         base_digest: str | None = None,
         visit: str | None = None,
         release: str | None = None,
-        on_progress: Progress | None = None,
+        on_progress: ProgressCallback | None = None,
     ) -> Path:
         """Download one file of a base model, a visit or a release, resuming a partial download.
 
@@ -131,7 +131,7 @@ class Client(Connection):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".{target.name}.{info.sha256[:16]}.part")
         for is_resumed in (partial.is_file(), False):
-            with disk_full_at(target, needed=info.size):
+            with translate_disk_full(target, needed=info.size):
                 self.with_retries(lambda: self._fetch_remainder(request, info, partial, on_progress))
             sha256 = sha256_file(partial)
             if sha256 == info.sha256:
@@ -149,7 +149,7 @@ class Client(Connection):
         return target
 
     def _fetch_remainder(
-        self, request: FetchRequest, info: FileInfo, partial: Path, on_progress: Progress | None
+        self, request: FetchRequest, info: FileInfo, partial: Path, on_progress: ProgressCallback | None
     ) -> None:
         with partial.open("ab") as file:
             request.offset = file.tell()
@@ -169,14 +169,14 @@ class Client(Connection):
             file.flush()
             os.fsync(file.fileno())
 
-    def relay(self, bundle: Path, reply: Path, on_progress: Progress) -> None:
+    def relay(self, bundle: Path, reply: Path, on_progress: ProgressCallback) -> None:
         """Upload a hospital's offline bundle, and write the reply. Both are encrypted end to end."""
         size = bundle.stat().st_size
         logger.debug("RPC Post: %d bytes", size)
 
         def chunks() -> Iterator[bytes]:
             with bundle.open("rb") as file:
-                while block := file.read(CHUNK):
+                while block := file.read(CHUNK_BYTES):
                     on_progress(file.tell(), size)
                     yield Chunk(data=block).SerializeToString()
 
@@ -207,7 +207,7 @@ class Client(Connection):
             return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
-    def withdraw_again(self) -> bool:
+    def replay_withdrawals(self) -> bool:
         """Replay earlier withdrawals, which an aggregator may have lost together with its store.
 
         Returns:
@@ -341,7 +341,7 @@ def _to_messages(vectors: Iterable[tuple[str, str]]) -> list[SentVector]:
     return [SentVector(base_digest=base, sha256=sha256) for base, sha256 in vectors]
 
 
-def inside(folder: Path, name: str) -> Path:
+def safe_join(folder: Path, name: str) -> Path:
     """Join `folder` and a file name from the aggregator, guarding against path traversal.
 
     Raises:

@@ -35,16 +35,16 @@ from datavector.errors import (
 from datavector.pki.certificate import (
     AGGREGATOR,
     READER,
-    Bearer,
     CertificateReport,
-    minute,
+    Identity,
+    format_utc_minute,
     read_credentials,
-    require_current,
+    require_valid_at,
 )
-from datavector.pki.reload import Renewable
-from datavector.utils.fs import MEMORY
-from datavector.wire.error_status import read_error
-from datavector.wire.upload_chunks import MAX_MESSAGE
+from datavector.pki.reload import ReloadableCredentials
+from datavector.utils.fs import SHARED_MEMORY_DIR
+from datavector.wire.error_status import error_from_status
+from datavector.wire.upload_chunks import MAX_MESSAGE_BYTES
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeStub
 
 logger = logging.getLogger(__name__)
@@ -61,8 +61,8 @@ MAX_HANG_UPS = 3  # this many in a row after the handshake mean a refusal; fewer
 Result = TypeVar("Result")
 
 _OPTIONS = [
-    ("grpc.max_receive_message_length", MAX_MESSAGE),
-    ("grpc.max_send_message_length", MAX_MESSAGE),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
     # A fixed flow-control window, like the receiver's. BDP probing uses pings, which on a slow link queue behind the
@@ -134,7 +134,7 @@ class Connection:
         self.files = files
         self._expected_hospital = hospital
         self._reading = reading
-        self._renewable = Renewable(files.certificate, files.key, files.ca, self._require_identity)
+        self._renewable = ReloadableCredentials(files.certificate, files.key, files.ca, self._require_identity)
         self.hospital = self.report.hospital or ""
         self._expected_hospital = self.hospital  # a renewed certificate must be for the same hospital
         self._on_retry = on_retry or (lambda _: None)
@@ -163,11 +163,11 @@ class Connection:
 
     def expiry(self) -> float:
         """Return the Unix time at which the certificate in use, or its CA, expires."""
-        return self._renewable.current.ends.timestamp()
+        return self._renewable.current.expires_at.timestamp()
 
     def expiry_warning(self) -> str:
         """Return a warning, which changes daily, if the certificate in use expires soon; otherwise ""."""
-        return self._renewable.current.warning()
+        return self._renewable.current.expiry_warning()
 
     # --- One call
 
@@ -202,7 +202,7 @@ class Connection:
             return Interrupted("stopped", remedy="start it again to go on")
         details = call.details() or ""
         logger.debug("RPC failed with %s: %s", call.code(), details)
-        translated = read_error(call.code(), details, call.trailing_metadata())
+        translated = error_from_status(call.code(), details, call.trailing_metadata())
         if not isinstance(translated, Unreachable):
             self._mark_reachable()
             return translated
@@ -277,7 +277,7 @@ class Connection:
         self._renew()
         if not self._server_identity:
             names = self.with_retries(self._handshake)
-            expected = Bearer(self.report.identity.trust_domain, AGGREGATOR).uri
+            expected = Identity(self.report.identity.trust_domain, AGGREGATOR).uri
             if expected not in names:
                 raise _untrusted_server_error(self.address, f"it names {', '.join(names) or 'nobody'}, not {expected}")
             self._server_identity = expected
@@ -314,7 +314,7 @@ class Connection:
 
     def _renew(self) -> None:
         """Drop the channel if the certificate files were renewed, unless a call is running."""
-        if not self._active_calls and self._renewable.renew():
+        if not self._active_calls and self._renewable.reload():
             self._disconnect()
             self._server_identity = ""
 
@@ -391,7 +391,7 @@ class Connection:
         ):
             certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
         name = f"the certificate of the server at {self.address}"
-        require_current(certificate, name, datetime.now(UTC), renewal="tell the aggregator's team")
+        require_valid_at(certificate, name, datetime.now(UTC), renewal="tell the aggregator's team")
 
     def _error_for_tls_alert(self, details: str) -> CertificateError | None:
         """Translate a TLS alert that rejects the hospital's certificate; return None for any other text."""
@@ -403,9 +403,9 @@ class Connection:
         report = read_credentials(self.files.certificate, self.files.key, self.files.ca).report
         return CertificateError(
             f"the aggregator refuses this hospital's certificate ({reason}), which is valid from "
-            f"{minute(report.not_before)} until {minute(report.not_after)}",
+            f"{format_utc_minute(report.not_before)} until {format_utc_minute(report.not_after)}",
             remedy="use one that the aggregator's own CA issued, and ask the aggregator's team whether it is valid, "
-            f"and whether the clock there says {minute(datetime.now(UTC))}, too",
+            f"and whether the clock there says {format_utc_minute(datetime.now(UTC))}, too",
         )
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -416,7 +416,7 @@ class Connection:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the issuing CA is enough, as for gRPC
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # Python reads a key only from a file. If there is shared memory, the key is never written to a disk.
-        with tempfile.NamedTemporaryFile(dir=MEMORY if MEMORY.is_dir() else None) as pair:
+        with tempfile.NamedTemporaryFile(dir=SHARED_MEMORY_DIR if SHARED_MEMORY_DIR.is_dir() else None) as pair:
             pair.write(current.key + b"\n" + current.certificate)
             pair.flush()
             context.load_cert_chain(pair.name)

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from datavector.errors import AlreadyWithdrawn, UnreadableData
-from datavector.utils.clock import is_of_late
-from datavector.utils.fs import disk_full_at, fsync
+from datavector.utils.clock import is_within_last_day
+from datavector.utils.fs import fsync, translate_disk_full
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
 
@@ -248,7 +248,7 @@ class Ledger:
     def recent(self, what: str) -> list[Entry]:
         """Return the entries of one kind from the last 24 hours."""
         entries = (entry for entry in self.entries() if entry.what == what)
-        return [entry for entry in entries if is_of_late(datetime.fromisoformat(entry.time))]
+        return [entry for entry in entries if is_within_last_day(datetime.fromisoformat(entry.time))]
 
     def decide(
         self,
@@ -293,7 +293,7 @@ class Ledger:
         """Append an entry and fsync it."""
         is_new_file = not self.path.exists()
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with disk_full_at(self.path):
+        with translate_disk_full(self.path):
             descriptor = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)

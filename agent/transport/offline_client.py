@@ -16,10 +16,10 @@ from agent.transport.connection import CertificateFiles, ConnectionOptions
 from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
 from agent.transport.offline_spool import QUERIES, OfflineSpool
 from datavector.errors import AlreadyWithdrawn, DataVectorError, NotReady, TryAgain, UsageError
-from datavector.pki.certificate import AGGREGATOR, Bearer
-from datavector.utils.console import Progress
-from datavector.wire.offline_bundles import subject_of
-from datavector.wire.upload_chunks import read_request
+from datavector.pki.certificate import AGGREGATOR, Identity
+from datavector.utils.console import ProgressCallback
+from datavector.wire.offline_bundles import request_digest
+from datavector.wire.upload_chunks import parse_upload_message
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
     BeginVisitRequest,
@@ -106,7 +106,7 @@ class OfflineClient(Client):
             return reply  # type: ignore[no-any-return]
         content = request.SerializeToString(deterministic=True)
         self._spool.enqueue(method, hashlib.sha256(content).hexdigest(), [content])
-        if method == "BeginUpload" and (stored_reply := self._spool.reply(method, subject_of(request))):
+        if method == "BeginUpload" and (stored_reply := self._spool.reply(method, request_digest(request))):
             reply = BeginUploadReply.FromString(stored_reply)
             return reply if reply.committed else BeginUploadReply()  # type: ignore[return-value]
         if method == "CompleteVisit":
@@ -116,7 +116,7 @@ class OfflineClient(Client):
         return _reply_type()
 
     def _fetch_remainder(
-        self, _request: FetchRequest, info: FileInfo, partial: Path, on_progress: Progress | None
+        self, _request: FetchRequest, info: FileInfo, partial: Path, on_progress: ProgressCallback | None
     ) -> None:
         source = self._spool.file(info.sha256)
         if source is None:
@@ -133,7 +133,7 @@ class OfflineClient(Client):
     def send_upload(self, messages: Iterator[bytes]) -> UploadReply:
         first = next(messages)
         last = first
-        info = read_request(first).open.vector  # type: ignore[union-attr]
+        info = parse_upload_message(first).open.vector  # type: ignore[union-attr]
 
         def all_messages() -> Iterator[bytes]:
             nonlocal last
@@ -143,7 +143,7 @@ class OfflineClient(Client):
                 yield message
 
         self._spool.enqueue("Upload", info.sha256, all_messages())
-        last_request = read_request(last)
+        last_request = parse_upload_message(last)
         if isinstance(last_request, memoryview) or not last_request.HasField("final"):
             self._spool.discard("Upload")
             raise TryAgain("the vector is not in the bundle, as this hospital withdrew", remedy="run it again")
@@ -158,11 +158,11 @@ class OfflineClient(Client):
     def server_identity(self) -> str:
         if not self._spool.has_aggregator_key():
             raise NotReady("the aggregator has not written yet", remedy=CARRY_REMEDY)
-        return Bearer(self.report.identity.trust_domain, AGGREGATOR).uri
+        return Identity(self.report.identity.trust_domain, AGGREGATOR).uri
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
         is_replay = method == "RepeatWithdrawal"  # goes into every bundle, since the aggregator may have lost it
-        stored_reply = self._spool.reply(method, subject_of(request), consume=what == EntryKind.WITHDRAWAL)
+        stored_reply = self._spool.reply(method, request_digest(request), consume=what == EntryKind.WITHDRAWAL)
         if stored_reply is None or is_replay:
             super()._withdraw(what, method, request)
         if what == EntryKind.WITHDRAWAL:  # makes a pending preview obsolete

@@ -37,21 +37,21 @@ from datavector.errors import (
     TryAgain,
     UsageError,
 )
-from datavector.pki.certificate import AGGREGATOR, Bearer, load_key, minute
+from datavector.pki.certificate import AGGREGATOR, Identity, format_utc_minute, load_key
 from datavector.pki.sealed_bundle import (
-    Letter,
-    digest_of,
-    next_number,
-    own_key,
-    pack_key,
-    read_letter,
-    unpack_key,
-    write_letter,
+    Bundle,
+    decode_public_key,
+    encode_public_key,
+    key_digest,
+    load_or_create_key,
+    next_sequence_number,
+    read_bundle,
+    write_bundle,
 )
 from datavector.utils.console import format_list, print_line
-from datavector.utils.fs import atomic_write, disk_full_at, fsync, locked, sha256_file, write_json
-from datavector.wire.error_status import read_refusal
-from datavector.wire.offline_bundles import files_named, subject_of
+from datavector.utils.fs import atomic_write, fsync, locked, sha256_file, translate_disk_full, write_json
+from datavector.wire.error_status import error_from_refusal
+from datavector.wire.offline_bundles import referenced_files, request_digest
 from datavector.wire.v1.exchange_pb2 import (
     BeginVisitReply,
     BeginVisitRequest,
@@ -94,7 +94,7 @@ TRANSIENT_ERRORS = (DiskFull, InternalError, TryAgain)  # after these errors a c
 _SHA256 = re.compile("[0-9a-f]{64}")
 
 
-class _Known(BaseModel):
+class _SpoolState(BaseModel):
     """The content of `post.json`; the attribute names are its keys.
 
     Attributes:
@@ -123,7 +123,7 @@ class OfflineSpool:
         state: Path,
         medium: Path,
         poll_request: BeginVisitRequest,
-        hospital: Bearer,
+        hospital: Identity,
         files: CertificateFiles,
         ledger: Ledger,
     ) -> None:
@@ -144,7 +144,7 @@ class OfflineSpool:
         """Spool a call atomically. It is repeated in every bundle until it is answered."""
         folder = self._root / "calls" / f"{method}-{sha256}"
         staging = self._root / "half"
-        with locked(self._root / "lock"), disk_full_at(staging):
+        with locked(self._root / "lock"), translate_disk_full(staging):
             shutil.rmtree(staging, ignore_errors=True)
             staging.mkdir()
             for number, message in enumerate(messages):
@@ -173,7 +173,7 @@ class OfflineSpool:
         """Return the aggregator's last reply, serialised, or None if there is none yet.
 
         Args:
-            subject: the key that identifies the request, from `subject_of`.
+            subject: the key that identifies the request, from `request_digest`.
             consume: delete the stored reply.
         Raises:
             DataVectorError: the aggregator refused the request.
@@ -185,7 +185,7 @@ class OfflineSpool:
         if consume or (part.HasField("refusal") and method not in QUERIES):
             path.unlink()
         if part.HasField("refusal"):
-            raise read_refusal(part.refusal)
+            raise error_from_refusal(part.refusal)
         return part.message
 
     def mark_handled(self, *fields: str) -> None:
@@ -205,7 +205,7 @@ class OfflineSpool:
         if [getattr(request, "policy", "")] == policies:
             request = type(request).FromString(request.SerializeToString())
             request.ClearField("policy")
-        return subject_of(request)
+        return request_digest(request)
 
     def file(self, sha256: str) -> Path | None:
         """Return the file with this digest, if a bundle has brought it."""
@@ -225,16 +225,16 @@ class OfflineSpool:
         with locked(self._root / "lock"):
             self._import_newest()
         if timestamp := self._read_state().taken:
-            logger.info("the aggregator wrote last on %s", minute(datetime.fromtimestamp(timestamp, UTC)))
+            logger.info("the aggregator wrote last on %s", format_utc_minute(datetime.fromtimestamp(timestamp, UTC)))
 
     def _import_newest(self) -> None:
         stem = f"to-{self._hospital.name}"
         contents = scan(self._medium)
-        recipients = {digest_of(key.public_key()) for key in self._keys()}
+        recipients = {key_digest(key.public_key()) for key in self._keys()}
         bundles = [
             bundle
             for bundle in contents.bundles
-            if bundle.sealed_for in recipients or original_stem(bundle.path) == stem
+            if bundle.recipient_key_digest in recipients or original_stem(bundle.path) == stem
         ]
         unreadable = {path: error for path, error in contents.unreadable.items() if original_stem(path) == stem}
         for path, error in unreadable.items():
@@ -243,7 +243,7 @@ class OfflineSpool:
         if last_number and not bundles and not unreadable:
             logger.warning("%s.letter is not there: is this the right medium?", self._medium / stem)
         for bundle in bundles:
-            if bundle.number == last_number:
+            if bundle.sequence == last_number:
                 return
             try:
                 self._import_file(bundle.path)
@@ -256,29 +256,34 @@ class OfflineSpool:
         staging = self._root / "coming"
         state = self._read_state()
         copy_from_medium(path, arrived)
-        bundle = read_letter(arrived, self._files.ca)
-        if bundle.bearer != Bearer(self._hospital.trust_domain, AGGREGATOR):
-            raise CertificateError(f"it is by {bundle.bearer}", remedy="do not trust it: ask the aggregator's team")
-        if bundle.number < state.taken:
+        bundle = read_bundle(arrived, self._files.ca)
+        if bundle.sender != Identity(self._hospital.trust_domain, AGGREGATOR):
+            raise CertificateError(f"it is by {bundle.sender}", remedy="do not trust it: ask the aggregator's team")
+        if bundle.sequence < state.taken:
             raise TryAgain("a newer one was here before", remedy="carry this hospital's bundle to the aggregator again")
         key = self._decryption_key(bundle)
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
         for old in (self._root / "replies").glob("PreviewWithdrawal-*"):
             old.unlink()
-        for content in bundle.parts(key):
+        for content in bundle.decrypt_parts(key):
             part = Part.FromString(content)
             if part.method != "Fetch":
                 self._process_reply(part)
             elif _SHA256.fullmatch(part.call):
-                with disk_full_at(staging), (staging / part.call).open("ab" if part.message else "wb") as staged_file:
+                with (
+                    translate_disk_full(staging),
+                    (staging / part.call).open("ab" if part.message else "wb") as staged_file,
+                ):
                     staged_file.write(part.message)  # an empty part starts the file
         for file in staging.iterdir():
             if sha256_file(file) == file.name:  # a file ends early if its version is revoked meanwhile
                 file.replace(self._root / "files" / file.name)
-        state.site = pack_key(bundle.reply_to)
-        state.taken = bundle.number
-        state.written = max(state.written, bundle.answers)  # the state folder may have been lost, or the clock reset
+        state.site = encode_public_key(bundle.reply_to)
+        state.taken = bundle.sequence
+        state.written = max(
+            state.written, bundle.acknowledged
+        )  # the state folder may have been lost, or the clock reset
         self._write_state(state)
         referenced = self._referenced_files()
         for file in (self._root / "files").iterdir():
@@ -288,12 +293,12 @@ class OfflineSpool:
         arrived.unlink()
 
     def _keys(self) -> tuple[ec.EllipticCurvePrivateKey, ...]:
-        return own_key(self._key), load_key(self._files.key)
+        return load_or_create_key(self._key), load_key(self._files.key)
 
-    def _decryption_key(self, bundle: Letter) -> ec.EllipticCurvePrivateKey:
+    def _decryption_key(self, bundle: Bundle) -> ec.EllipticCurvePrivateKey:
         """Find the key that decrypts a bundle: the spool's, or for the first bundle the certificate's."""
         for key in self._keys():
-            if bundle.opens_with(key):
+            if bundle.is_encrypted_for(key):
                 return key
         raise ArtifactError(
             "it is sealed for somebody else, or for a certificate that was renewed",
@@ -303,9 +308,9 @@ class OfflineSpool:
     def _process_reply(self, part: Part) -> None:
         """Store one reply, update the ledger, and remove the answered call from the spool."""
         if not part.method:  # an error about the bundle as a whole
-            logger.warning("%s", read_refusal(part.refusal))
+            logger.warning("%s", error_from_refusal(part.refusal))
             return
-        refusal = read_refusal(part.refusal) if part.HasField("refusal") else None
+        refusal = error_from_refusal(part.refusal) if part.HasField("refusal") else None
         is_transient = isinstance(refusal, TRANSIENT_ERRORS)
         if not _SHA256.fullmatch(part.call) or part.method not in (*QUERIES, *CALLS):
             return
@@ -322,7 +327,7 @@ class OfflineSpool:
         call = self._root / "calls" / f"{part.method}-{part.call}"
         if call.is_dir():
             if request_type := REQUESTS.get(part.method):
-                subject = subject_of(request_type.FromString((call / f"{0:06}").read_bytes()))
+                subject = request_digest(request_type.FromString((call / f"{0:06}").read_bytes()))
                 _write(self._root / "replies" / f"{part.method}-{subject}", part)
             shutil.rmtree(call)
 
@@ -344,19 +349,19 @@ class OfflineSpool:
         with locked(self._root / "lock"):
             state = self._read_state()
             calls = [*self._pending_calls()]
-            state.written = next_number(state.written)
+            state.written = next_sequence_number(state.written)
             self._write_state(state)
-            aggregator_key = unpack_key(state.site) if state.site else None
+            aggregator_key = decode_public_key(state.site) if state.site else None
             with (
                 atomic_write(outgoing) as file,
-                write_letter(
+                write_bundle(
                     file,
                     self._files.certificate,
                     self._files.key,
-                    number=state.written,
-                    answers=state.taken,
-                    to=aggregator_key,
-                    reply_to=own_key(self._key).public_key(),
+                    sequence=state.written,
+                    acknowledged=state.taken,
+                    recipient_key=aggregator_key,
+                    reply_to=load_or_create_key(self._key).public_key(),
                 ) as seal,
             ):
                 if aggregator_key:
@@ -422,7 +427,7 @@ class OfflineSpool:
     def _referenced_files(self) -> set[str]:
         """Digests of the files that stored replies refer to, except those of installed base models."""
         replies = (reply for method in QUERIES for reply in self._stored_replies(method))
-        return {file.sha256 for reply in replies for _, file in files_named(reply)} - self._base_model_files()
+        return {file.sha256 for reply in replies for _, file in referenced_files(reply)} - self._base_model_files()
 
     def _stored_replies(self, method: str) -> list[Any]:
         """Parse the stored replies to a read-only method. A refusal gives an empty reply."""
@@ -432,11 +437,11 @@ class OfflineSpool:
     def _base_model_files(self) -> set[str]:
         return {sha256_file(file) for file in self._bases.glob("*/*") if file.is_file()}
 
-    def _read_state(self) -> _Known:
+    def _read_state(self) -> _SpoolState:
         path = self._root / "post.json"
-        return _Known.model_validate_json(path.read_bytes()) if path.is_file() else _Known()
+        return _SpoolState.model_validate_json(path.read_bytes()) if path.is_file() else _SpoolState()
 
-    def _write_state(self, state: _Known) -> None:
+    def _write_state(self, state: _SpoolState) -> None:
         write_json(self._root / "post.json", state.model_dump(), mode=0o600)
 
 

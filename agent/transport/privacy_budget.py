@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.transport.disclosure_ledger import Entry, EntryKind, Ledger, noise_scales
-from datavector.differential_privacy import STEPS, distance_of
+from datavector.differential_privacy import FIXED_POINT_SCALE, mu_from_auroc
 from datavector.utils.console import format_count
 
 
@@ -42,11 +42,11 @@ class PrivacyBudget:
     @property
     def mu_per_query(self) -> float:
         """The privacy cost of one query."""
-        return distance_of(self.auroc) / math.sqrt(self.max_queries)
+        return mu_from_auroc(self.auroc) / math.sqrt(self.max_queries)
 
     def remaining_queries(self, entries: Sequence[Entry]) -> int:
         """Count the queries that the budget still allows after those in `entries`."""
-        remaining_mu_squared = distance_of(self.auroc) ** 2 - spent_mu(entries) ** 2
+        remaining_mu_squared = mu_from_auroc(self.auroc) ** 2 - spent_mu(entries) ** 2
         return max(math.floor(remaining_mu_squared / self.mu_per_query**2 + 1e-6), 0)
 
     def format_remaining(self, entries: Sequence[Entry]) -> str:
@@ -56,4 +56,4 @@ class PrivacyBudget:
 
 def spent_mu(entries: Sequence[Entry]) -> float:
     """Return the composed mu of all DP queries in `entries`. Resending an identical report costs nothing."""
-    return math.sqrt(sum((STEPS / noise) ** 2 for noise in noise_scales(entries).values()))
+    return math.sqrt(sum((FIXED_POINT_SCALE / noise) ** 2 for noise in noise_scales(entries).values()))

@@ -16,11 +16,11 @@ from pathlib import Path
 from cryptography import x509
 
 from datavector.errors import ArtifactError, CertificateError, DataVectorError, DiskFull
-from datavector.pki.certificate import HOSPITAL_NAME, identity_of
-from datavector.pki.sealed_bundle import Envelope, certificates_in, read_envelope
-from datavector.utils.fs import atomic_write, disk_full_at
+from datavector.pki.certificate import HOSPITAL_NAME_PATTERN, parse_identity
+from datavector.pki.sealed_bundle import BundleHeader, read_bundle_header, try_load_certificates
+from datavector.utils.fs import atomic_write, translate_disk_full
 
-_BUNDLE_NAME = re.compile(rf"(?<![a-z0-9])(?:from|to)-{HOSPITAL_NAME.pattern}(?=.*\.letter)")
+_BUNDLE_NAME = re.compile(rf"(?<![a-z0-9])(?:from|to)-{HOSPITAL_NAME_PATTERN.pattern}(?=.*\.letter)")
 
 
 @dataclass
@@ -33,7 +33,7 @@ class MediumContents:
         unreadable: files that are named like a bundle, but do not begin like one.
     """
 
-    bundles: list[Envelope] = field(default_factory=list)
+    bundles: list[BundleHeader] = field(default_factory=list)
     certificates: dict[str, list[x509.Certificate]] = field(default_factory=dict)
     unreadable: dict[Path, DataVectorError] = field(default_factory=dict)
 
@@ -48,14 +48,14 @@ def scan(medium: Path) -> MediumContents:
             with _reading(path):
                 if not path.is_file():
                     continue
-                if chain := certificates_in(path):
+                if chain := try_load_certificates(path):
                     _add_certificate(contents, chain)
                 else:
-                    contents.bundles.append(read_envelope(path))
+                    contents.bundles.append(read_bundle_header(path))
         except DataVectorError as error:
             if original_stem(path):
                 contents.unreadable[path] = error
-    contents.bundles.sort(key=lambda bundle: bundle.number, reverse=True)
+    contents.bundles.sort(key=lambda bundle: bundle.sequence, reverse=True)
     return contents
 
 
@@ -67,7 +67,7 @@ def original_stem(path: Path) -> str:
 
 def copy_from_medium(source: Path, target: Path) -> None:
     """Copy a file to a local disk, where it cannot change or vanish between two reads."""
-    with _reading(source), disk_full_at(target):
+    with _reading(source), translate_disk_full(target):
         shutil.copyfile(source, target)
 
 
@@ -101,7 +101,7 @@ def _copy_atomically(source: Path, target: Path, size: int) -> None:
 
 def _add_certificate(contents: MediumContents, chain: list[x509.Certificate]) -> None:
     try:
-        hospital = identity_of(chain[0]).hospital
+        hospital = parse_identity(chain[0]).hospital
     except CertificateError:  # such as the CA's
         return
     if hospital:

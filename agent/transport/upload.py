@@ -10,8 +10,8 @@ from pathlib import Path
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import Disclosure
 from datavector.errors import TryAgain
-from datavector.utils.console import Progress
-from datavector.wire.upload_chunks import CHUNK, frame_chunk
+from datavector.utils.console import ProgressCallback
+from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
     UploadFinal,
@@ -42,7 +42,7 @@ class Delivery:
         return f"{'delivered' if self.sent else 'there already'}: {self.vector}"
 
 
-def upload(client: Client, path: Path, info: VectorInfo, *, on_progress: Progress | None = None) -> Delivery:
+def upload(client: Client, path: Path, info: VectorInfo, *, on_progress: ProgressCallback | None = None) -> Delivery:
     """Upload the vector file `path`, which `info` announces.
 
     Every attempt first asks for the durable offset, so after a disconnect only the bytes in flight are sent again.
@@ -104,9 +104,9 @@ def _upload_messages(
     yield UploadRequest(open=UploadOpen(vector=info, offset=offset)).SerializeToString()
     with path.open("rb", buffering=0) as file:
         file.seek(offset)
-        while sending.has_consent and (chunk := file.read(CHUNK)):
+        while sending.has_consent and (chunk := file.read(CHUNK_BYTES)):
             offset += len(chunk)
             on_chunk(len(chunk), offset)
-            yield frame_chunk(chunk)
+            yield serialize_chunk(chunk)
     if sending.has_consent:
         yield UploadRequest(final=UploadFinal(size=info.size, sha256=info.sha256)).SerializeToString()

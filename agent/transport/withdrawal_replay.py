@@ -15,7 +15,7 @@ HOUR = 3600.0
 DAY = 86_400.0
 
 
-class Reminder:
+class WithdrawalReplay:
     """Schedules the replay of withdrawals: daily, and a minute after a failed attempt.
 
     If the aggregator refuses the replay, as an old version does, the next attempt is an hour later.
@@ -29,20 +29,20 @@ class Reminder:
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
 
-    def remind(self, client: Client) -> bool:
+    def replay_if_due(self, client: Client) -> bool:
         """Replay the withdrawals if that is due. Return whether the aggregator confirmed any."""
         if time.monotonic() < self._due:
             return False
         self._due = time.monotonic() + MINUTE
         try:
-            confirmed = client.withdraw_again()
+            confirmed = client.replay_withdrawals()
         except Refused:
             self._due = time.monotonic() + HOUR
             raise
         self._due = time.monotonic() + DAY
         return confirmed
 
-    def hurry(self) -> None:
+    def schedule_now(self) -> None:
         """Make the replay due now."""
         self._due = 0
 
@@ -55,4 +55,4 @@ class Reminder:
             logger.debug("the aggregator lacks a withdrawal; scheduling a replay")
             self._backoff_until = time.monotonic() + self._backoff_seconds
             self._backoff_seconds = min(2 * self._backoff_seconds, HOUR)
-            self.hurry()
+            self.schedule_now()

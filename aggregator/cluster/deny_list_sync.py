@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Collection
 
 from aggregator.cluster.api_client import CONFIG_MAPS, KubernetesClient, Object
-from aggregator.control.status import GUARDED, guarded
-from aggregator.resources.common import Said
-from aggregator.store.deny_list import DENIED, explain_unclear, follow_list, parse_list
+from aggregator.control.status import GUARDED, build_deny_list_condition
+from aggregator.resources.common import ConditionUpdates
+from aggregator.store.deny_list import DENY_LIST_FILE, describe_invalid_lines, parse_deny_list, sync_deny_list
 from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, ObjectMissing, UsageError
@@ -38,7 +38,7 @@ class DenyListSync:
     """
 
     def __init__(self, api: KubernetesClient, store: Store, name: str, on_change: Callable[[], None]) -> None:
-        self.conditions: Said = {}
+        self.conditions: ConditionUpdates = {}
         self._api = api
         self._store = store
         self._name = name
@@ -81,19 +81,19 @@ class DenyListSync:
         text: str | None = data.get(CONFIG_MAP_KEY)
         where = f"the ConfigMap {self._name} of namespace {self._api.namespace}"
         if text is None:
-            (self._store.root / DENIED).unlink(missing_ok=True)
+            (self._store.root / DENY_LIST_FILE).unlink(missing_ok=True)
             problem = "does not exist" if content is None else f"has no key {CONFIG_MAP_KEY!r}"
             self._update_condition(f"{where} {problem}: EVERYBODY is denied")
             return
-        deny_list = parse_list(text)
+        deny_list = parse_deny_list(text)
         try:
-            delisted = with_reserve(self._store.root, lambda: follow_list(self._store.root, deny_list))
+            delisted = with_reserve(self._store.root, lambda: sync_deny_list(self._store.root, deny_list))
         except UsageError as error:  # the list is invalid, and there is no earlier one to fall back on
             self._update_condition(f"{where}: {error}; until then EVERYBODY is denied")
         except (DiskFull, OSError) as error:
             self._update_condition(f"{where} cannot be applied, and the previous list stays in force: {error}")
         else:
-            problem = f"{where}: {explain_unclear(deny_list.unclear)}" if deny_list.unclear else ""
+            problem = f"{where}: {describe_invalid_lines(deny_list.invalid_lines)}" if deny_list.invalid_lines else ""
             self._update_condition(problem, deny_list.entries | delisted, delisted)
 
     def _update_condition(self, problem: str, denied: Collection[str] = (), delisted: Collection[str] = ()) -> None:
@@ -104,7 +104,7 @@ class DenyListSync:
             denied: all denied entries.
             delisted: those that were removed from the list but not yet admitted.
         """
-        conditions = guarded(problem, denied, delisted, hospitals=self._store.hospitals())
+        conditions = build_deny_list_condition(problem, denied, delisted, hospitals=self._store.hospitals())
         if conditions != self.conditions:
             self.conditions = conditions
             if condition := conditions[GUARDED]:

@@ -18,12 +18,12 @@ from aggregator.cluster.job_manifests import (
 )
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import Cache, ClusterRegistry, resource_version
-from aggregator.control.job_runner import ATTEMPTS, Failure
+from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import JobSettings, MergePolicy
 from aggregator.resources.version import POD_FAILED, ModelVersion, Phase
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import WEIGHTS
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.errors import ApiConflict, ObjectMissing
 
 SELECTOR = ",".join(f"{key}={value}" for key, value in MANAGED_LABELS.items())
@@ -96,7 +96,7 @@ class ClusterJobs:
             if _version_name(job) == version and not _is_terminating(job):
                 self._delete(job["metadata"]["name"])
 
-    def failures(self) -> Mapping[str, Failure]:
+    def failures(self) -> Mapping[str, JobFailure]:
         failures = {}
         for job in self._jobs():
             name = _version_name(job)
@@ -109,7 +109,7 @@ class ClusterJobs:
             elif self._store.report(name) is None:
                 message = f"the Job {job['metadata']['name']} has completed, but the store has no report of it"
                 remedy = "mount the operator's store in its Pods"
-                failures[name] = Failure(f"{message}; {remedy}", passing=True, at=finished_at)
+                failures[name] = JobFailure(f"{message}; {remedy}", is_transient=True, at=finished_at)
         return failures
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
@@ -121,7 +121,7 @@ class ClusterJobs:
                 problems[_version_name(job)] = problem
         return problems
 
-    def next_look(self) -> datetime | None:
+    def next_check_time(self) -> datetime | None:
         """Return when the STARTUP_GRACE of an unfinished Job or of its newest Pod next expires."""
         deadlines = []
         for job in self._jobs():
@@ -163,7 +163,7 @@ class ClusterJobs:
         """Build a version's Job from its policy's current settings."""
         policy = self._registry.by_name(MergePolicy).get(version.spec.policy_ref)
         settings = policy.spec.job if policy else JobSettings()
-        weights = self._store.base_file(version.spec.base_model_ref, WEIGHTS)
+        weights = self._store.base_file(version.spec.base_model_ref, BASE_WEIGHTS_FILE)
         weight_bytes = weights.stat().st_size if weights else 0
         return merge_job(version, settings, self.defaults, weight_bytes)
 
@@ -193,15 +193,15 @@ class ClusterJobs:
         desired = self._manifest(version)
         return bool(desired["metadata"]["annotations"] != job["metadata"].get("annotations"))
 
-    def _describe_failure(self, job: Object, condition: Object, finished_at: datetime) -> Failure:
+    def _describe_failure(self, job: Object, condition: Object, finished_at: datetime) -> JobFailure:
         """Describe a failed Job. Bad input, which the Pod failure policy detects, is permanent; the rest is retried."""
         states = [state for state in map(_terminated_state, self._pods(job)) if state]
         pod_message = _termination_message(states[-1]) if states else ""
         message = pod_message or condition["message"]
         if condition.get("reason") == "PodFailurePolicy":
             remedy = f"to rebuild it afterwards, delete the ModelVersion {_version_name(job)}"
-            return Failure(f"{message}; {remedy}", passing=False, at=finished_at, tries=ATTEMPTS)
-        return Failure(message, passing=True, at=finished_at)
+            return JobFailure(f"{message}; {remedy}", is_transient=False, at=finished_at, attempts_used=MAX_ATTEMPTS)
+        return JobFailure(message, is_transient=True, at=finished_at)
 
     def _diagnose(self, job: Object) -> tuple[str, str] | None:
         """Return the reason and message for why an unfinished Job makes no progress; None if nothing is wrong."""

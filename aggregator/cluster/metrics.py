@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.policy_state import Vectors
+from aggregator.control.policy_state import VectorIndex
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
-from datavector.utils.prometheus import certificate_expiry
+from datavector.utils.prometheus import certificate_expiry_gauge
 
 
 class OperatorMetrics(ReconcileMetrics):
@@ -28,7 +28,7 @@ class OperatorMetrics(ReconcileMetrics):
         self.crds_outdated = self._gauge(
             "definitions_outdated", "1 while the cluster's CRDs are older than the operator."
         )
-        self.certificate_expiry = certificate_expiry(self.registry)  # of the release-signing certificate
+        self.certificate_expiry = certificate_expiry_gauge(self.registry)  # of the release-signing certificate
         self.backup_timestamp = self._gauge(
             "backup_timestamp_seconds",
             "Unix time of the last backup, or of the store's creation before the first; NaN if none are scheduled.",
@@ -36,8 +36,8 @@ class OperatorMetrics(ReconcileMetrics):
         self.backup_timestamp.set(math.nan)
         self._counted_requests = 0
 
-    def count(
-        self, vectors: Iterable[Vectors], versions: Iterable[ModelVersion], policies: Iterable[MergePolicy]
+    def update_object_counts(
+        self, vectors: Iterable[VectorIndex], versions: Iterable[ModelVersion], policies: Iterable[MergePolicy]
     ) -> None:
         """Set the gauges that count resources by kind and state."""
         states: collections.Counter[tuple[str, str]] = collections.Counter()
@@ -67,6 +67,6 @@ class OperatorMetrics(ReconcileMetrics):
 def _vector_state(vector: DataVector) -> str:
     if vector.status.erased_at:
         return "Erased"
-    if not vector.granted:
+    if not vector.has_consent:
         return "Withdrawn"
     return "Stored" if vector.status.stored_at else "Missing"

@@ -5,14 +5,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from datetime import datetime, timedelta
 
-from aggregator.control.policy_state import World
-from aggregator.resources.common import LONG_AGO
+from aggregator.control.policy_state import PolicyState
+from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.version import Phase
 
 MAX_CLOCK_SKEW = timedelta(minutes=5)  # between the machines that write timestamps
 
 
-def merge_due_at(state: World, now: datetime) -> datetime | None:
+def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
     """Return when the policy's desired version is to be built, or None for immediately.
 
     New vectors, or new feature statistics, wait until none has arrived for quietPeriodSeconds. They wait at most
@@ -26,7 +26,7 @@ def merge_due_at(state: World, now: datetime) -> datetime | None:
     return due_at
 
 
-def _debounced_time(state: World, now: datetime) -> datetime | None:
+def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
     trigger = state.policy.spec.trigger
     quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
     max_wait = timedelta(seconds=trigger.max_wait_seconds)
@@ -50,7 +50,7 @@ def _debounced_time(state: World, now: datetime) -> datetime | None:
     used_digests = {
         visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
     }
-    body = state.wanted.spec.body
+    body = state.desired_version.spec.body
     visits = (*state.usable_visits(body).values(), *state.usable_guests(body).values())
     times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
     if not times:
@@ -60,10 +60,10 @@ def _debounced_time(state: World, now: datetime) -> datetime | None:
 
 def discard_future(time: datetime, now: datetime) -> datetime:
     """Replace a timestamp from the future by the Unix epoch, so that a wrong clock cannot cause a long wait."""
-    return time if time <= now + MAX_CLOCK_SKEW else LONG_AGO
+    return time if time <= now + MAX_CLOCK_SKEW else UNIX_EPOCH
 
 
 def _nth_time(sorted_times: list[datetime], index: int, now: datetime) -> datetime:
     """Compute `sorted(discard_future(time, now) for time in sorted_times)[index]` in logarithmic time."""
     future_count = len(sorted_times) - bisect_right(sorted_times, now + MAX_CLOCK_SKEW)
-    return LONG_AGO if index < future_count else sorted_times[index - future_count]
+    return UNIX_EPOCH if index < future_count else sorted_times[index - future_count]

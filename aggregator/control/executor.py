@@ -20,17 +20,17 @@ from aggregator.control.actions import (
     WakeAt,
 )
 from aggregator.control.anonymity_cohorts import revealed_hospitals
-from aggregator.control.job_runner import Jobs
+from aggregator.control.job_runner import JobRunner
 from aggregator.control.policy_planner import parse_evaluation
-from aggregator.control.publishing import seal
+from aggregator.control.publishing import sign_release
 from aggregator.control.registry import Registry
 from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.errors import ApiConflict
-from datavector.pki.certificate import load_pair
-from datavector.release.write import renew_evaluation
+from datavector.pki.certificate import load_chain_and_key
+from datavector.release.write import update_evaluation
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ def log_event(resource: Resource, reason: str, message: str) -> None:
     logger.log(level, "%s: %s%s", resource.name, reason, details)
 
 
-def carry_out(action: Action, store: Store, registry: Registry, jobs: Jobs, on_event: EventSink) -> None:
+def execute_action(action: Action, store: Store, registry: Registry, jobs: JobRunner, on_event: EventSink) -> None:
     """Execute one action, and pass the events that it causes to `on_event`.
 
     Raises:
@@ -106,12 +106,12 @@ def _phase_suffix(registry: Registry, name: str) -> str:
 
 def _record_releases(versions: Iterable[ModelVersion], store: Store) -> None:
     """Add versions to the store's release history, and warn once about the hospitals that they newly reveal."""
-    history = store.released()
-    new_entries = {version.spec.body: version.added for version in versions if version.spec.body not in history}
+    history = store.released_vectors()
+    new_entries = {version.spec.body: version.added_vectors for version in versions if version.spec.body not in history}
     if not new_entries:
         return
     for body, added in new_entries.items():
-        store.remember_release(body, added)
+        store.record_release(body, added)
     previously_revealed = revealed_hospitals([*history.values()])
     newly_revealed = revealed_hospitals([*history.values(), *new_entries.values()]) - previously_revealed
     if newly_revealed:
@@ -125,19 +125,19 @@ def _record_releases(versions: Iterable[ModelVersion], store: Store) -> None:
 def _finalise_release(version: ModelVersion, store: Store, registry: Registry) -> ModelVersion:
     """Write the policy's model card fields into a Ready version's release, and sign the release."""
     policy = registry.by_name(MergePolicy).get(version.spec.policy_ref)
-    return seal(version, store, policy.spec.about.stated() if policy else None)
+    return sign_release(version, store, policy.spec.about.stated() if policy else None)
 
 
 def _record_evaluations(version: ModelVersion, store: Store) -> ModelVersion:
     """Write all evaluation results so far into a version's release, and return the version with their scores."""
     if store.signing:  # fail early: a release that cannot be signed again must not be modified
-        load_pair(store.signing.certificate, store.signing.key)
-    evaluations = store.trials(version.name)
+        load_chain_and_key(store.signing.certificate, store.signing.key)
+    evaluations = store.load_evaluations(version.name)
     if not evaluations:  # the files were damaged and have been removed
         return version
     head_contributors = (visit.hospital for visit in (*version.spec.visits, *version.spec.guests))
     contributors = frozenset((*version.hospitals, *head_contributors))
-    evaluation = renew_evaluation(store.release(version.name), evaluations, contributors)
+    evaluation = update_evaluation(store.release(version.name), evaluations, contributors)
     return version.with_status(evaluation=parse_evaluation(evaluation))
 
 

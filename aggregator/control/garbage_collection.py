@@ -25,16 +25,18 @@ def collect_garbage(
     # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
     # whose start version is gone, because it is then unknown which other hospitals' data it depends on.
     vector_files = {
-        vector.file for vector in vectors if not vector.status.erased_at and vector.spec.start in (None, *version_names)
+        vector.blob_key
+        for vector in vectors
+        if not vector.status.erased_at and vector.spec.start in (None, *version_names)
     }
-    referenced_blobs = vector_files | store.coming()
+    referenced_blobs = vector_files | store.pending_vectors()
 
     erasers: dict[str, Callable[[], None]] = {}  # by mark
     for hospital, sha256 in store.blobs() - referenced_blobs:
         erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
     for name in store.versions() - version_names:
         erasers[f"version.{name}"] = partial(store.erase_version, name)
-    for body in store.visited() - bodies:
+    for body in store.visited_backbones() - bodies:
         erasers[f"visits.{body}"] = partial(store.erase_visits, body)
 
     overdue = store.mark_orphans(erasers, now - grace)

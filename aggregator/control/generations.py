@@ -63,10 +63,10 @@ class Generations:
         return (
             version.status.phase is Phase.READY
             and version.spec.generation < self.max_generation
-            and len(version.taught_by) >= self.min_hospitals
+            and len(version.latest_contributors) >= self.min_hospitals
         )
 
-    def after(self, version: ModelVersion) -> int:
+    def next_generation(self, version: ModelVersion) -> int:
         """Return the generation of the vectors that are trained from a version."""
         generation = version.spec.generation
         return generation + 1 if self.can_retrain_from(version) else generation
@@ -100,7 +100,7 @@ class Generations:
 
     def vectors_to_add(self, start: ModelVersion | None) -> list[DataVector]:
         """Return each hospital's newest vector that can be added to `start`, unless `start` already contains it."""
-        inherited = start.vectors if start else frozenset[str]()
+        inherited = start.vector_names if start else frozenset[str]()
         candidates = [vector for vector in self.vectors if vector.spec.generation <= _max_addable_generation(start)]
         candidates.sort(key=lambda vector: vector.spec.sequence)
         newest = {vector.spec.hospital: vector for vector in candidates}
@@ -108,17 +108,18 @@ class Generations:
 
     def can_add(self, vector: DataVector, start: ModelVersion | None) -> bool:
         """Whether a vector can be added to `start`, regardless of whether a newer vector has replaced it."""
-        if start and vector.name in start.vectors:
+        if start and vector.name in start.vector_names:
             return False
         return self._has_valid_start(vector) and vector.spec.generation <= _max_addable_generation(start)
 
-    def to_teach(self, hospital: str, *, needed: bool = False) -> ModelVersion | None:
+    def version_to_retrain_from(self, hospital: str, *, is_needed_for_cohort: bool = False) -> ModelVersion | None:
         """Return the newest version that a hospital should retrain from.
 
         Returns None if the hospital has no vector of generation 0, or has already retrained since that vector.
 
         Args:
-            needed: Whether a cohort needs a new vector from this hospital, even after the last generation.
+            is_needed_for_cohort: Whether a cohort needs a new vector from this hospital, even after the last
+                generation.
         """
         specs = [vector.spec for vector in self.vectors if vector.spec.hospital == hospital]
         initial_sequence = max((spec.sequence for spec in specs if spec.generation == 0), default=None)
@@ -129,7 +130,7 @@ class Generations:
         for version in (newest, self.start):
             if version and self.can_retrain_from(version) and version.spec.generation + 1 not in trained_generations:
                 return version
-        if not needed or not self.max_generation or newest is None:
+        if not is_needed_for_cohort or not self.max_generation or newest is None:
             return None
         if newest.spec.generation == 0 and not self.can_retrain_from(newest):
             return None

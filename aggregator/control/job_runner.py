@@ -9,29 +9,30 @@ from typing import Protocol
 
 from aggregator.resources.version import ModelVersion
 
-ATTEMPTS = 4  # a version is Failed after this many non-transient failures
-EXIT_PASSING = 3  # a job's exit code after a transient failure
+MAX_ATTEMPTS = 4  # a version is Failed after this many non-transient failures
+EXIT_TRANSIENT = 3  # a job's exit code after a transient failure
 
 
 @dataclass(frozen=True)
-class Failure:
+class JobFailure:
     """The failure of a version's job.
 
     Attributes:
         message: Human-readable cause.
-        passing: Whether the cause may go away by itself, like a full disk or a lost node. The job is always retried.
+        is_transient: Whether the cause may go away by itself, like a full disk or a lost node. The job is always
+            retried.
         at: The time of the failure.
-        tries: How many attempts a non-transient failure uses up. A Kubernetes Job has already retried its Pods, so its
-            failure uses up all of them.
+        attempts_used: How many attempts a non-transient failure uses up. A Kubernetes Job has already retried its Pods,
+            so its failure uses up all of them.
     """
 
     message: str
-    passing: bool
+    is_transient: bool
     at: datetime
-    tries: int = 1
+    attempts_used: int = 1
 
 
-class Jobs(Protocol):
+class JobRunner(Protocol):
     """Runs `aggregator.job`. Jobs are identified by the name of their version."""
 
     def running(self) -> Collection[str]:
@@ -46,11 +47,11 @@ class Jobs(Protocol):
     def stop(self, version: str) -> None:
         """Ask a version's job to stop."""
 
-    def failures(self) -> Mapping[str, Failure]:
+    def failures(self) -> Mapping[str, JobFailure]:
         """Return the failure of each version's last job. A failure is kept until the job is started again."""
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
         """Return (reason, message) for each version whose running job makes no progress, such as Unschedulable."""
 
-    def next_look(self) -> datetime | None:
+    def next_check_time(self) -> datetime | None:
         """Return when to check the running jobs again even if no event arrives, or None if there is no need."""

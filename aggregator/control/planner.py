@@ -11,7 +11,7 @@ from datetime import datetime
 
 from aggregator.control.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob
 from aggregator.control.policy_planner import abandon_versions, plan_policy, supersede
-from aggregator.control.policy_state import World
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
 from aggregator.control.snapshot import Snapshot
 from aggregator.control.status import same_readiness, with_base_model_status, with_vector_status
@@ -53,11 +53,11 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     orphans = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(orphans, now)
     if not snapshot.restore.on_hold:
-        plan |= {name: _plan_policy_safely(state, now) for name, state in snapshot.worlds.items()}
+        plan |= {name: _plan_policy_safely(state, now) for name, state in snapshot.policy_states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 
-def _plan_policy_safely(state: World, now: datetime) -> list[Action]:
+def _plan_policy_safely(state: PolicyState, now: datetime) -> list[Action]:
     """Plan one policy, so that an error, such as an incompatible job report, does not stop other policies."""
     try:
         actions = plan_policy(state, now)

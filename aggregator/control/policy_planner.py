@@ -12,8 +12,8 @@ from typing import Any
 
 from aggregator.control.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
 from aggregator.control.debounce import discard_future, merge_due_at
-from aggregator.control.job_runner import ATTEMPTS, Failure
-from aggregator.control.policy_state import World
+from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.release_gate import gate_failure_reason, missing_thresholds_reason, provisional_head_reason
 from aggregator.control.status import mark_quarantined
 from aggregator.resources.version import (
@@ -29,7 +29,7 @@ from aggregator.resources.version import (
 TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 
 
-def plan_policy(state: World, now: datetime) -> list[Action]:
+def plan_policy(state: PolicyState, now: datetime) -> list[Action]:
     """Return a policy's next actions, in execution order.
 
     Job failures are recorded first, then the desired version is created, and then the existing versions advance.
@@ -79,7 +79,7 @@ def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any
 # --- Job failures -----------------------------------------------------------------------------------------------
 
 
-def _record_job_problems(state: World, now: datetime) -> list[Action]:
+def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
     """Write new failures and troubles of jobs into the status of Pending versions, and clear resolved troubles."""
     updated = []
     for version in state.pending:
@@ -96,14 +96,14 @@ def _record_job_problems(state: World, now: datetime) -> list[Action]:
     return [SaveStatus(version) for version in updated]
 
 
-def apply_job_failure(version: ModelVersion, failure: Failure) -> ModelVersion:
+def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersion:
     """Return the version after its job failed: Pending with a retry time, or Failed if no attempt is left."""
     attempts = version.status.attempts
-    if not failure.passing:
-        attempts += failure.tries
-    if attempts >= ATTEMPTS:
+    if not failure.is_transient:
+        attempts += failure.attempts_used
+    if attempts >= MAX_ATTEMPTS:
         return version.with_phase(Phase.FAILED, now=failure.at, message=failure.message)
-    delay = TRANSIENT_RETRY_DELAY if failure.passing else timedelta(seconds=2.0**attempts)
+    delay = TRANSIENT_RETRY_DELAY if failure.is_transient else timedelta(seconds=2.0**attempts)
     return version.with_message(
         JOB_FAILED, failure.message, now=failure.at, attempts=attempts, retry_at=failure.at + delay
     )
@@ -112,7 +112,7 @@ def apply_job_failure(version: ModelVersion, failure: Failure) -> ModelVersion:
 # --- The desired version ----------------------------------------------------------------------------------------
 
 
-def _plan_desired_version(state: World, now: datetime) -> list[Action]:
+def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
     """Create or rebuild the desired version once it is due, and supersede the other Pending versions.
 
     A healthy build in progress is finished first, which takes seconds. Frequent uploads therefore cannot prevent a
@@ -121,7 +121,7 @@ def _plan_desired_version(state: World, now: datetime) -> list[Action]:
     spec = state.policy.spec
     if state.spec_error or spec.suspend or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
-    desired = state.wanted
+    desired = state.desired_version
     existing = state.existing_version
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
@@ -142,7 +142,7 @@ def _reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
     )
 
 
-def _supersede_other_pending(desired: ModelVersion, state: World, now: datetime) -> list[Action]:
+def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
     """Supersede the other Pending versions, except those whose job has finished and only awaits a status update."""
     return [
         supersede(version, f"overtaken by {desired.name}", now)
@@ -151,7 +151,7 @@ def _supersede_other_pending(desired: ModelVersion, state: World, now: datetime)
     ]
 
 
-def _promote_to_newest(desired: ModelVersion, state: World, now: datetime) -> list[Action]:
+def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
     """Make an older Ready version the newest again, as is needed after a policy change was reverted."""
     ready_times = {version.name: version.status.ready_at for version in state.ready}
     desired_ready_at = ready_times.pop(desired.name, None)
@@ -163,15 +163,15 @@ def _promote_to_newest(desired: ModelVersion, state: World, now: datetime) -> li
     return [SaveStatus(_hold_if_regression(promoted, state, now))]
 
 
-def _hold_if_regression(newest: ModelVersion, state: World, now: datetime) -> ModelVersion:
+def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
     """Hold back the newest Ready version if it would be a regression, unless the gate has already decided on it."""
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
-        return newest.at_gate(reason, now=now)
+        return newest.with_gate_decision(reason, now=now)
     return newest
 
 
-def _regression_reason(version: ModelVersion, state: World) -> str:
+def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
     """Return why a version must not replace the served one even without a gate, or an empty string."""
     served = newest_served(state.ready)
     head_reason = provisional_head_reason(version, served, state.base) if state.base else ""
@@ -181,7 +181,7 @@ def _regression_reason(version: ModelVersion, state: World) -> str:
 # --- Existing versions ------------------------------------------------------------------------------------------
 
 
-def _advance_pending(version: ModelVersion, state: World, now: datetime) -> list[Action]:
+def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
     """Run a Pending version's job, or apply the job's report."""
     if state.base and version.spec.base_model_ref != state.base.digest:
         return [supersede(version, "the policy has another base model now", now)]
@@ -208,10 +208,10 @@ def _advance_pending(version: ModelVersion, state: World, now: datetime) -> list
     )
     if state.policy.spec.gate is None:
         return [SaveStatus(_hold_if_regression(ready, state, now))]
-    return [SaveStatus(ready.at_gate("no hospital has evaluated it yet", now=now))]
+    return [SaveStatus(ready.with_gate_decision("no hospital has evaluated it yet", now=now))]
 
 
-def _run_job_when_due(version: ModelVersion, state: World, now: datetime) -> list[Action]:
+def _run_job_when_due(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
     if version.name in state.running:
         return []
     retry_at = version.status.retry_at
@@ -220,7 +220,7 @@ def _run_job_when_due(version: ModelVersion, state: World, now: datetime) -> lis
     return [RunJob(version.name)]
 
 
-def _quarantine(outliers: Mapping[str, str], state: World, now: datetime) -> list[SaveStatus]:
+def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) -> list[SaveStatus]:
     """Quarantine the `outliers` (reason by vector name), except those that were accepted manually."""
     return [
         SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
@@ -229,7 +229,7 @@ def _quarantine(outliers: Mapping[str, str], state: World, now: datetime) -> lis
     ]
 
 
-def _record_new_evaluations(state: World) -> list[Action]:
+def _record_new_evaluations(state: PolicyState) -> list[Action]:
     """Record evaluation results that are in the store but not yet in a Ready version's status."""
     actions: list[Action] = []
     for version in state.ready:
@@ -240,7 +240,7 @@ def _record_new_evaluations(state: World) -> list[Action]:
     return actions
 
 
-def _apply_gate(state: World, now: datetime) -> list[Action]:
+def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
     """Serve the versions that no longer need to be held back, and update the reason for the others."""
     if state.base is None:
         return []
@@ -258,11 +258,15 @@ def _apply_gate(state: World, now: datetime) -> list[Action]:
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)
         if condition.reason and condition.message != hold_reason:
-            actions.append(SaveStatus(version.at_gate(hold_reason, now=now, by=approver), is_silent=bool(hold_reason)))
+            actions.append(
+                SaveStatus(
+                    version.with_gate_decision(hold_reason, now=now, approver=approver), is_silent=bool(hold_reason)
+                )
+            )
     return actions
 
 
-def _enforce_history_limit(state: World, now: datetime) -> list[Action]:
+def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
     """Supersede Ready versions beyond the history limit, except the served one, the approved one and start models."""
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit

@@ -14,10 +14,10 @@ from typing import Any
 
 from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new, select_releasable
 from aggregator.control.generations import Generations
-from aggregator.control.job_runner import Failure
+from aggregator.control.job_runner import JobFailure
 from aggregator.control.release_gate import ResultsByHospital
-from aggregator.control.revocation import revocations, taken_back
-from aggregator.resources.common import LONG_AGO, Metadata
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
+from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import (
@@ -29,26 +29,26 @@ from aggregator.resources.version import (
     newest_served,
 )
 from datavector.artifacts.base_model import BaseModel, Recipe
-from datavector.merge import find
+from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
 MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
 MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics of a single hospital
 
 
-class Vectors(tuple[DataVector, ...]):
+class VectorIndex(tuple[DataVector, ...]):
     """The vectors of one base model, with cached subsets that all policies and reconciliation rounds share."""
 
     @classmethod
-    def of(cls, vectors: Iterable[DataVector]) -> Vectors:
+    def wrap(cls, vectors: Iterable[DataVector]) -> VectorIndex:
         """Wrap `vectors`. An existing instance is reused, together with its caches."""
         return vectors if isinstance(vectors, cls) else cls(vectors)
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
         """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn."""
-        candidates = (vector for vector in self if not vector.granted or vector.status.stored_at)
-        by_slot = {vector.place: vector for vector in sorted(candidates, key=_replacement_order)}
+        candidates = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
+        by_slot = {vector.slot: vector for vector in sorted(candidates, key=_replacement_order)}
         return tuple(by_slot.values())
 
     @cached_property
@@ -67,7 +67,7 @@ class Vectors(tuple[DataVector, ...]):
     @cached_property
     def quarantined(self) -> tuple[DataVector, ...]:
         """The newest vectors that are quarantined and await review."""
-        return tuple(vector for vector in self.newest if vector.granted and vector.quarantine)
+        return tuple(vector for vector in self.newest if vector.has_consent and vector.quarantine_reason)
 
     @cached_property
     def obsolete(self) -> tuple[DataVector, ...]:
@@ -77,7 +77,7 @@ class Vectors(tuple[DataVector, ...]):
             vector
             for vector in self
             if not vector.status.erased_at
-            and (not vector.granted or (vector.status.stored_at and vector.name not in newest_names))
+            and (not vector.has_consent or (vector.status.stored_at and vector.name not in newest_names))
         )
 
     @cached_property
@@ -88,11 +88,11 @@ class Vectors(tuple[DataVector, ...]):
     @cached_property
     def oldest_first(self) -> tuple[DataVector, ...]:
         """The vectors with consent, in the order in which each hospital's vectors replaced each other."""
-        return tuple(sorted((vector for vector in self if vector.granted), key=_replacement_order))
+        return tuple(sorted((vector for vector in self if vector.has_consent), key=_replacement_order))
 
 
 @dataclass(frozen=True)
-class World:
+class PolicyState:
     """Everything that the planner needs to know about one policy.
 
     Attributes:
@@ -124,7 +124,7 @@ class World:
     vectors: tuple[DataVector, ...] = ()
     versions: tuple[ModelVersion, ...] = ()
     released: Mapping[str, Cohort] = field(default_factory=dict)
-    replay_grace_until: datetime = LONG_AGO
+    replay_grace_until: datetime = UNIX_EPOCH
     preceding_versions: tuple[ModelVersion, ...] = ()
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     visits: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
@@ -133,7 +133,7 @@ class World:
     versions_with_thresholds: frozenset[str] = frozenset()
     evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
-    failures: Mapping[str, Failure] = field(default_factory=dict)
+    failures: Mapping[str, JobFailure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     silent_hospitals: tuple[str, ...] = ()
     base_names: tuple[str, ...] = ()
@@ -145,7 +145,7 @@ class World:
     @cached_property
     def existing_version(self) -> ModelVersion | None:
         """The existing resource of the desired version, in whatever phase; None if it has not been created."""
-        return {version.name: version for version in self.versions}.get(self.wanted.name)
+        return {version.name: version for version in self.versions}.get(self.desired_version.name)
 
     @cached_property
     def pending(self) -> tuple[ModelVersion, ...]:
@@ -158,19 +158,19 @@ class World:
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
         """The Ready versions that are held back and are newer than the served one."""
-        held = [version for version in self.ready if not version.served]
+        held = [version for version in self.ready if not version.is_served]
         served = newest_served(self.ready)
         served_ready_at = served.status.ready_at if served else None
         if served_ready_at is None:
             return tuple(held)
-        return tuple(version for version in held if (version.status.ready_at or LONG_AGO) > served_ready_at)
+        return tuple(version for version in held if (version.status.ready_at or UNIX_EPOCH) > served_ready_at)
 
     # --- Inputs of the next version
 
     @cached_property
     def generations(self) -> Generations:
         assert self.base  # noqa: S101  callers check this
-        return Generations(self.policy, self.base, self.versions, Vectors.of(self.vectors).eligible)
+        return Generations(self.policy, self.base, self.versions, VectorIndex.wrap(self.vectors).eligible)
 
     @cached_property
     def start(self) -> ModelVersion | None:
@@ -190,17 +190,17 @@ class World:
             names = self._select_releasable(candidates)
         else:
             names = frozenset(vector.name for vector in candidates)
-        return _sort_by_digest(vector for vector in Vectors.of(self.vectors).usable if vector.name in names)
+        return _sort_by_digest(vector for vector in VectorIndex.wrap(self.vectors).usable if vector.name in names)
 
     def _select_releasable(self, candidates: Iterable[DataVector]) -> frozenset[str]:
         """Return the names of the vectors that can be released without revealing a hospital."""
         oldest_first = sorted(candidates, key=lambda vector: vector.arrived_at)
         hospital_by_vector = {vector.name: vector.spec.hospital for vector in oldest_first}
         latest_version = newest_ready(self.versions)
-        latest_added = latest_version.added if latest_version else {}
+        latest_added = latest_version.added_vectors if latest_version else {}
         current = {
             vector.name
-            for vector in Vectors.of(self.vectors).usable
+            for vector in VectorIndex.wrap(self.vectors).usable
             if vector.name in latest_added and self.generations.can_add(vector, self.start)
         }
         return select_releasable(hospital_by_vector, current, self._release_history, self.min_cohort_size)
@@ -230,7 +230,7 @@ class World:
     @cached_property
     def min_cohort_size(self) -> int:
         """The policy's minimum cohort size, or 1 if its merge method exposes individual vectors anyway."""
-        return 1 if self.method_exposure else self.policy.spec.trigger.fewest_together
+        return 1 if self.method_exposure else self.policy.spec.trigger.min_cohort_size
 
     @cached_property
     def method_exposure(self) -> str:
@@ -242,7 +242,7 @@ class World:
             return ""
         recipe = self.base.recipe if self.base else Recipe()
         method = self.policy.spec.method.resolve(recipe.method)
-        return find(method["name"]).singles
+        return get_method(method["name"]).exposure
 
     @cached_property
     def _withheld_vectors(self) -> tuple[DataVector, ...]:
@@ -289,27 +289,28 @@ class World:
     def _survives_withdrawal(self, hospital: str) -> bool:
         """Whether a version would still be served, or could be built, after this hospital's withdrawal."""
         vectors = [
-            taken_back(vector, LONG_AGO) if vector.spec.hospital == hospital else vector for vector in self.vectors
+            mark_withdrawn(vector, UNIX_EPOCH) if vector.spec.hospital == hospital else vector
+            for vector in self.vectors
         ]
         digests = {vector.spec.artifact.digest for vector in self.vectors if vector.spec.hospital == hospital}
-        revoked = {version.name: version for version in revocations(digests, self.versions, LONG_AGO)}
+        revoked = {version.name: version for version in revoke_affected(digests, self.versions, UNIX_EPOCH)}
         versions = tuple(revoked.get(version.name, version) for version in self.versions)
-        simulated = replace(self, vectors=Vectors(vectors), versions=versions)
+        simulated = replace(self, vectors=VectorIndex(vectors), versions=versions)
         return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
 
     def preserves_cohorts(self, version: ModelVersion) -> bool:
         """Whether a version still reveals no hospital, given what other policies have released since its creation."""
-        return self.min_cohort_size == 1 or reveals_nothing_new(version.added, self._release_history)
+        return self.min_cohort_size == 1 or reveals_nothing_new(version.added_vectors, self._release_history)
 
     @cached_property
     def _release_history(self) -> list[Cohort]:
         """The vectors that each release added, including other policies' imminent releases."""
-        return [*self.released.values(), *(version.added for version in self.preceding_versions)]
+        return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
 
     # --- The desired version
 
     @cached_property
-    def wanted(self) -> ModelVersion:
+    def desired_version(self) -> ModelVersion:
         """The version that the current vectors and feature statistics define. `hospitals` must not be empty.
 
         Its name is a hash of its inputs and merge method.
@@ -322,7 +323,7 @@ class World:
         start_fields: dict[str, Any] = {}
         inherited_guests = []
         if self.start:
-            start_fields = {"start": self.start.name, "generation": self.generations.after(self.start)}
+            start_fields = {"start": self.start.name, "generation": self.generations.next_generation(self.start)}
             inputs += self._inherited_inputs(self.start)
             inputs.sort(key=lambda entry: (entry["digest"], entry["data_vector"]))
             inherited_guests = self._inherited_guests(self.start)
@@ -342,8 +343,8 @@ class World:
 
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
         """Return the version with the same backbone and all feature statistics so far, if it can still be built."""
-        usable_names = {vector.name for vector in Vectors.of(self.vectors).usable}
-        if not version.added.keys() <= usable_names:
+        usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
+        if not version.added_vectors.keys() <= usable_names:
             return version
         spec = version.spec
         inherited_guests = [guest.model_dump() for guest in spec.guests if guest.held]
@@ -418,7 +419,7 @@ class World:
         """
         first_arrivals: dict[str, datetime] = {}
         valid_starts = {None, *(version.name for version in self.versions)}
-        for vector in Vectors.of(self.vectors).oldest_first:
+        for vector in VectorIndex.wrap(self.vectors).oldest_first:
             if vector.spec.start not in valid_starts:
                 continue
             hospital = vector.spec.hospital
@@ -431,7 +432,7 @@ class World:
     @cached_property
     def _merged_names(self) -> frozenset[str]:
         """The names of the vectors in any of the policy's versions."""
-        return frozenset(name for version in self.versions for name in version.vectors)
+        return frozenset(name for version in self.versions for name in version.vector_names)
 
 
 def _input_entry(vector: DataVector) -> dict[str, Any]:

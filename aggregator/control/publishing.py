@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, ReleaseError
-from datavector.release import SIGNATURE
+from datavector.release import SIGNATURE_FILE
 from datavector.release.signature import write_signature
-from datavector.release.write import renew_pages
+from datavector.release.write import update_reports
 
 logger = logging.getLogger(__name__)
 
 
-def seal(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
+def sign_release(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
     """Sign a Ready version's release, if a key is configured, and record the digest of its immutable files.
 
     A release is signed again after each evaluation, but only if that digest is unchanged. An attacker with write access
@@ -27,8 +27,8 @@ def seal(version: ModelVersion, store: Store, about: Mapping[str, str] | None = 
     if version.status.phase is not Phase.READY:
         return version
     folder = store.release(version.name)
-    files = renew_pages(folder, about)  # regenerate the reports, so that no tampered text gets signed
-    if version.status.release_digest not in ("", files.lasting):
+    files = update_reports(folder, about)  # regenerate the reports, so that no tampered text gets signed
+    if version.status.release_digest not in ("", files.immutable_digest):
         raise ReleaseError(
             f"{folder} was altered since it became Ready, and is not signed again",
             remedy="find out who can write to the store; do not use this release. If the disk is at fault, remove the "
@@ -36,7 +36,7 @@ def seal(version: ModelVersion, store: Store, about: Mapping[str, str] | None = 
         )
     if store.signing:
         write_signature(folder, files.digests, certificate=store.signing.certificate, key=store.signing.key)
-    return version.with_status(release_digest=files.lasting)
+    return version.with_status(release_digest=files.immutable_digest)
 
 
 def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
@@ -45,11 +45,13 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
     Releases that were built before a signing key was configured are signed first.
     """
     for version in versions:
-        is_unsigned = version.status.phase is Phase.READY and not (store.release(version.name) / SIGNATURE).is_file()
+        is_unsigned = (
+            version.status.phase is Phase.READY and not (store.release(version.name) / SIGNATURE_FILE).is_file()
+        )
         if store.signing and is_unsigned:
             try:
-                seal(version, store)
+                sign_release(version, store)
             except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = {} if store.is_on_hold() else served_by_policy(versions)
-    store.name_releases({policy: version.name for policy, version in served.items()})
+    store.link_releases({policy: version.name for policy, version in served.items()})

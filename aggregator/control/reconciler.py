@@ -11,28 +11,28 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 
 from aggregator.control.actions import Action, SaveStatus, WakeAt
-from aggregator.control.executor import EventSink, carry_out, log_event
+from aggregator.control.executor import EventSink, execute_action, log_event
 from aggregator.control.garbage_collection import collect_garbage
-from aggregator.control.job_runner import Jobs
+from aggregator.control.job_runner import JobRunner
 from aggregator.control.metrics import ReconcileMetrics
 from aggregator.control.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
 from aggregator.control.publishing import publish_releases
 from aggregator.control.registry import Registry
 from aggregator.control.resource_recovery import ResourceKeys, missing_resources, resources_to_restore
 from aggregator.control.retention import expired_resources
-from aggregator.control.revocation import revocations, taken_back
-from aggregator.control.snapshot import Snapshot, look
-from aggregator.control.status import exposure_warning, policy_fault, same_readiness, with_policy_status
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.snapshot import Snapshot, take_snapshot
+from aggregator.control.status import exposure_warning, same_readiness, with_policy_error, with_policy_status
 from aggregator.control.status_overview import build_overview
-from aggregator.resources.common import LONG_AGO, Said, utc_now
+from aggregator.resources.common import UNIX_EPOCH, ConditionUpdates, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase, served_by_policy
-from aggregator.store.disk_reserve import keep_reserve
+from aggregator.store.disk_reserve import ensure_reserve
 from aggregator.store.files import Store
-from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal, in_force
+from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from datavector.errors import ApiConflict, ApiRejected, ApiUnavailable, DataVectorError, ObjectsLost, StoreMissing
-from datavector.serving.status_overview import note_alive, note_usual, was_silent
+from datavector.serving.status_overview import is_heartbeat_stale, record_default_model, record_heartbeat
 from datavector.utils.log import LogFields
 
 logger = logging.getLogger(__name__)
@@ -52,24 +52,24 @@ class Reconciler:
 
     Attributes:
         on_settled: Called at the end of each round with the last snapshot and each policy's `status.waitingFor`.
-        tell: Receives the events of resources.
-        poll: How often to check the store for new evaluation visits, if another process writes them.
-        grace: How long orphaned files are kept.
-        quiet: How long no further resource must have been deleted before lost resources are restored.
-        guard: Returns the policies' condition about the deny list, or no condition if there is no list.
+        on_event: Receives the events of resources.
+        poll_interval: How often to check the store for new evaluation visits, if another process writes them.
+        orphan_grace_period: How long orphaned files are kept.
+        deletion_quiet_period: How long no further resource must have been deleted before lost resources are restored.
+        deny_list_condition: Returns the policies' condition about the deny list, or no condition if there is no list.
     """
 
     store: Store
     registry: Registry
-    jobs: Jobs
+    jobs: JobRunner
     on_settled: Callable[[Snapshot, dict[str, str]], None] = lambda *_: None
     _: KW_ONLY
-    tell: EventSink = log_event
+    on_event: EventSink = log_event
     metrics: ReconcileMetrics = field(default_factory=ReconcileMetrics)
-    poll: timedelta | None = None
-    grace: timedelta = ORPHAN_GRACE_PERIOD
-    quiet: timedelta = timedelta()
-    guard: Callable[[], Said] = dict
+    poll_interval: timedelta | None = None
+    orphan_grace_period: timedelta = ORPHAN_GRACE_PERIOD
+    deletion_quiet_period: timedelta = timedelta()
+    deny_list_condition: Callable[[], ConditionUpdates] = dict
 
     def __post_init__(self) -> None:
         self._changed = asyncio.Event()
@@ -78,11 +78,11 @@ class Reconciler:
         self._view: View | None = None
         self._missing: ResourceKeys = frozenset()
         self._missing_changed_at = 0.0  # monotonic clock
-        self._next_cleanup_at = LONG_AGO
+        self._next_cleanup_at = UNIX_EPOCH
         self._error_logged_at: dict[str, datetime] = {}  # by error message
         self._exposure_warnings: set[tuple[str, str]] = set()  # (policy, warning), as logged
-        if was_silent(self.store.root):
-            self.store.note_return()
+        if is_heartbeat_stale(self.store.root):
+            self.store.mark_recovered()
 
     def wake(self) -> None:
         """Request another round, because something has changed."""
@@ -116,14 +116,14 @@ class Reconciler:
         Returns:
             When the next round is due if nothing changes.
         """
-        with self.metrics.round() as errors:
+        with self.metrics.measure_round() as errors:
             with _isolate_errors(errors, "an older outbox"):
-                self._inbox.take_over_outbox(utc_now())
+                self._inbox.migrate_outbox(utc_now())
             snapshot = self._take_snapshot(errors)
             if STORE_SCOPE not in errors:
                 last_view = self._last_view()
                 if self._is_deletion_in_progress(missing_resources(last_view, snapshot)):
-                    return utc_now() + self.quiet
+                    return utc_now() + self.deletion_quiet_period
                 if self._restore_lost_resources(last_view, snapshot, errors):
                     snapshot = self._take_snapshot(errors)
             if STORE_SCOPE not in errors and self._ingest_inbox(snapshot, errors):
@@ -162,12 +162,12 @@ class Reconciler:
             for name in inbox_names & {vector.name for vector in snapshot.vectors}:
                 self._inbox.remove(name)
         if has_changed:  # the overview comes last, because nothing depends on it
-            build_overview(view, snapshot.worlds, utc_now()).write(self.store.root)
+            build_overview(view, snapshot.policy_states, utc_now()).write(self.store.root)
             policy_names = [policy.name for policy in view.policies]
-            note_usual(self.store.root, policy_names, served_by_policy(view.versions).keys())
+            record_default_model(self.store.root, policy_names, served_by_policy(view.versions).keys())
             self._view = view
         else:
-            note_alive(self.store.root)
+            record_heartbeat(self.store.root)
 
     # --- Steps of a round
 
@@ -175,7 +175,7 @@ class Reconciler:
         """Take a snapshot. If the store is missing before or after, record an error, so that nothing acts on it."""
         was_on_hold = self._snapshot.restore.on_hold
         self._check_store(errors)  # a restore may finish while the snapshot is taken
-        self._snapshot = look(self.store, self.registry, self.jobs, self._inbox, previous=self._snapshot)
+        self._snapshot = take_snapshot(self.store, self.registry, self.jobs, self._inbox, previous=self._snapshot)
         errors |= self._snapshot.unreadable
         self._check_store(errors)
         if self._snapshot.restore.on_hold and not was_on_hold:
@@ -200,14 +200,16 @@ class Reconciler:
         if missing != self._missing:
             self._missing = missing
             self._missing_changed_at = time.monotonic()
-        return bool(missing) and time.monotonic() - self._missing_changed_at < self.quiet.total_seconds()
+        return (
+            bool(missing) and time.monotonic() - self._missing_changed_at < self.deletion_quiet_period.total_seconds()
+        )
 
     def _restore_lost_resources(self, last_view: View, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
         """Recreate accidentally lost resources from the last view, and return whether there were any.
 
         While that fails, withdrawals are still enforced: a release with a withdrawn vector is no longer served.
         """
-        lost = resources_to_restore(last_view, snapshot) if self.registry.complete() else []
+        lost = resources_to_restore(last_view, snapshot) if self.registry.is_complete() else []
         restored_count = 0
         try:
             for resource in lost:
@@ -219,17 +221,17 @@ class Reconciler:
                     continue
                 restored_count += 1
                 if isinstance(resource, DataVector):
-                    self.store.note_return()
+                    self.store.mark_recovered()
                 else:
-                    self.tell(created, "BroughtBack", "the resource or its status was lost, and has been restored")
+                    self.on_event(created, "BroughtBack", "the resource or its status was lost, and has been restored")
         except DataVectorError as error:
             errors[STORE_SCOPE] = ObjectsLost(len(lost), error)
-            withdrawn = in_force(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
-            revoked = {version.name for version in revocations(withdrawn, last_view.versions, utc_now())}
+            withdrawn = effective_withdrawals(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
+            revoked = {version.name for version in revoke_affected(withdrawn, last_view.versions, utc_now())}
             publish_releases([version for version in last_view.versions if version.name not in revoked], self.store)
         else:
             if restored_count:
-                logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW)
+                logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW_FILE)
         return bool(lost)
 
     def _ingest_inbox(self, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
@@ -243,13 +245,13 @@ class Reconciler:
                 with _isolate_errors(errors, name):
                     vector = self._inbox.read(name)
                     withdrawal = self._inbox.withdrawal(vector.spec.hospital, vector.spec.artifact.digest)
-                    self.registry.add(taken_back(vector, withdrawal.withdrawn_at) if withdrawal else vector)
+                    self.registry.add(mark_withdrawn(vector, withdrawal.withdrawn_at) if withdrawal else vector)
             for vector in snapshot.unrecorded_withdrawals:
                 with _isolate_errors(errors, vector.name):
-                    if vector.granted:
+                    if vector.has_consent:
                         self.registry.withdraw(vector)
                     else:
-                        self._inbox.withdraw(Withdrawal.of(vector, utc_now()))
+                        self._inbox.withdraw(Withdrawal.from_vector(vector, utc_now()))
                         call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
                         logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
         except ApiUnavailable as error:
@@ -260,7 +262,7 @@ class Reconciler:
         """Execute the actions of one scope, up to the first error."""
         try:
             for action in actions:
-                carry_out(action, self.store, self.registry, self.jobs, self.tell)
+                execute_action(action, self.store, self.registry, self.jobs, self.on_event)
         except ApiConflict as error:  # the next snapshot has the newer state
             logger.debug("%s: %s", scope, error)
         except Exception as error:
@@ -274,7 +276,7 @@ class Reconciler:
         for old, new in changes:
             save = SaveStatus(new, is_silent=same_readiness(old, new))
             try:
-                carry_out(save, self.store, self.registry, self.jobs, self.tell)
+                execute_action(save, self.store, self.registry, self.jobs, self.on_event)
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:
@@ -282,12 +284,12 @@ class Reconciler:
         for scope_error in errors.values():
             self._log_error(scope_error)
         self._warn_of_exposure(snapshot)
-        self.metrics.update_policy_gauges(snapshot.worlds.values(), policies, now)
+        self.metrics.update_policy_gauges(snapshot.policy_states.values(), policies, now)
         self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
         if STORE_SCOPE in errors:
             return now + RETRY_DELAY
         has_removed_resources = False
-        if not errors and now >= self._next_cleanup_at and self.registry.complete():
+        if not errors and now >= self._next_cleanup_at and self.registry.is_complete():
             has_removed_resources = self._clean_up(snapshot, now)
         is_snapshot_stale = bool(changes) or has_removed_resources
         self.publish(None if is_snapshot_stale else snapshot)
@@ -295,7 +297,9 @@ class Reconciler:
 
     def _warn_of_exposure(self, snapshot: Snapshot) -> None:
         """Warn of each policy whose merge method reveals single hospitals: at startup, and when the method changes."""
-        warnings = {(name, exposure_warning(state)) for name, state in snapshot.worlds.items() if state.method_exposure}
+        warnings = {
+            (name, exposure_warning(state)) for name, state in snapshot.policy_states.items() if state.method_exposure
+        }
         for name, warning in sorted(warnings - self._exposure_warnings):
             logger.warning("%s: %s", name, warning)
         self._exposure_warnings = warnings
@@ -306,8 +310,10 @@ class Reconciler:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
         for scope in (policy.name, STATUS_SCOPE, STORE_SCOPE):
             if scope in errors:
-                return policy_fault(policy, errors[scope], now)
-        return with_policy_status(snapshot.worlds[policy.name], now, self.guard(), snapshot.restore)
+                return with_policy_error(policy, errors[scope], now)
+        return with_policy_status(
+            snapshot.policy_states[policy.name], now, self.deny_list_condition(), snapshot.restore
+        )
 
     def _clean_up(self, snapshot: Snapshot, now: datetime) -> bool:
         """Delete orphaned files and expired resources, and renew the disk space that is reserved for withdrawals.
@@ -315,10 +321,10 @@ class Reconciler:
         Returns:
             Whether resources were deleted.
         """
-        self._next_cleanup_at = now + min(CLEANUP_INTERVAL, max(self.grace, timedelta(seconds=1)))
-        for name in collect_garbage(self.store, snapshot.vectors, snapshot.versions, self.grace, now):
+        self._next_cleanup_at = now + min(CLEANUP_INTERVAL, max(self.orphan_grace_period, timedelta(seconds=1)))
+        for name in collect_garbage(self.store, snapshot.vectors, snapshot.versions, self.orphan_grace_period, now):
             logger.info("%s: erased, because no resource refers to it", name)
-        keep_reserve(self.store.root)
+        ensure_reserve(self.store.root)
         expired = expired_resources(
             snapshot.policies, snapshot.versions, snapshot.vectors, on_disk=snapshot.on_disk, now=now
         )
@@ -334,20 +340,20 @@ class Reconciler:
             times.append(now + RETRY_DELAY)
         # Always schedule a round, because an alert fires for an operator that runs none.
         times.append(self._next_cleanup_at if self._next_cleanup_at > now else now + CLEANUP_INTERVAL)
-        job_check_at = self.jobs.next_look()
+        job_check_at = self.jobs.next_check_time()
         if job_check_at:
             times.append(job_check_at)
         if _needs_polling(snapshot):
-            times.append(now + (self.poll or RETRY_DELAY))
-        if self.poll and any(version.status.phase is Phase.READY for version in snapshot.versions):
-            times.append(now + self.poll)  # a hospital may upload evaluation results
+            times.append(now + (self.poll_interval or RETRY_DELAY))
+        if self.poll_interval and any(version.status.phase is Phase.READY for version in snapshot.versions):
+            times.append(now + self.poll_interval)  # a hospital may upload evaluation results
         return min(times)
 
     def _log_error(self, error: Exception) -> None:
         """Log an error, at most about once per RETRY_DELAY. Only unexpected errors get a traceback."""
         now = utc_now()
         message = str(error)
-        if now - self._error_logged_at.get(message, LONG_AGO) < 0.9 * RETRY_DELAY:
+        if now - self._error_logged_at.get(message, UNIX_EPOCH) < 0.9 * RETRY_DELAY:
             return
         self._error_logged_at = {text: at for text, at in self._error_logged_at.items() if now - at < RETRY_DELAY}
         self._error_logged_at[message] = now
@@ -360,9 +366,11 @@ class Reconciler:
 def _needs_polling(snapshot: Snapshot) -> bool:
     """Whether progress depends on a change that may wake no round: a file, free disk space, or a manual approval."""
     return (
-        any(vector.granted and not vector.status.stored_at for vector in snapshot.vectors_to_update)
+        any(vector.has_consent and not vector.status.stored_at for vector in snapshot.vectors_to_update)
         or any(vectors.quarantined for vectors in snapshot.by_base.values())
-        or any(state.base is None or state.is_store_full or state.held_at_gate for state in snapshot.worlds.values())
+        or any(
+            state.base is None or state.is_store_full or state.held_at_gate for state in snapshot.policy_states.values()
+        )
         or snapshot.restore.on_hold
         or bool(snapshot.restore.unconfirmed)
     )

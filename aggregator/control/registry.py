@@ -10,17 +10,17 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 
-AnyResource = TypeVar("AnyResource", bound=Resource)
+ResourceT = TypeVar("ResourceT", bound=Resource)
 
 
-class Objects(ABC):
+class ResourceReader(ABC):
     """Read access to resources."""
 
     @abstractmethod
-    def all(self, kind: type[AnyResource]) -> list[AnyResource]:
+    def all(self, kind: type[ResourceT]) -> list[ResourceT]:
         """List the resources of a kind."""
 
-    def by_name(self, kind: type[AnyResource]) -> dict[str, AnyResource]:
+    def by_name(self, kind: type[ResourceT]) -> dict[str, ResourceT]:
         return {resource.name: resource for resource in self.all(kind)}
 
     def policies(self) -> list[MergePolicy]:
@@ -33,11 +33,11 @@ class Objects(ABC):
         return self.all(ModelVersion)
 
 
-class Registry(Objects):
+class Registry(ResourceReader):
     """Read and write access to resources. Every change is durable when the call returns."""
 
     @abstractmethod
-    def add(self, resource: AnyResource) -> AnyResource:
+    def add(self, resource: ResourceT) -> ResourceT:
         """Create a resource and return it. If the name is taken, return the existing resource unchanged."""
 
     @abstractmethod
@@ -52,6 +52,6 @@ class Registry(Objects):
     def remove(self, resource: Resource) -> None:
         """Delete a resource."""
 
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every resource could be parsed. If not, a file that looks orphaned may belong to an unlisted one."""
         return True

@@ -13,12 +13,12 @@ import numpy as np
 from aggregator.resources.policy import GateCriterion, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
-from datavector.evaluation.patient_counts import Counts
-from datavector.evaluation.roc import FEWEST, Scores, at_threshold, auroc, operating_points
+from datavector.evaluation.patient_counts import EvaluationResults
+from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, at_threshold, auroc, operating_points
 from datavector.release.evaluation import pool_scores
 from datavector.utils.console import format_count
 
-ResultsByHospital = Mapping[str, Counts]
+ResultsByHospital = Mapping[str, EvaluationResults]
 """The evaluation results of one version."""
 
 
@@ -105,7 +105,7 @@ def _check_criterion(
     class_index = classes.index(criterion.label)
     histograms = _sum_histograms(results, class_index)
     served_pooled = pool_scores(list((served_results or {}).values()))
-    if min(histograms.sum(axis=1)) < FEWEST:
+    if min(histograms.sum(axis=1)) < MIN_PATIENTS:
         return f"it was evaluated on {_describe_too_few(histograms, criterion.label)}"
     served_points = operating_points(*served_pooled[class_index]) if served_pooled is not None else {}
     threshold = (served_points or operating_points(*histograms))["screening"].threshold
@@ -121,7 +121,7 @@ def _check_criterion(
     common_hospitals = results.keys() & served_results.keys()
     histograms = _sum_histograms({name: results[name] for name in common_hospitals}, class_index)
     served_histograms = _sum_histograms({name: served_results[name] for name in common_hospitals}, class_index)
-    if min(*histograms.sum(axis=1), *served_histograms.sum(axis=1)) < FEWEST:
+    if min(*histograms.sum(axis=1), *served_histograms.sum(axis=1)) < MIN_PATIENTS:
         too_few = _describe_too_few(np.minimum(histograms, served_histograms), criterion.label)
         return f"it can be compared with the served version on {too_few}"
     value = _compute_metric(criterion, histograms, threshold)
@@ -131,18 +131,18 @@ def _check_criterion(
     return ""
 
 
-def _describe_too_few(histograms: Scores, label: str) -> str:
+def _describe_too_few(histograms: ScoreHistograms, label: str) -> str:
     negatives, positives = histograms.sum(axis=1)
-    return f"only {positives} patients with {label} and {negatives} without it ({FEWEST} of each are needed)"
+    return f"only {positives} patients with {label} and {negatives} without it ({MIN_PATIENTS} of each are needed)"
 
 
-def _sum_histograms(results: ResultsByHospital, class_index: int) -> Scores:
+def _sum_histograms(results: ResultsByHospital, class_index: int) -> ScoreHistograms:
     """Sum the hospitals' score histograms of one class. Shape (2, bins): negative patients, then positive ones."""
     histograms = [result.scores[class_index] for result in results.values() if result.scores is not None]
     return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
 
-def _compute_metric(criterion: GateCriterion, histograms: Scores, threshold: float) -> float:
+def _compute_metric(criterion: GateCriterion, histograms: ScoreHistograms, threshold: float) -> float:
     negatives, positives = histograms
     if criterion.measure == "auroc":
         area = auroc(negatives, positives)

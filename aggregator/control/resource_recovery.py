@@ -75,7 +75,7 @@ def _with_restored_files(
             case ModelVersion() if resource.name in without_release and resource.name in snapshot.releases:
                 if resource.status.phase is Phase.READY:
                     yield resource
-            case DataVector() if resource.name in erased and resource.file in snapshot.blobs:
+            case DataVector() if resource.name in erased and resource.blob_key in snapshot.blobs:
                 if not resource.status.erased_at:  # a withdrawn vector is then erased again immediately
                     yield resource
 
@@ -84,7 +84,7 @@ def _is_disposable(resource: ViewResource) -> bool:
     """Whether a resource is a Failed version, or a vector that has no file and is in no model."""
     if isinstance(resource, DataVector):
         status = resource.status
-        return resource.granted and not (status.stored_at or status.erased_at or status.merged_in)
+        return resource.has_consent and not (status.stored_at or status.erased_at or status.merged_in)
     return isinstance(resource, ModelVersion) and resource.status.phase is Phase.FAILED
 
 

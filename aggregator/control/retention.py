@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 from aggregator.control.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
-from aggregator.control.policy_state import Vectors
+from aggregator.control.policy_state import VectorIndex
 from aggregator.control.status import mark_erased
 from aggregator.resources.policy import MergePolicy, PolicySpec
 from aggregator.resources.vector import DataVector
@@ -15,7 +15,7 @@ from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, n
 
 def plan_erasure(
     versions: Collection[ModelVersion],
-    vectors_by_base: Iterable[Vectors],
+    vectors_by_base: Iterable[VectorIndex],
     *,
     running: Collection[str],
     on_disk: Collection[str],
@@ -49,11 +49,11 @@ def plan_erasure(
         elif version.name in on_disk:
             actions[f"the files of {version.name}"] = EraseVersion(version.name)
         if version.status.phase is Phase.PENDING or version.name in running:
-            vectors_in_use |= version.vectors
+            vectors_in_use |= version.vector_names
     for policy in policies:
         newest = newest_ready(version for version in versions if version.spec.policy_ref == policy)
         if newest:
-            vectors_in_use |= newest.added.keys()
+            vectors_in_use |= newest.added_vectors.keys()
 
     revoked = {version.name for version in versions if version.status.phase is Phase.REVOKED}
     for vectors in vectors_by_base:
@@ -103,7 +103,7 @@ def expired_resources(
         if is_unused and now - changed_at > retention.get(version.spec.policy_ref, max_retention):
             expired.append(version)
         else:
-            vectors_in_use |= version.vectors
+            vectors_in_use |= version.vector_names
     for vector in vectors:
         erased_at = vector.status.erased_at
         if erased_at and now - erased_at > max_retention and vector.name not in vectors_in_use:

@@ -9,15 +9,15 @@ from aggregator.resources.vector import Consent, DataVector
 from aggregator.resources.version import ModelVersion, Phase, VersionGuest, VersionInput
 
 
-def taken_back(vector: DataVector, now: datetime) -> DataVector:
+def mark_withdrawn(vector: DataVector, now: datetime) -> DataVector:
     """Return a copy of the vector with its consent withdrawn, or the vector itself if it is already withdrawn."""
-    if not vector.granted:
+    if not vector.has_consent:
         return vector
     spec = vector.spec.model_copy(update={"consent": Consent.WITHDRAWN})
     return vector.model_copy(update={"spec": spec}).with_status(withdrawn_at=now)
 
 
-def revocations(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:
+def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:
     """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
 
     Args:

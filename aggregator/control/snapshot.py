@@ -9,20 +9,20 @@ from datetime import datetime
 from functools import cached_property
 
 from aggregator.control.anonymity_cohorts import Cohort
-from aggregator.control.job_runner import Failure, Jobs
-from aggregator.control.policy_state import Vectors, World
+from aggregator.control.job_runner import JobFailure, JobRunner
+from aggregator.control.policy_state import PolicyState, VectorIndex
 from aggregator.control.registry import Registry
-from aggregator.control.revocation import revocations, taken_back
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.status import awaits_cohort, is_status_current
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.common import LONG_AGO, utc_now
+from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store, find_bases, object_name
-from aggregator.store.inbox import Inbox, in_force
-from aggregator.store.private_statistics import GuestBook
-from aggregator.store.restore_hold import HEARING, RestoreState
+from aggregator.store.inbox import Inbox, effective_withdrawals
+from aggregator.store.private_statistics import GuestStore
+from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ConfigError
 from datavector.release.lineage import has_thresholds
@@ -54,21 +54,21 @@ class Snapshot:
         withdrawn: The digests of all withdrawn vectors and guest statistics.
         running: The versions with a running job.
         stopping: The versions whose running job was asked to stop.
-        worlds: The state of each policy, by policy name.
+        policy_states: The state of each policy, by policy name.
         unreadable: The error of each policy whose state could not be read, by policy name.
     """
 
     policies: list[MergePolicy] = field(default_factory=list)
     base_models: list[BaseModelResource] = field(default_factory=list)
     vectors: list[DataVector] = field(default_factory=list)
-    by_base: Mapping[str, Vectors] = field(default_factory=dict)
+    by_base: Mapping[str, VectorIndex] = field(default_factory=dict)
     versions: list[ModelVersion] = field(default_factory=list)
     revoked: list[ModelVersion] = field(default_factory=list)
     unrecorded_withdrawals: list[DataVector] = field(default_factory=list)
     bases: Mapping[str, BaseModel] = field(default_factory=dict)
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
     released: Mapping[str, Cohort] = field(default_factory=dict)
-    replay_grace_until: datetime = LONG_AGO
+    replay_grace_until: datetime = UNIX_EPOCH
     restore: RestoreState = field(default_factory=RestoreState)
     unrecorded_releases: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
@@ -78,7 +78,7 @@ class Snapshot:
     withdrawn: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
     stopping: frozenset[str] = frozenset()
-    worlds: Mapping[str, World] = field(default_factory=dict)
+    policy_states: Mapping[str, PolicyState] = field(default_factory=dict)
     unreadable: Mapping[str, Exception] = field(default_factory=dict)
 
     def resolve_base_ref(self, policy: MergePolicy) -> str:
@@ -97,14 +97,14 @@ class Snapshot:
         versions_by_vector = defaultdict[str, list[str]](list)
         for version in self.versions:
             if version.status.phase is Phase.READY:
-                for name in version.vectors:
+                for name in version.vector_names:
                     versions_by_vector[name].append(version.name)
         return {name: tuple(sorted(versions)) for name, versions in versions_by_vector.items()}
 
     @cached_property
     def awaiting_cohort(self) -> frozenset[str]:
         """The names of the vectors that are in no Ready version because they are waiting for a cohort."""
-        waiting = {vector.name for state in self.worlds.values() for vector in state.vectors_awaiting_cohort}
+        waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 
     @cached_property
@@ -121,7 +121,9 @@ class Snapshot:
         ]
 
 
-def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, previous: Snapshot | None = None) -> Snapshot:
+def take_snapshot(
+    store: Store, registry: Registry, jobs: JobRunner, inbox: Inbox, previous: Snapshot | None = None
+) -> Snapshot:
     """Take a snapshot.
 
     Args:
@@ -133,22 +135,23 @@ def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, previous: S
     versions = registry.versions()
     registered_vectors = registry.vectors()
 
-    withdrawals = in_force(inbox.withdrawn(), registered_vectors, versions)
+    withdrawals = effective_withdrawals(inbox.withdrawn(), registered_vectors, versions)
     unrecorded_withdrawals = []
     for vector in registered_vectors:
-        is_withdrawn_in_registry = not vector.granted
+        is_withdrawn_in_registry = not vector.has_consent
         is_withdrawn_in_store = vector.spec.artifact.digest in withdrawals
         if is_withdrawn_in_registry != is_withdrawn_in_store:
             unrecorded_withdrawals.append(vector)
     withdrawn = withdrawals.keys() | {vector.spec.artifact.digest for vector in unrecorded_withdrawals}
     vectors = [
-        taken_back(vector, now) if vector.spec.artifact.digest in withdrawn else vector for vector in registered_vectors
+        mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawn else vector
+        for vector in registered_vectors
     ]
-    revoked = {version.name: version for version in revocations(withdrawn, versions, now)}
+    revoked = {version.name: version for version in revoke_affected(withdrawn, versions, now)}
 
     by_base = _group_by_base(vectors, previous.by_base)
     blobs = store.blobs()
-    history = store.released()
+    history = store.released_vectors()
     unrecorded_releases = tuple(
         version for version in versions if version.status.ready_at and version.spec.body not in history
     )
@@ -166,47 +169,51 @@ def look(store: Store, registry: Registry, jobs: Jobs, inbox: Inbox, previous: S
         unrecorded_withdrawals=unrecorded_withdrawals,
         bases={base.digest: base for base in store.bases()},
         file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
-        released={**history, **{version.spec.body: version.added for version in unrecorded_releases}},
-        replay_grace_until=store.came_back_at() + HEARING,
+        released={**history, **{version.spec.body: version.added_vectors for version in unrecorded_releases}},
+        replay_grace_until=store.recovered_at() + HOLD_DURATION,
         unrecorded_releases=unrecorded_releases,
         restore=RestoreState.read(store),
         on_disk=store.versions(),
         releases=store.releases(),
         blobs=blobs,
-        bodies_with_statistics=store.visited(),
+        bodies_with_statistics=store.visited_backbones(),
         withdrawn=frozenset(withdrawn),
         running=running,
         stopping=frozenset(jobs.stopping()),
     )
     uploaders = {vector.spec.hospital for vector in registered_vectors}
     uploaders |= {withdrawal.hospital for withdrawal in withdrawals.values()}
-    uploaders |= GuestBook(store.root).names()
-    silent_hospitals = tuple(sorted(store.callers() - uploaders))
-    return _with_policy_states(snapshot, store, jobs, previous.worlds, silent_hospitals)
+    uploaders |= GuestStore(store.root).names()
+    silent_hospitals = tuple(sorted(store.active_hospitals() - uploaders))
+    return _with_policy_states(snapshot, store, jobs, previous.policy_states, silent_hospitals)
 
 
 def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
     """Whether a vector's file is missing although it was stored and not erased."""
     should_exist = bool(vector.status.stored_at) and not vector.status.erased_at
-    return should_exist and vector.file not in blobs
+    return should_exist and vector.blob_key not in blobs
 
 
-def _group_by_base(vectors: Collection[DataVector], previous: Mapping[str, Vectors]) -> dict[str, Vectors]:
+def _group_by_base(vectors: Collection[DataVector], previous: Mapping[str, VectorIndex]) -> dict[str, VectorIndex]:
     """Group vectors by base model, reusing the `previous` groups that are unchanged."""
     lists = defaultdict[str, list[DataVector]](list)
     for vector in vectors:
         lists[vector.spec.base_model_ref].append(vector)
-    groups = {base: Vectors(group) for base, group in lists.items()}
+    groups = {base: VectorIndex(group) for base, group in lists.items()}
     return {base: previous[base] if previous.get(base) == group else group for base, group in groups.items()}
 
 
 def _with_policy_states(
-    snapshot: Snapshot, store: Store, jobs: Jobs, previous: Mapping[str, World], silent_hospitals: tuple[str, ...]
+    snapshot: Snapshot,
+    store: Store,
+    jobs: JobRunner,
+    previous: Mapping[str, PolicyState],
+    silent_hospitals: tuple[str, ...],
 ) -> Snapshot:
     """Add the state of each policy to a snapshot. An error in one policy does not affect the others."""
     failures = jobs.failures()
     troubles = jobs.troubles()
-    states: dict[str, World] = {}
+    states: dict[str, PolicyState] = {}
     unreadable: dict[str, Exception] = {}
     for policy in snapshot.policies:
         try:
@@ -216,17 +223,17 @@ def _with_policy_states(
         else:
             previous_state = previous.get(policy.name)
             states[policy.name] = previous_state if previous_state == state else state
-    return replace(snapshot, worlds=states, unreadable=unreadable)
+    return replace(snapshot, policy_states=states, unreadable=unreadable)
 
 
 def _read_policy_state(
     policy: MergePolicy,
     snapshot: Snapshot,
     store: Store,
-    failures: Mapping[str, Failure],
+    failures: Mapping[str, JobFailure],
     troubles: Mapping[str, tuple[str, str]],
     silent_hospitals: tuple[str, ...],
-) -> World:
+) -> PolicyState:
     """Combine a policy's part of the snapshot with the files that jobs and hospitals wrote for its versions."""
     base = snapshot.base(policy)
     versions = [version for version in snapshot.versions if version.spec.policy_ref == policy.name]
@@ -239,9 +246,9 @@ def _read_policy_state(
     evaluation_results = {}
     if policy.spec.gate:
         for name in ready_names:
-            evaluations = store.trials(name)
+            evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
-    return World(
+    return PolicyState(
         policy=policy,
         base=base,
         vectors=snapshot.by_base.get(base.digest, ()) if base else (),
@@ -258,7 +265,7 @@ def _read_policy_state(
         ),
         reports=reports,
         visits={body: store.visits(body) for body in bodies},
-        guests={body: GuestBook(store.root).guests(body, snapshot.withdrawn) for body in bodies},
+        guests={body: GuestStore(store.root).guests(body, snapshot.withdrawn) for body in bodies},
         # A datavector-release/2 version has no weights at this path, and its evaluations are of other models.
         evaluators={name: store.evaluators(name) for name in ready_names if store.weights(name).is_file()},
         versions_with_thresholds=frozenset(

@@ -6,27 +6,27 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
-from aggregator.control.policy_state import World
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import (
-    CONSENT,
+    CONSENT_CONFIRMED,
     GUARDED,
     RESTORED,
     WaitCause,
     WaitReason,
     awaits_cohort,
-    explain,
-    score_in_words,
+    explain_wait,
+    format_score,
 )
-from aggregator.resources.common import LONG_AGO
+from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import SERVED, ModelVersion, Score, served_by_policy
 from aggregator.store.inbox import View
-from datavector.serving.status_overview import Hospital, Overview, Reason, Version, in_words
+from datavector.serving.status_overview import Hospital, Overview, Reason, Version, format_time
 from datavector.utils.console import format_count
 
 
-def build_overview(view: View, states: Mapping[str, World], now: datetime) -> Overview:
+def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime) -> Overview:
     """Summarise the resources in a view.
 
     Args:
@@ -42,19 +42,19 @@ def build_overview(view: View, states: Mapping[str, World], now: datetime) -> Ov
     )
 
 
-def explain_staleness(policy: MergePolicy, state: World | None, now: datetime) -> Reason:
+def explain_staleness(policy: MergePolicy, state: PolicyState | None, now: datetime) -> Reason:
     """Explain why a policy has no newer model. `state` is None if the policy's state could not be read."""
     false_conditions = {condition.type for condition in policy.status.conditions if condition.status == "False"}
     if state is None or "Ready" in false_conditions:
         reason = WaitReason(WaitCause.ERROR, policy.status.waiting_for)
     elif GUARDED in false_conditions:
         reason = WaitReason(WaitCause.INVALID_DENY_LIST, policy.status.waiting_for)
-    elif policy.condition(CONSENT).reason == RESTORED:
+    elif policy.condition(CONSENT_CONFIRMED).reason == RESTORED:
         reason = WaitReason(WaitCause.RESTORED, policy.status.waiting_for)
     else:
-        reason = explain(state, now)
+        reason = explain_wait(state, now)
 
-    text = reason.sentence
+    text = reason.message
     if state and reason.cause is WaitCause.AT_GATE and state.existing_version:
         version = state.existing_version
         text = f"{version.name} is built, but not served yet: {version.condition(SERVED).message}"
@@ -101,26 +101,26 @@ def _hospital_notes(vectors: Sequence[DataVector], served: Collection[ModelVersi
     """Yield remarks about a hospital's withdrawn or unused vectors. A guest has no vectors, and gets no remarks."""
     if not vectors:
         return
-    withdrawn = [vector for vector in vectors if not vector.granted]
+    withdrawn = [vector for vector in vectors if not vector.has_consent]
     if withdrawn:
         yield f"{format_count(len(withdrawn), 'vector')} withdrawn"
     newest = max(vectors, key=lambda vector: vector.arrived_at)
-    if newest.granted and newest.quarantine:
-        yield f"its newest vector, {newest.name}, is quarantined: {newest.quarantine}"
-    elif newest.granted and not any(newest.name in version.vectors for version in served):
+    if newest.has_consent and newest.quarantine_reason:
+        yield f"its newest vector, {newest.name}, is quarantined: {newest.quarantine_reason}"
+    elif newest.has_consent and not any(newest.name in version.vector_names for version in served):
         cause = ", as it waits for a cohort" if awaits_cohort(newest) else ""
         yield f"its newest vector, {newest.name}, is in no model that is served{cause}"
 
 
 def _version_row(version: ModelVersion) -> Version:
     status = version.status
-    time = in_words(_version_time(version))
+    time = format_time(_version_time(version))
     return Version(version.name, status.phase.value, time, _describe_score(version), status.message)
 
 
 def _version_time(version: ModelVersion) -> datetime:
     """Return when a version became Ready, or else when it was created."""
-    return version.status.ready_at or version.metadata.creation_timestamp or LONG_AGO
+    return version.status.ready_at or version.metadata.creation_timestamp or UNIX_EPOCH
 
 
 def _headline_score(version: ModelVersion) -> Score | None:
@@ -136,5 +136,5 @@ def _describe_score(version: ModelVersion) -> str:
     if not evaluation or not score:
         return ""
     if evaluation.all:
-        return f"{score_in_words(score)} at {format_count(len(evaluation.hospitals), 'hospital')}"
-    return f"{score_in_words(score)} on the reference set only"
+        return f"{format_score(score)} at {format_count(len(evaluation.hospitals), 'hospital')}"
+    return f"{format_score(score)} on the reference set only"

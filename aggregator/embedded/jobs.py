@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from aggregator.control.job_runner import EXIT_PASSING, Failure
+from aggregator.control.job_runner import EXIT_TRANSIENT, JobFailure
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from datavector.utils.child_python import python_module
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 MAX_CONCURRENT_JOBS = 2  # a Job uses all cores for a few seconds
 
 
-class ChildJobs:
+class SubprocessJobRunner:
     """Builds versions in child processes. Implements the protocol of aggregator.control.job_runner.
 
     Attributes:
@@ -28,7 +28,7 @@ class ChildJobs:
         self.wake: Callable[[], None] = lambda: None
         self._store = store
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._failures: dict[str, Failure] = {}
+        self._failures: dict[str, JobFailure] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_JOBS)
 
     def running(self) -> frozenset[str]:
@@ -37,13 +37,13 @@ class ChildJobs:
     def stopping(self) -> frozenset[str]:
         return frozenset(name for name, task in self._tasks.items() if task.cancelling())
 
-    def failures(self) -> Mapping[str, Failure]:
+    def failures(self) -> Mapping[str, JobFailure]:
         return self._failures
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
         return {}
 
-    def next_look(self) -> None:
+    def next_check_time(self) -> None:
         return None
 
     def start(self, version: ModelVersion) -> None:
@@ -68,7 +68,7 @@ class ChildJobs:
                 failure = await run_job(self._store, name)
         except OSError as error:
             logger.error("%s: its Job could not be run: %s", name, error)
-            failure = Failure(f"the process could not be started ({error})", passing=True, at=utc_now())
+            failure = JobFailure(f"the process could not be started ({error})", is_transient=True, at=utc_now())
         if failure:
             self._failures[name] = failure
 
@@ -77,7 +77,7 @@ class ChildJobs:
         self.wake()
 
 
-async def run_job(store: Path, version: str) -> Failure | None:
+async def run_job(store: Path, version: str) -> JobFailure | None:
     """Build a version in a child process that never outlives this one.
 
     Returns:
@@ -100,9 +100,9 @@ async def run_job(store: Path, version: str) -> Failure | None:
     if exit_code == 0:
         return None
     if exit_code < 0:
-        return Failure(f"the process was killed by signal {-exit_code}", passing=True, at=utc_now())
+        return JobFailure(f"the process was killed by signal {-exit_code}", is_transient=True, at=utc_now())
     output = stderr.decode(errors="replace").strip()
     logger.debug("the Job of %s wrote:\n%s", version, output)
     last_line = output.rpartition("\n")[2]
     message = last_line or f"the process exited with status {exit_code}"
-    return Failure(message, passing=exit_code == EXIT_PASSING, at=utc_now())
+    return JobFailure(message, is_transient=exit_code == EXIT_TRANSIENT, at=utc_now())

@@ -5,28 +5,29 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
-from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, hospital_heads, solve
+from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, fit_head, hospital_heads
 from aggregator.pipeline.screening import find_harmful_vectors
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
-from aggregator.store.private_statistics import GuestBook
+from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError
-from datavector.evaluation.classification import capped
-from datavector.evaluation.patient_counts import Counts
+from datavector.evaluation.classification import cap_sample_counts
+from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.labels import count_images
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
-from datavector.merge.batchnorm import pooled_statistics, statistic_norms
+from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
-from datavector.merge.vector_set import DoubleArray, cosines
-from datavector.release.evaluation import evaluate_site
-from datavector.release.ood import Familiar
+from datavector.merge.vector_set import DoubleArray, cosine_matrix
+from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.ood import OodDetector
+from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.fs import sha256_file
 
@@ -53,7 +54,7 @@ class VersionBuilder:
         spec = version.spec
         base = store.base(spec.base_model_ref)
         if spec.start:
-            base = base.going_on(_require_start_weights(store, spec.start))
+            base = base.starting_from(_require_start_weights(store, spec.start))
         generations = {entry.generation for entry in spec.inputs if not entry.held}
         vectors = {}
         for entry in spec.inputs:
@@ -95,7 +96,7 @@ class VersionBuilder:
         """Return for each entry why it is an outlier, or an empty string."""
         paths = [self.vectors[entry.data_vector].path for entry in entries]
         if not self.base.recipe.refits_head:
-            return find_outliers(gram, statistic_norms(self.base, paths))
+            return find_outliers(gram, batchnorm_delta_norms(self.base, paths))
         head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
         return find_fully_tuned_outliers(gram, head_norms, steps)
@@ -104,7 +105,7 @@ class VersionBuilder:
         """Merge the added vectors into the start model, except those named in `exclude`, and write the weights."""
         method = self.version.spec.method
         entries = self.added_inputs(exclude)
-        sample_counts = capped([entry.sample_count for entry in entries])
+        sample_counts = cap_sample_counts([entry.sample_count for entry in entries])
         inputs = [
             replace(self.vectors[entry.data_vector], samples=int(count))
             for entry, count in zip(entries, sample_counts, strict=True)
@@ -113,8 +114,16 @@ class VersionBuilder:
         contributors = {entry.hospital for entry in entries}
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.held}
         share = len(contributors) / len(contributors | inherited)
-        statistics = pooled_statistics(self.base, [vector.path for vector in inputs])
-        merge_vectors(self.base, inputs, method.name, method.parameters, output, share=share, statistics=statistics)
+        statistics = pool_batchnorm_statistics(self.base, [vector.path for vector in inputs])
+        merge_vectors(
+            self.base,
+            inputs,
+            method.name,
+            method.parameters,
+            output,
+            participation=share,
+            batchnorm_statistics=statistics,
+        )
 
     def refit_head(self) -> HeadRefit:
         """Refit the head, write it into the merged weights, and store the projection for hospitals' statistics."""
@@ -127,30 +136,30 @@ class VersionBuilder:
             image_counts[hospital] = count_images(np.array(class_counts), 2)
         # Hospitals download the projection, so it may depend only on the added vectors, which form complete cohorts.
         vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
-        stored_projection = store.directions(spec.body)
-        statistics = {visit.hospital: store.sums(spec.body, visit.hospital) for visit in spec.visits}
-        guest_store = GuestBook(store.root)
+        stored_projection = store.load_projection(spec.body)
+        statistics = {visit.hospital: store.load_feature_statistics(spec.body, visit.hospital) for visit in spec.visits}
+        guest_store = GuestStore(store.root)
         guests = guest_store.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
-        refit = solve(
+        refit = fit_head(
             self.base, self.weights_path, vector_paths, [*image_counts.values()], statistics, stored_projection, guests
         )
         replace_tensors(self.weights_path, self.base, refit.head)
-        store.save_directions(spec.body, refit.directions)
+        store.save_projection(spec.body, refit.projection)
         if refit.frame:
-            guest_store.save_frame(spec.body, refit.frame)
+            guest_store.save_clipping(spec.body, refit.frame)
         return refit
 
-    def screen_new_vectors(self, results: Counts | None) -> dict[str, str]:
+    def screen_new_vectors(self, results: EvaluationResults | None) -> dict[str, str]:
         """Return the harmful vectors, as reason by vector name. Vectors that were released before are not screened.
 
         Args:
             results: The version's evaluation results on the whole reference set; None without a reference set.
         """
-        released = {name for added in self.store.released().values() for name in added}
-        new_vectors = self.version.added.keys() - released
+        released = {name for added in self.store.released_vectors().values() for name in added}
+        new_vectors = self.version.added_vectors.keys() - released
         scratch_weights = self.weights_path.with_name("trial.safetensors")
 
-        def evaluate_without(names: frozenset[str]) -> Counts:
+        def evaluate_without(names: frozenset[str]) -> EvaluationResults:
             if not self.added_inputs(names):
                 return evaluate_start_model(self.base)
             self.merge(scratch_weights, names)
@@ -186,13 +195,17 @@ class VersionBuilder:
         report = {
             "weights_sha256": sha256_file(self.weights_path),
             "head": refit.report.model_dump(mode="json", exclude=None if refit.report.guests else {"guests"}),
-            "evaluation": evaluate_site(refit.held_out_results),
+            "evaluation": evaluate_reference_set(refit.held_out_results),
         }
-        detector = None if refit.features is None else Familiar.learn(refit.features)
+        detector = None if refit.features is None else OodDetector.fit(refit.features)
         if detector:
-            store.save_familiar(name, detector.pack())
+            store.save_ood_detector(name, detector.pack())
         write_release(
-            store.release(name), base=self.base, weights=self.weights_path, lineage=lineage | report, familiar=detector
+            store.release(name),
+            base=self.base,
+            weights=self.weights_path,
+            lineage=cast(Lineage, lineage | report),
+            ood_detector=detector,
         )
         return report
 
@@ -243,5 +256,5 @@ def _summarise_similarity(hospitals: Sequence[str], gram: DoubleArray) -> dict[s
     return {
         "hospitals": [hospitals[index] for index in order],
         "norms": [float(f"{norm:.6g}") for norm in norms],
-        "cosine": [[round(float(value), 4) for value in row] for row in cosines(sorted_gram)],
+        "cosine": [[round(float(value), 4) for value in row] for row in cosine_matrix(sorted_gram)],
     }

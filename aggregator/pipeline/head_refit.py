@@ -14,25 +14,25 @@ from pathlib import Path
 import numpy as np
 
 from aggregator.control.policy_state import MIN_HOSPITALS_FOR_HEAD
-from aggregator.pipeline.reference_set import Site
-from aggregator.pipeline.screening import contradicting_site
+from aggregator.pipeline.reference_set import ReferenceSet
+from aggregator.pipeline.screening import find_contradicting_hospitals
 from aggregator.resources.version import HeadReport
-from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector
-from datavector.evaluation.classification import balanced_accuracy, spread
-from datavector.evaluation.patient_counts import Counts
-from datavector.head.linear import Layer, apart
-from datavector.head.private_statistics import Frame, Guests, weigh_guests
+from datavector.evaluation.classification import balanced_accuracy, mean_accuracy_margins
+from datavector.evaluation.patient_counts import EvaluationResults
+from datavector.head.linear import LinearHead, one_vs_rest_classes
+from datavector.head.private_statistics import ClippingFrame, GuestStatistics, effective_statistics_by_guest
 from datavector.head.ridge import (
-    FeatureSums,
-    add_directions,
-    add_sums,
-    choose_directions,
-    count_directions,
-    solvable,
-    weigh_sums,
+    FeatureStatistics,
+    cap_participant_weights,
+    choose_projection,
+    count_head_dimensions,
+    extend_projection,
+    is_solvable,
+    pool_statistics,
 )
 from datavector.labels import count_images
 
@@ -45,8 +45,8 @@ CASE_LEVEL_PASSES = 2
 # Fraction of the prior head's logits at the feature centroid that is kept in the new bias. The reference set may come
 # from other cameras than the hospitals' images, and so have another centroid. Nothing is kept if all blocks were
 # fine-tuned: the merge then moves the centroid, which makes the merged head's biases wrong.
-KEPT = 0.5
-NO_GUESTS = Guests()
+BIAS_RETENTION = 0.5
+NO_GUESTS = GuestStatistics()
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,7 +55,7 @@ class HeadRefit:
 
     Attributes:
         head: The head's tensors by name. Empty if the model has no single linear head; the merged head then stays.
-        directions: The projection in which hospitals compute feature statistics, shape (dimensions, features). It has
+        projection: The projection in which hospitals compute feature statistics, shape (dimensions, features). It has
             no rows if no statistics can be collected.
         report: How the head was obtained.
         held_out_results: Evaluation results on the held-out part of the reference set; None without a reference set.
@@ -66,22 +66,22 @@ class HeadRefit:
     """
 
     head: Mapping[str, FloatArray]
-    directions: FloatArray
+    projection: FloatArray
     report: HeadReport
-    held_out_results: Counts | None
-    full_reference_results: Counts | None
+    held_out_results: EvaluationResults | None
+    full_reference_results: EvaluationResults | None
     features: FloatArray | None = None
-    frame: Frame | None = None
+    frame: ClippingFrame | None = None
 
 
-def solve(
+def fit_head(
     base: BaseModel,
     weights: Path,
     vectors: Sequence[Path],
     image_counts: Sequence[int],
-    statistics: Mapping[str, FeatureSums],
+    statistics: Mapping[str, FeatureStatistics],
     projection: FloatArray | None = None,
-    guests: Guests = NO_GUESTS,
+    guests: GuestStatistics = NO_GUESTS,
 ) -> HeadRefit:
     """Fit the provisional head, and then the final head if there are feature statistics.
 
@@ -98,17 +98,17 @@ def solve(
         return HeadRefit({}, np.empty((0, 0), dtype=np.float32), report, None, None)
     merged = MergedModel.load(base, weights)
     reference = merged.reference
-    classes = apart(base.classes)
+    classes = one_vs_rest_classes(base.classes)
     head, report = merged.fit_provisional_head()
     if projection is None:
-        dimensions = count_directions(image_counts, len(classes) - len(classes) // classes.softmax_size)
+        dimensions = count_head_dimensions(image_counts, len(classes) - len(classes) // classes.softmax_size)
         hospital_weights = [hospital_head.weight for hospital_head in hospital_heads(base, vectors)]
-        projection = choose_directions(head.weight, hospital_weights, dimensions, classes.softmax_size)
+        projection = choose_projection(head.weight, hospital_weights, dimensions, classes.softmax_size)
         if reference and len(projection):
-            projection = add_directions(projection, reference.train.features, image_counts)
+            projection = extend_projection(projection, reference.train.features, image_counts)
     frame = guests.frame
     if reference and frame is None and len(projection):
-        frame = Frame.find(*reference.train.labelled_features(head, projection))
+        frame = ClippingFrame.fit(*reference.train.labelled_features(head, projection))
     results = reference.held_out.evaluate(head) if reference else None
     if statistics:
         final_head, final_report = merged.fit_final_head(head, report, projection, statistics, guests)
@@ -131,12 +131,14 @@ def solve(
     return HeadRefit(head.tensors(base), projection, report, results, full_results, features, frame)
 
 
-def _significant_drop(provisional: Counts | None, final: Counts | None, softmax_size: int) -> float:
+def _significant_drop(
+    provisional: EvaluationResults | None, final: EvaluationResults | None, softmax_size: int
+) -> float:
     """Return the final head's loss of balanced accuracy, or 0 if chance or different cameras can explain it."""
     if not provisional or not final:
         return 0.0
     drop = balanced_accuracy(provisional.confusion) - balanced_accuracy(final.confusion)
-    _, half_width = spread(provisional.confusion, softmax_size)
+    _, half_width = mean_accuracy_margins(provisional.confusion, softmax_size)
     return drop if drop > 2 * half_width else 0.0
 
 
@@ -151,18 +153,20 @@ class MergedModel:
         recipe: The base model's training recipe.
     """
 
-    head: Layer
-    reference: Site | None
+    head: LinearHead
+    reference: ReferenceSet | None
     bias_retention: float
     recipe: Recipe
 
     @classmethod
     def load(cls, base: BaseModel, weights: Path) -> MergedModel:
-        with base.open_tuned(weights) as file:
-            head = Layer.read(file, base)
-        return cls(head, Site.find(base, weights), KEPT if base.caches_tokens else 0.0, base.recipe)
+        with base.open_weights(weights) as file:
+            head = LinearHead.read(file, base)
+        return cls(
+            head, ReferenceSet.load(base, weights), BIAS_RETENTION if base.caches_activations else 0.0, base.recipe
+        )
 
-    def fit_provisional_head(self) -> tuple[Layer, HeadReport]:
+    def fit_provisional_head(self) -> tuple[LinearHead, HeadReport]:
         """Fit a head on the reference set. Fall back to the merged head if the set is missing or has only one class.
 
         A case-level model also keeps the merged head if that is more accurate on the reference cases.
@@ -175,8 +179,10 @@ class MergedModel:
         train = self.reference.train
         for _ in range(CASE_LEVEL_PASSES if classes.is_case_level else 1):
             statistics = train.feature_statistics(head)
-            if solvable(statistics, apart(classes).softmax_size):
-                head = self.head.solved(statistics, strength=PROVISIONAL_RIDGE_PENALTY, kept=self.bias_retention)
+            if is_solvable(statistics, one_vs_rest_classes(classes).softmax_size):
+                head = self.head.refit(
+                    statistics, penalty=PROVISIONAL_RIDGE_PENALTY, prior_bias_fraction=self.bias_retention
+                )
                 report = HeadReport(kind="site", images=len(train.labels))
         if classes.is_case_level:
             head = train.calibrate_bias(head)
@@ -188,12 +194,12 @@ class MergedModel:
 
     def fit_final_head(
         self,
-        provisional_head: Layer,
+        provisional_head: LinearHead,
         provisional_report: HeadReport,
         projection: FloatArray,
-        statistics: Mapping[str, FeatureSums],
-        guests: Guests,
-    ) -> tuple[Layer, HeadReport]:
+        statistics: Mapping[str, FeatureStatistics],
+        guests: GuestStatistics,
+    ) -> tuple[LinearHead, HeadReport]:
         """Fit a head on the pooled feature statistics of hospitals, guests and the reference set.
 
         Statistics that contradict the reference set are excluded. If too few remain, the provisional head is returned.
@@ -203,13 +209,13 @@ class MergedModel:
             statistics: Projected feature statistics by hospital.
         """
         reference = self.reference
-        classes = apart(provisional_head.classes)
-        projected_head = provisional_head.turned(projection.T)
+        classes = one_vs_rest_classes(provisional_head.classes)
+        projected_head = provisional_head.project(projection.T)
         excluded: dict[str, str] = {}  # reason by hospital or guest
-        reference_statistics: list[FeatureSums] = []
+        reference_statistics: list[FeatureStatistics] = []
         if reference:
             features, labels = reference.full.labelled_features(provisional_head, projection)
-            excluded = contradicting_site(
+            excluded = find_contradicting_hospitals(
                 projected_head.weight, features, labels, statistics, classes, sampling_error=self.recipe.refits_head
             )
             # Without the reference set's statistics, accuracy on skin lesions was 4 points lower.
@@ -217,25 +223,27 @@ class MergedModel:
         accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
         has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD
 
-        guest_statistics: dict[str, FeatureSums] = {}
+        guest_statistics: dict[str, FeatureStatistics] = {}
         if reference and has_enough_hospitals and guests.frame:
-            noise_free = add_sums([*accepted.values(), *reference_statistics])
-            guest_statistics, noise_stds = weigh_guests(guests, noise_free, classes.softmax_size)
-            excluded |= contradicting_site(
+            noise_free = pool_statistics([*accepted.values(), *reference_statistics])
+            guest_statistics, noise_stds = effective_statistics_by_guest(guests, noise_free, classes.softmax_size)
+            excluded |= find_contradicting_hospitals(
                 projected_head.weight, features, labels, guest_statistics, classes, noise_stds
             )
             guest_statistics = {name: sums for name, sums in guest_statistics.items() if name not in excluded}
 
         note = "; ".join(f"the feature statistics of {name} are excluded: {why}" for name, why in excluded.items())
         contributions = [*accepted.values(), *guest_statistics.values(), *reference_statistics]
-        weighted = weigh_sums(contributions, classes.softmax_size) if has_enough_hospitals else []
-        pooled = add_sums(weighted) if weighted else None
-        if pooled is None or not solvable(pooled, classes.softmax_size):
+        weighted = cap_participant_weights(contributions, classes.softmax_size) if has_enough_hospitals else []
+        pooled = pool_statistics(weighted) if weighted else None
+        if pooled is None or not is_solvable(pooled, classes.softmax_size):
             note = note or "the hospitals' feature statistics cover only one class"
             return provisional_head, provisional_report.model_copy(update={"note": note})
 
         penalty = CASE_LEVEL_RIDGE_PENALTY if classes.is_case_level else self.recipe.head_ridge
-        head = projected_head.solved(pooled, strength=penalty, kept=self.bias_retention).turned(projection)
+        head = projected_head.refit(pooled, penalty=penalty, prior_bias_fraction=self.bias_retention).project(
+            projection
+        )
         # In the order of `contributions`. The last share, that of the reference set, is not reported.
         shares = [round(float(sums.counts.sum() / pooled.counts.sum()), 3) for sums in weighted]
         report = HeadReport(
@@ -248,7 +256,7 @@ class MergedModel:
         return head, report
 
 
-def evaluate_merged(base: BaseModel, weights: Path) -> Counts:
+def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
     """Evaluate merged weights, with a provisional head, on the whole reference set, which must exist."""
     merged = MergedModel.load(base, weights)
     assert merged.reference  # noqa: S101
@@ -256,22 +264,22 @@ def evaluate_merged(base: BaseModel, weights: Path) -> Counts:
     return merged.reference.full.evaluate(head)
 
 
-def evaluate_start_model(base: BaseModel) -> Counts:
+def evaluate_start_model(base: BaseModel) -> EvaluationResults:
     """Evaluate the model that training started from on the whole reference set, which must exist."""
-    weights = base.start or base.path / WEIGHTS
-    reference = Site.find(base, weights)
+    weights = base.start or base.path / BASE_WEIGHTS_FILE
+    reference = ReferenceSet.load(base, weights)
     assert reference  # noqa: S101
-    with base.open_tuned(weights) as file:
-        return reference.full.evaluate(Layer.read(file, base))
+    with base.open_weights(weights) as file:
+        return reference.full.evaluate(LinearHead.read(file, base))
 
 
-def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[Layer]:
+def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[LinearHead]:
     """Return the base model's head plus each vector's head delta, even for vectors retrained from a merged model."""
     with base.open() as file:
-        base_head = Layer.read(file, base)
+        base_head = LinearHead.read(file, base)
     heads = []
     for path in vectors:
         with open_vector(path, base) as file:
-            delta = Layer.read(file, base)
-        heads.append(Layer(base_head.weight + delta.weight, base_head.bias + delta.bias, base.classes))
+            delta = LinearHead.read(file, base)
+        heads.append(LinearHead(base_head.weight + delta.weight, base_head.bias + delta.bias, base.classes))
     return heads

@@ -9,16 +9,16 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import SEEN, BaseModel
-from datavector.artifacts.reference_images import Reference, load_reference
+from datavector.artifacts.base_model import REFERENCE_ACTIVATIONS_FILE, BaseModel
+from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.case_pooling import join_logits
+from datavector.case_pooling import pool_logits
 from datavector.evaluation.classification import balanced_accuracy
-from datavector.evaluation.patient_counts import Counts, count_answers
-from datavector.head.linear import Layer, features_by_label, labels_apart, level
-from datavector.head.ridge import FeatureSums, sum_values
+from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
+from datavector.head.linear import LinearHead, features_by_label, fit_bias_offsets, one_vs_rest_labels
+from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import Classes, Labels
-from datavector.release.onnx_graph import Seen, ask_graph, embed
+from datavector.release.onnx_graph import BackboneInput, embed, extract_features
 from datavector.utils.fs import atomic_write
 
 
@@ -45,19 +45,21 @@ class ReferenceSplit:
         features = self.features[np.repeat(mask, self.case_sizes)]
         return ReferenceSplit(features, self.labels[mask], self.case_sizes[mask], self.classes)
 
-    def evaluate(self, head: Layer) -> Counts:
+    def evaluate(self, head: LinearHead) -> EvaluationResults:
         """Return the evaluation results of a head on these samples."""
-        return count_answers(self.labels, self._sample_logits(head))
+        return evaluate_logits(self.labels, self._sample_logits(head))
 
-    def balanced_accuracy(self, head: Layer) -> float:
+    def balanced_accuracy(self, head: LinearHead) -> float:
         return balanced_accuracy(self.evaluate(head).confusion)
 
-    def calibrate_bias(self, head: Layer) -> Layer:
+    def calibrate_bias(self, head: LinearHead) -> LinearHead:
         """Shift a case-level head's biases, so that pooling over images favours no class."""
-        return head.shifted(level(self._sample_logits(head), self.labels, self.classes.softmax_size))
+        return head.with_bias_offsets(
+            fit_bias_offsets(self._sample_logits(head), self.labels, self.classes.softmax_size)
+        )
 
     def labelled_features(
-        self, head: Layer, projection: FloatArray | None = None
+        self, head: LinearHead, projection: FloatArray | None = None
     ) -> tuple[FloatArray, NDArray[np.int64]]:
         """Return one feature row and one class index per known label.
 
@@ -66,19 +68,21 @@ class ReferenceSplit:
             projection: Applied to the features, shape (dimensions, features).
         """
         features = self.features if projection is None else self.features @ projection.T
-        labels = labels_apart(self.labels, self.classes)
+        labels = one_vs_rest_labels(self.labels, self.classes)
         return features_by_label(features, labels, self.case_sizes.tolist(), head.logits(self.features), self.classes)
 
-    def feature_statistics(self, head: Layer, projection: FloatArray | None = None) -> FeatureSums:
+    def feature_statistics(self, head: LinearHead, projection: FloatArray | None = None) -> FeatureStatistics:
         """Return the per-class sums and the second moment of `labelled_features`."""
         features, labels = self.labelled_features(head, projection)
-        return sum_values(features, labels, len(head.bias))
+        return compute_row_statistics(features, labels, len(head.bias))
 
-    def _sample_logits(self, head: Layer) -> FloatArray:
-        return join_logits(head.logits(self.features), self.case_sizes.tolist(), several=self.classes.is_multilabel)
+    def _sample_logits(self, head: LinearHead) -> FloatArray:
+        return pool_logits(
+            head.logits(self.features), self.case_sizes.tolist(), is_multilabel=self.classes.is_multilabel
+        )
 
 
-class Site(NamedTuple):
+class ReferenceSet(NamedTuple):
     """The whole reference set, and its training and held-out splits."""
 
     full: ReferenceSplit
@@ -86,23 +90,23 @@ class Site(NamedTuple):
     held_out: ReferenceSplit
 
     @classmethod
-    def find(cls, base: BaseModel, weights: Path) -> Site | None:
+    def load(cls, base: BaseModel, weights: Path) -> ReferenceSet | None:
         """Embed the base model's reference images with these weights. Return None if it has no reference images."""
         reference = load_reference(base)
         if reference is None:
             return None
-        features = ask_graph(base, weights, _backbone_inputs(base, reference))
+        features = extract_features(base, weights, _backbone_inputs(base, reference))
         full = ReferenceSplit(features, reference.labels, reference.sizes, base.classes)
         return cls(full, full.subset(~reference.held_out), full.subset(reference.held_out))
 
 
-def _backbone_inputs(base: BaseModel, reference: Reference) -> Seen:
+def _backbone_inputs(base: BaseModel, reference: ReferenceImages) -> BackboneInput:
     """Return the input of the trainable layers: the images, or the frozen layers' output, which is cached on disk."""
-    if not base.caches_tokens:
+    if not base.caches_activations:
         return reference.images
-    cache_path = base.path / SEEN
+    cache_path = base.path / REFERENCE_ACTIVATIONS_FILE
     try:
-        tokens: Seen = np.load(cache_path, allow_pickle=False)
+        tokens: BackboneInput = np.load(cache_path, allow_pickle=False)
         if len(tokens) == len(reference.images):
             return tokens
     except (OSError, ValueError, EOFError):  # the cache is missing or damaged

@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.classification import balanced_accuracy, spread
-from datavector.evaluation.patient_counts import Counts
-from datavector.head.ridge import FeatureSums
+from datavector.evaluation.classification import balanced_accuracy, mean_accuracy_margins
+from datavector.evaluation.patient_counts import EvaluationResults
+from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.merge.vector_set import DoubleArray
 
@@ -31,9 +31,9 @@ NOISE_TOLERANCE_STDS = 3
 
 
 def find_harmful_vectors(
-    results: Counts | None,
+    results: EvaluationResults | None,
     new_vectors: Set[str],
-    evaluate_without: Callable[[frozenset[str]], Counts],
+    evaluate_without: Callable[[frozenset[str]], EvaluationResults],
     classes: Sequence[str],
 ) -> dict[str, str]:
     """Return the vectors that make a model much worse on the reference set, as reason by vector name.
@@ -66,13 +66,13 @@ def find_harmful_vectors(
     return harmful
 
 
-def is_significantly_worse(results: Counts, baseline: float) -> bool:
+def is_significantly_worse(results: EvaluationResults, baseline: float) -> bool:
     """Whether the balanced accuracy is further below `baseline` than chance or a different camera would explain."""
-    _, half_width = spread(results.confusion, results.rivals)
+    _, half_width = mean_accuracy_margins(results.confusion, results.softmax_size)
     return baseline - balanced_accuracy(results.confusion) > 2 * half_width
 
 
-def _describe_harm(with_vector: Counts, without_vector: Counts, classes: Sequence[str]) -> str:
+def _describe_harm(with_vector: EvaluationResults, without_vector: EvaluationResults, classes: Sequence[str]) -> str:
     """Describe the confusion that a vector increases most, and its effect on the balanced accuracy."""
     increase = _confusion_rates(with_vector) - _confusion_rates(without_vector)
     np.fill_diagonal(increase, 0)
@@ -86,7 +86,7 @@ def _describe_harm(with_vector: Counts, without_vector: Counts, classes: Sequenc
     )
 
 
-def _confusion_rates(results: Counts) -> DoubleArray:
+def _confusion_rates(results: EvaluationResults) -> DoubleArray:
     """Return the confusion matrix with each row normalised to a sum of 1."""
     rates: DoubleArray = results.confusion / np.maximum(results.confusion.sum(axis=1, keepdims=True), 1)
     return rates
@@ -106,11 +106,11 @@ class _Separation(NamedTuple):
     minimum: float
 
 
-def contradicting_site(
+def find_contradicting_hospitals(
     weight: FloatArray,
     features: FloatArray,
     labels: NDArray[np.int64],
-    statistics: Mapping[str, FeatureSums],
+    statistics: Mapping[str, FeatureStatistics],
     classes: Classes,
     noise_stds: Mapping[str, DoubleArray] = MappingProxyType({}),
     *,
@@ -174,7 +174,7 @@ def _measure_separation(
     axis: FloatArray,
     features: FloatArray,
     labels: NDArray[np.int64],
-    hospital: FeatureSums,
+    hospital: FeatureStatistics,
     noise: DoubleArray,
     *,
     is_case_level: bool,

@@ -128,7 +128,7 @@ class LastSeen:
             with contextlib.suppress(FileNotFoundError):
                 os.utime(self._folder / hospital, (0, 0))
 
-    def note(self, hospital: str) -> None:
+    def record_call(self, hospital: str) -> None:
         """Record that a hospital is calling now."""
         now = time.time()
         if 0 <= now - self.times.get(hospital, 0) < LAST_SEEN_RESOLUTION_SECONDS:

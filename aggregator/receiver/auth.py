@@ -28,10 +28,10 @@ from datavector.errors import (
     ProtocolError,
     QuotaExceeded,
     TryAgain,
-    recreate,
+    rebuild_error,
 )
-from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, minute, read_report
-from datavector.wire.error_status import MOST, status_code, trailers
+from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, format_utc_minute, parse_certificate
+from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
 
 logger = logging.getLogger(__name__)
 
@@ -166,7 +166,9 @@ class CallGate:
                     self._access_log.log_error(log_entry, error)
                     public_error = _sanitize_error(error)
                     self._metrics.refused_calls.labels(type(public_error).__name__).inc()
-                    await context.abort(status_code(public_error), str(public_error)[:MOST], trailers(public_error))
+                    await context.abort(
+                        status_code(public_error), str(public_error)[:MAX_TRAILER_CHARS], error_trailers(public_error)
+                    )
 
         return gated_handler
 
@@ -195,7 +197,8 @@ class CallGate:
         now = utc_now()
         if now >= peer.not_after:
             raise CertificateError(
-                f"this certificate expired on {minute(peer.not_after)}, and the aggregator's clock says {minute(now)}",
+                f"this certificate expired on {format_utc_minute(peer.not_after)}, "
+                f"and the aggregator's clock says {format_utc_minute(now)}",
                 remedy="ask the aggregator's administrator for a new one",
             )
         if peer.identity.role not in (HOSPITAL, READER):
@@ -291,7 +294,7 @@ def _message_size(message: Any) -> int:
 def _sanitize_error(error: Exception) -> DataVectorError:
     """Return the error that the caller sees, which reveals nothing about this machine."""
     if isinstance(error, DiskFull):
-        return recreate(
+        return rebuild_error(
             DiskFull.__name__,
             "the aggregator's disk is full; nothing of this call was kept",
             "notify the aggregator's administrator, and run it again later",
@@ -305,4 +308,4 @@ def _sanitize_error(error: Exception) -> DataVectorError:
 
 @lru_cache(maxsize=1024)
 def _parse_certificate(pem: bytes) -> CertificateReport:
-    return read_report(pem)
+    return parse_certificate(pem)

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from aggregator.store.deny_list import SERIAL_TAG, explain_unclear, read_deny_list
+from aggregator.store.deny_list import SERIAL_TAG, describe_invalid_lines, read_deny_list
 from datavector.errors import ConfigError, Denied
 from datavector.pki.certificate import CertificateReport
 
@@ -76,14 +76,14 @@ class DenyList:
         parsed = read_deny_list(self._path)
         is_same_file = self._loaded_version is not None and self._loaded_version.inode == version.inode
         is_being_written = is_same_file and 0 <= time.time() - mtime < WRITE_SETTLE_SECONDS
-        if parsed.unclear or is_being_written:
+        if parsed.invalid_lines or is_being_written:
             self.entries |= parsed.entries
         else:
             self.entries = parsed.entries
         if not is_being_written:  # otherwise the next `reload` reads the file again
             self._loaded_version = version
             logger.debug("loaded the deny list %s: %d entries", self._path, len(self.entries))
-        self._set_problem(explain_unclear(parsed.unclear) if parsed.unclear else "")
+        self._set_problem(describe_invalid_lines(parsed.invalid_lines) if parsed.invalid_lines else "")
 
     def _set_problem(self, problem: str) -> None:
         """Set `problem`, and log each new one once."""

@@ -10,9 +10,9 @@ from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.head.linear import counts_apart
+from datavector.head.linear import one_vs_rest_counts
 from datavector.utils.console import format_count
-from datavector.wire.evaluation_visits import from_sums_message, get_trial
+from datavector.wire.evaluation_visits import from_statistics_message, parse_evaluation
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
 
@@ -43,7 +43,7 @@ class EvaluationVisits:
         """
         if hospital not in version.hospitals or hospital in self._store.visits(version.spec.body):
             return None
-        projection = self._store.directions(version.spec.body)
+        projection = self._store.load_projection(version.spec.body)
         return projection if projection is not None and len(projection) else None
 
     def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
@@ -62,19 +62,19 @@ class EvaluationVisits:
             self._visits_without_results.add((version.name, hospital))
             return "noted"
         uses: list[str] = []
-        evaluation = get_trial(report, base.classes) if report.HasField("validation") else None
+        evaluation = parse_evaluation(report, base.classes) if report.HasField("validation") else None
         projection = self.requested_projection(hospital, version) if report.HasField("sums") else None
         if projection is not None:
-            max_counts = counts_apart(self._max_announced_counts(hospital, base), base.classes)
-            statistics = from_sums_message(report.sums, len(projection), max_counts)
-            self._store.save_sums(version.spec.body, hospital, statistics)
+            max_counts = one_vs_rest_counts(self._max_announced_counts(hospital, base), base.classes)
+            statistics = from_statistics_message(report.sums, len(projection), max_counts)
+            self._store.save_feature_statistics(version.spec.body, hospital, statistics)
             self._metrics.visits.labels("sums").inc()
             # Programs written against released versions look for the words up to "version's".
             uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")
         if evaluation is None:
             self._visits_without_results.add((version.name, hospital))
         elif hospital not in self._store.evaluators(version.name):
-            self._store.save_trial(version.name, hospital, evaluation)
+            self._store.save_evaluation(version.name, hospital, evaluation)
             self._metrics.visits.labels("counts").inc()
             unit = "image" if evaluation.counts.scores is None else "patient"
             uses.append(f"its results on {format_count(evaluation.counts.patients, unit)} are in the evaluation")

@@ -13,7 +13,7 @@ from aggregator.receiver.service import Receiver
 from aggregator.settings import ClusterReceiverSettings
 from aggregator.store.files import Store, lock_store
 from datavector.utils.console import print_line
-from datavector.utils.fs import remove_leftovers
+from datavector.utils.fs import remove_temporary_files
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 
@@ -30,7 +30,7 @@ def run(settings: ClusterReceiverSettings) -> None:
     store = Store(settings.store)
     with lock_store(store.root, wait=True):  # for the Pod that this one replaces
         for folder in ("uploads", "inbox"):  # the operator and its Jobs may be writing in the other folders
-            remove_leftovers(store.root / folder)
+            remove_temporary_files(store.root / folder)
         asyncio.run(serve(Receiver(store, settings, wake=lambda: None), settings.metrics_port))
 
 

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from aggregator.resources.vector import Consent, DataVector
 from aggregator.resources.version import ModelVersion, Phase
-from datavector.utils.prometheus import certificate_expiry
+from datavector.utils.prometheus import certificate_expiry_gauge
 
 
 class LastSeenGauge(Collector):
@@ -49,7 +49,7 @@ class Metrics:
         self.inbox = Gauge(
             "datavector_receiver_inbox", "Received vectors that have no DataVector object yet.", registry=self.registry
         )
-        self.certificate_expiry = certificate_expiry(self.registry)
+        self.certificate_expiry = certificate_expiry_gauge(self.registry)
         self.vectors = Gauge("datavector_vectors", "Vectors by consent.", ("consent",), registry=self.registry)
         self.versions = Gauge("datavector_versions", "Model versions by phase.", ("phase",), registry=self.registry)
         self.last_seen = LastSeenGauge()

@@ -31,22 +31,22 @@ from aggregator.receiver.auth import WRITTEN_AT_KEY, Call, CallGate, GatedHandle
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
-from datavector.pki.certificate import read_report
+from datavector.pki.certificate import parse_certificate
 from datavector.pki.sealed_bundle import (
-    Letter,
-    certificates_in,
-    next_number,
-    own_key,
-    read_as_letter,
-    read_letter,
-    write_letter,
+    Bundle,
+    bundle_from_certificate,
+    load_or_create_key,
+    next_sequence_number,
+    read_bundle,
+    try_load_certificates,
+    write_bundle,
 )
-from datavector.release import SIGNATURE
+from datavector.release import SIGNATURE_FILE
 from datavector.release.signature import read_signature
-from datavector.utils.fs import disk_full_at, write_json
-from datavector.wire.error_status import refusal_of, trailers
-from datavector.wire.offline_bundles import files_named, subject_of
-from datavector.wire.upload_chunks import CHUNK
+from datavector.utils.fs import translate_disk_full, write_json
+from datavector.wire.error_status import error_trailers, refusal_from_trailers
+from datavector.wire.offline_bundles import referenced_files, request_digest
+from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import (
     BeginVisitRequest,
@@ -62,10 +62,10 @@ logger = logging.getLogger(__name__)
 
 SERVICE = exchange_pb2.DESCRIPTOR.services_by_name["Exchange"]
 
-MOST_BYTES = (1 << 32) - 1  # the largest file on removable media with FAT32
+MAX_BUNDLE_BYTES = (1 << 32) - 1  # the largest file on removable media with FAT32
 # A query is retried if the files that its reply refers to change while they are being added to the bundle.
 MAX_QUERY_ATTEMPTS = 10
-SETTLING_SECONDS = 1.0
+QUERY_RETRY_SECONDS = 1.0
 
 QUERY_METHODS = ("Describe", "BeginVisit", "DescribeRelease")
 # A successful call of these methods is not executed again when later bundles repeat it.
@@ -82,7 +82,7 @@ LOST_KEY_REFUSAL = Refusal(
 )
 
 
-class _Known(BaseModel):
+class _ExchangeState(BaseModel):
     """The state of the bundle exchange with one hospital. The field names are keys of `post/<hospital>.json`.
 
     Attributes:
@@ -134,63 +134,65 @@ class BundleProcessor:
             reply_path = Path(folder) / "answer"
             await self._receive(bundle_path, call)
             bundle = await asyncio.to_thread(self._read_bundle, bundle_path)
-            hospital = bundle.bearer.hospital
+            hospital = bundle.sender.hospital
             if not hospital:
                 raise ProtocolError(
-                    f"this bundle was written by {bundle.bearer}", remedy="only hospitals' bundles can be delivered"
+                    f"this bundle was written by {bundle.sender}", remedy="only hospitals' bundles can be delivered"
                 )
-            call.add_log_fields(letter=f"{hospital}-{bundle.number}")
+            call.add_log_fields(letter=f"{hospital}-{bundle.sequence}")
             async with self._hospital_locks[hospital]:
-                with disk_full_at(reply_path), reply_path.open("wb") as file:
+                with translate_disk_full(reply_path), reply_path.open("wb") as file:
                     await self._write_reply(bundle, hospital, file)
             with reply_path.open("rb") as file:
-                while block := await asyncio.to_thread(file.read, CHUNK):
+                while block := await asyncio.to_thread(file.read, CHUNK_BYTES):
                     await call.write(Chunk(data=block))
 
     async def _receive(self, path: Path, call: Call) -> None:
         size = 0
-        with disk_full_at(path), path.open("wb", buffering=0) as file:
+        with translate_disk_full(path), path.open("wb", buffering=0) as file:
             while (chunk := await call.read()) is not None:
                 size += len(chunk.data)
-                if size > MOST_BYTES:
-                    raise ProtocolError(f"a bundle has at most {MOST_BYTES:,} bytes", remedy="deliver a smaller one")
+                if size > MAX_BUNDLE_BYTES:
+                    raise ProtocolError(
+                        f"a bundle has at most {MAX_BUNDLE_BYTES:,} bytes", remedy="deliver a smaller one"
+                    )
                 if not self._store.has_room(size):  # a bundle may take at most half of the free space
                     raise DiskFull(path)
                 file.write(chunk.data)
 
-    def _read_bundle(self, path: Path) -> Letter:
+    def _read_bundle(self, path: Path) -> Bundle:
         """Read and verify a bundle. A plain certificate file counts as a first bundle."""
-        if certificates_in(path):
-            return read_as_letter(path, self._settings.tls.ca)
-        return read_letter(path, self._settings.tls.ca)
+        if try_load_certificates(path):
+            return bundle_from_certificate(path, self._settings.tls.ca)
+        return read_bundle(path, self._settings.tls.ca)
 
-    async def _write_reply(self, bundle: Letter, hospital: str, file: BinaryIO) -> None:
+    async def _write_reply(self, bundle: Bundle, hospital: str, file: BinaryIO) -> None:
         """Replay a bundle's calls, and write the reply bundle to `file`.
 
         A bundle that was encrypted for a key that the aggregator has lost is treated like a first bundle. The hospital
         then repeats all unanswered calls in its next one.
         """
-        key = own_key(self._folder / "key.pem")
+        key = load_or_create_key(self._folder / "key.pem")
         state = self._advance_state(bundle, hospital)
-        if bundle.number:
+        if bundle.sequence:
             dispatch = self._dispatch_gated
         else:
-            self._gate.require_authorized(read_report(bundle.certificate))
+            self._gate.require_authorized(parse_certificate(bundle.certificate))
             dispatch = self._dispatch_ungated
-        is_readable = bundle.opens_with(key)
-        parts = map(Part.FromString, bundle.parts(key)) if is_readable else _default_query_parts()
-        written_at = bundle.number if is_readable else 0
-        with write_letter(
+        is_readable = bundle.is_encrypted_for(key)
+        parts = map(Part.FromString, bundle.decrypt_parts(key)) if is_readable else _default_query_parts()
+        written_at = bundle.sequence if is_readable else 0
+        with write_bundle(
             file,
             self._settings.tls.certificate,
             self._settings.tls.key,
-            number=state.written,
-            answers=state.taken,
-            to=bundle.reply_to,
+            sequence=state.written,
+            acknowledged=state.taken,
+            recipient_key=bundle.reply_to,
             reply_to=key.public_key(),
         ) as append_part:
             writer = _ReplyWriter(bundle.certificate, written_at, append_part, dispatch, self._is_signature_current)
-            if bundle.sealed_for and not is_readable:
+            if bundle.recipient_key_digest and not is_readable:
                 append_part(Part(refusal=LOST_KEY_REFUSAL).SerializeToString())
             call_keys = await self._replay_calls(parts, writer, hospital, state)
             if is_readable:
@@ -198,7 +200,7 @@ class BundleProcessor:
                 self._save_state(hospital, state)
 
     async def _replay_calls(
-        self, parts: Iterable[Part], writer: _ReplyWriter, hospital: str, state: _Known
+        self, parts: Iterable[Part], writer: _ReplyWriter, hospital: str, state: _ExchangeState
     ) -> set[str]:
         """Replay the calls in a bundle's parts, and return their keys in the reply cache `state.answered`."""
         call_keys: set[str] = set()
@@ -228,31 +230,31 @@ class BundleProcessor:
     def _is_signature_current(self, release: DescribeReleaseReply) -> bool:
         """Return False while a release's reports have been rewritten but not signed again."""
         digests = {file.name: file.sha256 for file in release.files}
-        if digests.pop(SIGNATURE, None) is None:  # this aggregator does not sign releases
+        if digests.pop(SIGNATURE_FILE, None) is None:  # this aggregator does not sign releases
             return True
         with suppress(ReleaseError):
             return read_signature(self._store.release(release.version), self._settings.tls.ca) == digests
         return False
 
-    def _advance_state(self, bundle: Letter, hospital: str) -> _Known:
+    def _advance_state(self, bundle: Bundle, hospital: str) -> _ExchangeState:
         """Record the number of a bundle, allocate the number of its reply, and return the new state.
 
         Raises:
             Replaced: A newer bundle has arrived before. This one's withdrawals and uploads may be out of date.
         """
         path = self._state_path(hospital)
-        state = _Known.model_validate_json(path.read_bytes()) if path.is_file() else _Known()
-        if 0 < bundle.number < state.taken:
+        state = _ExchangeState.model_validate_json(path.read_bytes()) if path.is_file() else _ExchangeState()
+        if 0 < bundle.sequence < state.taken:
             raise Replaced(
                 f"{hospital} has written a newer bundle",
                 remedy=f"deliver that one, which includes this one; if it is lost, deliver {hospital}.crt instead",
             )
-        state.taken = max(state.taken, bundle.number)
-        state.written = next_number(max(state.written, bundle.answers))
+        state.taken = max(state.taken, bundle.sequence)
+        state.written = next_sequence_number(max(state.written, bundle.acknowledged))
         self._save_state(hospital, state)
         return state
 
-    def _save_state(self, hospital: str, state: _Known) -> None:
+    def _save_state(self, hospital: str, state: _ExchangeState) -> None:
         write_json(self._state_path(hospital), state.model_dump(), mode=0o600)
 
     def _state_path(self, hospital: str) -> Path:
@@ -276,7 +278,7 @@ class BundleProcessor:
 
     async def _dispatch_ungated(self, context: _ReplayContext) -> Message | None:
         """Run a default query for a first bundle. The hospital made no call, so its last-seen time stays as it is."""
-        hospital = read_report(context.certificate).hospital or ""
+        hospital = parse_certificate(context.certificate).hospital or ""
         log_entry = AccessLogEntry("Post", context.certificate)
         call = Call(hospital, log_entry, context, self._settings.limits.idle_timeout_seconds)
         try:
@@ -294,7 +296,7 @@ class _ReplyWriter:
     Attributes:
         certificate: The hospital's certificate, as PEM.
         written_at: The Unix time at which the hospital wrote the calls, or 0 for default queries.
-        append_part: Encrypts a serialized `Part` and appends it to the reply bundle.
+        append_part: Encrypts a serialized `FrozenModel` and appends it to the reply bundle.
         dispatch: Runs one call, and returns its reply, or None if it is rejected.
         is_signature_current: Returns False for a release that is being rewritten.
         skipped_digests: The SHA-256 of files that the hospital has, or that are in the reply bundle already.
@@ -330,11 +332,11 @@ class _ReplyWriter:
             )
             if not awaits_signature and await self._attach_files(reply):
                 return
-            await asyncio.sleep(SETTLING_SECONDS)
+            await asyncio.sleep(QUERY_RETRY_SECONDS)
 
     async def _attach_files(self, reply: Message) -> bool:
         """Append the files that a reply refers to. Return False if one has changed or is gone."""
-        for request, info in files_named(reply):
+        for request, info in referenced_files(reply):
             if info.sha256 in self.skipped_digests:
                 continue
             if not await self._attach_file(request, info.sha256):
@@ -393,14 +395,14 @@ class _ReplayContext:
         self.on_chunk(message.data)
 
     def reject(self, error: DataVectorError) -> None:
-        self.refusal = refusal_of(trailers(error))
+        self.refusal = refusal_from_trailers(error_trailers(error))
 
     async def abort(self, _: grpc.StatusCode, __: str, metadata: Iterable[tuple[str, str | bytes]]) -> None:
-        self.refusal = refusal_of(metadata)
+        self.refusal = refusal_from_trailers(metadata)
         raise grpc.aio.AbortError
 
 
 def _default_query_parts() -> Iterator[Part]:
     for method, requests in DEFAULT_QUERIES.items():
         for request in requests:
-            yield Part(method=method, call=subject_of(request), message=request.SerializeToString())
+            yield Part(method=method, call=request_digest(request), message=request.SerializeToString())

@@ -14,16 +14,16 @@ from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from aggregator.store.private_statistics import GuestBook, Look
+from aggregator.store.private_statistics import DpQuery, GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import AlreadyWithdrawn, NotReady
-from datavector.head.linear import apart
+from datavector.head.linear import one_vs_rest_classes
 from datavector.wire import private_visits as wire
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
 # A merged backbone of this age is treated as final, since hospitals may never retrain from it.
-SETTLED = timedelta(days=1)
+FINAL_BACKBONE_AGE = timedelta(days=1)
 
 
 class GuestVisits:
@@ -36,11 +36,11 @@ class GuestVisits:
     def __init__(self, store: Store, resources: ResourceView, metrics: Metrics, wake: Callable[[], None]) -> None:
         self._store = store
         self._resources = resources
-        self._guest_store = GuestBook(store.root)
+        self._guest_store = GuestStore(store.root)
         self._metrics = metrics
         self._wake = wake
 
-    def wanted(self, hospital: str, version: ModelVersion, last_generation: int) -> bool:
+    def is_query_due(self, hospital: str, version: ModelVersion, last_generation: int) -> bool:
         """Return True if the version's backbone is ready for DP queries and has no contribution from the hospital.
 
         A backbone before the last generation is usually superseded soon, and guests would have to spend budget again.
@@ -48,7 +48,7 @@ class GuestVisits:
         """
         backbone = version.spec.body
         contributors = (*version.hospitals, *self._guest_store.guests(backbone))
-        if hospital in contributors or self._guest_store.frame(backbone) is None:
+        if hospital in contributors or self._guest_store.load_clipping(backbone) is None:
             return False
         ready_times = [
             sibling.status.ready_at
@@ -56,12 +56,12 @@ class GuestVisits:
             if sibling.spec.body == backbone and sibling.status.ready_at
         ]
         first_ready_at = min(ready_times, default=utc_now())
-        return version.spec.generation >= last_generation or utc_now() - first_ready_at > SETTLED
+        return version.spec.generation >= last_generation or utc_now() - first_ready_at > FINAL_BACKBONE_AGE
 
     def add_query_parameters(self, version: ModelVersion, reply: BeginVisitReply) -> None:
         """Add to `reply` the projection, and the centre and radius with which a guest clips its features."""
-        clipping = self._guest_store.frame(version.spec.body)
-        projection = self._store.directions(version.spec.body)
+        clipping = self._guest_store.load_clipping(version.spec.body)
+        projection = self._store.load_projection(version.spec.body)
         if clipping and projection is not None:
             reply.frame.CopyFrom(wire.to_frame_message(clipping))
             reply.directions = projection[: len(clipping.centre)].astype("<f4").tobytes()
@@ -76,16 +76,16 @@ class GuestVisits:
         Returns:
             A receipt for the agent's log, which says how the data is used.
         """
-        clipping = self._guest_store.frame(version.spec.body)
+        clipping = self._guest_store.load_clipping(version.spec.body)
         if clipping is None:
             raise NotReady(f"guest statistics for {version.name!r} are no longer needed", remedy="try again later")
-        statistics = wire.from_guest_message(report.guest, len(apart(base.classes)), len(clipping.centre))
+        statistics = wire.from_guest_message(report.guest, len(one_vs_rest_classes(base.classes)), len(clipping.centre))
         sha256 = hashlib.sha256(report.SerializeToString(deterministic=True)).hexdigest()
         if self._resources.blocking_withdrawal(hospital, sha256):
             raise AlreadyWithdrawn(
                 "these feature statistics were withdrawn", remedy="to take part again, run `datavector rejoin`"
             )
-        self._guest_store.add(version.spec.body, hospital, Look(base.digest, sha256, statistics.noise), statistics)
+        self._guest_store.add(version.spec.body, hospital, DpQuery(base.digest, sha256, statistics.noise), statistics)
         self._metrics.visits.labels("guest").inc()
         self._wake()
         return "its feature statistics go into the next version's head, once two hospitals send theirs without noise"

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from aggregator.control.registry import AnyResource, Objects
-from aggregator.control.revocation import revocations, taken_back
+from aggregator.control.registry import ResourceReader, ResourceT
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, vector_name
 from aggregator.resources.version import ModelVersion, Phase
-from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal, in_force
-from aggregator.store.private_statistics import GuestBook
+from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
+from aggregator.store.private_statistics import GuestStore
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 
@@ -24,7 +24,7 @@ MAX_VECTORS_PER_WITHDRAWAL = 10_000
 MAX_UNVERIFIED_WITHDRAWALS = 200  # per hospital, of vectors that the aggregator never received
 
 
-class ResourceView(Objects):
+class ResourceView(ResourceReader):
     """The reconciler's `view.json`, overlaid with the uploads and withdrawals that came after it.
 
     Uploads and withdrawals thus take effect immediately, even while the reconciler is down. A version with a withdrawn
@@ -32,9 +32,9 @@ class ResourceView(Objects):
     """
 
     def __init__(self, store: Path) -> None:
-        self._view_path = store / VIEW
+        self._view_path = store / VIEW_FILE
         self._inbox = Inbox(store)
-        self._guest_store = GuestBook(store)
+        self._guest_store = GuestStore(store)
         self._inbox_vectors: dict[str, DataVector] = {}
         for name in self._inbox.names():
             try:
@@ -54,7 +54,7 @@ class ResourceView(Objects):
         self._refresh()
         return self._is_loaded
 
-    def all(self, kind: type[AnyResource]) -> list[AnyResource]:
+    def all(self, kind: type[ResourceT]) -> list[ResourceT]:
         self._refresh()
         by_kind = {MergePolicy: self._view.policies, DataVector: self._vectors.values(), ModelVersion: self._versions}
         return [*by_kind[kind]]  # type: ignore[list-item]
@@ -96,7 +96,7 @@ class ResourceView(Objects):
 
     def departed_hospitals(self) -> set[str]:
         """Return the hospitals that have withdrawn, and have no vector with consent."""
-        participating = {vector.spec.hospital for vector in self.vectors() if vector.granted}
+        participating = {vector.spec.hospital for vector in self.vectors() if vector.has_consent}
         return {withdrawal.hospital for withdrawal in self._inbox.withdrawn().values()} - participating
 
     def add(self, vector: DataVector) -> DataVector:
@@ -161,7 +161,7 @@ class ResourceView(Objects):
                         withdrawn_at=now,
                     )
         for_vectors = {
-            vector.spec.artifact.digest: Withdrawal.of(vector, now)
+            vector.spec.artifact.digest: Withdrawal.from_vector(vector, now)
             for vector in self._vectors.values()
             if vector.spec.hospital == hospital
         }
@@ -207,7 +207,9 @@ class ResourceView(Objects):
             except ValueError:  # a backup is being unpacked, or another version of the operator wrote the file
                 logger.error("%s cannot be parsed; its previous content stays in use", self._view_path)
                 return
-            logger.debug("loaded %s: %d vectors, %d versions", VIEW, len(self._view.vectors), len(self._view.versions))
+            logger.debug(
+                "loaded %s: %d vectors, %d versions", VIEW_FILE, len(self._view.vectors), len(self._view.versions)
+            )
             self._is_loaded = True
             self._inbox_vectors = {name: vector for name, vector in self._inbox_vectors.items() if name in inbox_names}
             self._rebuild()
@@ -219,12 +221,12 @@ class ResourceView(Objects):
         now = utc_now()
         self._withdrawals_mtime_ns = self._inbox.withdrawals_mtime_ns()
         vectors = self._inbox_vectors | {vector.name: vector for vector in self._view.vectors}
-        withdrawals = in_force(self._inbox.withdrawn(), vectors.values(), self._view.versions)
+        withdrawals = effective_withdrawals(self._inbox.withdrawn(), vectors.values(), self._view.versions)
         self._vectors = {
-            name: taken_back(vector, now) if vector.spec.artifact.digest in withdrawals else vector
+            name: mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawals else vector
             for name, vector in vectors.items()
         }
-        revoked = {version.name: version for version in revocations(withdrawals, self._view.versions, now)}
+        revoked = {version.name: version for version in revoke_affected(withdrawals, self._view.versions, now)}
         self._versions = [revoked.get(version.name, version) for version in self._view.versions]
 
 

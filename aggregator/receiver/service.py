@@ -16,7 +16,7 @@ import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
 from aggregator.control.generations import last_generation
-from aggregator.control.status import ON_HOLD, guarded
+from aggregator.control.status import RESTORE_HOLD_MESSAGE, build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluation_visits import EvaluationVisits
@@ -25,20 +25,20 @@ from aggregator.receiver.offline import BundleProcessor
 from aggregator.receiver.private_visits import GuestVisits
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
-from aggregator.receiver.training_requests import Trainings
+from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.receiver.upload_stream import SHA256_PATTERN
 from aggregator.receiver.uploads import Uploads, cached_sha256, parse_announcement
-from aggregator.resources.common import Said
+from aggregator.resources.common import ConditionUpdates
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
-from aggregator.store.inbox import VIEW
+from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold
-from datavector.artifacts.base_model import DIGEST, FILES, BaseModel
+from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
 from datavector.errors import BaseModelError, NotFound, NotReady, OtherVersion, ProtocolError, Replaced, UsageError
-from datavector.wire.upload_chunks import CHUNK, MAX_MESSAGE, read_request
+from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
@@ -103,20 +103,20 @@ class Receiver:
         self.port = 0
         self._wake = wake
         self._last_seen = LastSeen(store.root / "seen")
-        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._last_seen.note)
+        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._last_seen.record_call)
         self._bases: dict[str, BaseModel] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluation_visits = EvaluationVisits(store, self.resources, self.metrics, wake)
         self._guest_visits = GuestVisits(store, self.resources, self.metrics, wake)
-        self._retraining = Trainings()
+        self._retraining = RetrainingCoordinator()
         self._restore_hold = RestoreHold(store, wake)
-        self._reported_condition: Said = {}  # `deny_list_condition` at the last call of `wake`
+        self._reported_condition: ConditionUpdates = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
 
     def missing_files(self) -> list[Path]:
         """Return the files that must exist before the receiver can start, and do not yet."""
-        missing = [] if self.resources.is_loaded() else [self.store.root / VIEW]
+        missing = [] if self.resources.is_loaded() else [self.store.root / VIEW_FILE]
         deny_list = self.settings.tls.deny_list
         if deny_list and not deny_list.exists():
             missing.append(deny_list)
@@ -157,12 +157,12 @@ class Receiver:
         await self._uploads.finish_commits()
 
     @property
-    def deny_list_condition(self) -> Said:
+    def deny_list_condition(self) -> ConditionUpdates:
         """The policies' condition `Guarded`, which reports the state of the deny list. Empty without a list."""
         deny_list = self._gate.deny_list
         if deny_list is None:
             return {}
-        return guarded(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
+        return build_deny_list_condition(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
 
     def refresh(self) -> None:
         """Update the gauges and reload the deny list. Wake the reconciler if `deny_list_condition` has changed."""
@@ -261,7 +261,7 @@ class Receiver:
             )
         with path.open("rb", buffering=0) as file:
             file.seek(request.offset)
-            while block := await asyncio.to_thread(file.read, CHUNK):
+            while block := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 if version_name:
                     self._require_ready(version_name)  # a withdrawal aborts a download in progress
                 await call.write(Chunk(data=block))
@@ -292,7 +292,7 @@ class Receiver:
 
     def _require_no_hold(self) -> None:
         if self.store.is_on_hold():
-            raise NotReady(ON_HOLD, remedy="try again later")
+            raise NotReady(RESTORE_HOLD_MESSAGE, remedy="try again later")
 
     def _require_ready(self, version_name: str) -> ModelVersion:
         self._require_no_hold()
@@ -365,7 +365,7 @@ class Receiver:
 
     async def _withdraw(self, request: WithdrawRequest, call: Call) -> WithdrawReply:
         for sent in request.sent:
-            if not SHA256_PATTERN.fullmatch(sent.sha256) or not DIGEST.fullmatch(sent.base_digest):
+            if not SHA256_PATTERN.fullmatch(sent.sha256) or not DIGEST_PATTERN.fullmatch(sent.base_digest):
                 raise ProtocolError(
                     "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
                 )
@@ -448,7 +448,9 @@ class Receiver:
         if policy is None:  # no further version would use the statistics
             return
         final_generation = last_generation(policy, await self._require_base(version.spec.base_model_ref))
-        if self._guest_visits.wanted(hospital, version, final_generation) and await self._offer_weights(reply, version):
+        if self._guest_visits.is_query_due(hospital, version, final_generation) and await self._offer_weights(
+            reply, version
+        ):
             self._guest_visits.add_query_parameters(version, reply)
 
     async def _offer_weights(self, reply: BeginVisitReply, version: ModelVersion) -> bool:
@@ -476,25 +478,27 @@ class Receiver:
         base = await self._policy_base(policy)
         if base is None:
             return None
-        request = self._retraining.wish(
+        request = self._retraining.request_for(
             hospital,
             policy,
             base,
             self.resources.vectors(),
             self.resources.versions(),
-            has_news=self.resources.has_unreconciled_vector(hospital),
+            has_unreconciled_vector=self.resources.has_unreconciled_vector(hospital),
         )
         if request is None:
             return None
-        if request.network is None:
+        if request.start_version is None:
             logger.debug("asking %s to retrain from the base model of %s", hospital, policy_name)
             return Network(last_sequence=request.last_sequence)
-        weights = await self._describe_weights(request.network)
+        weights = await self._describe_weights(request.start_version)
         if weights is None:
             return None
-        logger.debug("asking %s to train generation %d from %s", hospital, request.generation, request.network.name)
+        logger.debug(
+            "asking %s to train generation %d from %s", hospital, request.generation, request.start_version.name
+        )
         return Network(
-            version=request.network.name,
+            version=request.start_version.name,
             weights=weights,
             generation=request.generation,
             last_sequence=request.last_sequence,
@@ -520,7 +524,11 @@ class Receiver:
 
     async def _require_base(self, digest: str) -> BaseModel:
         """Return the base model with this digest. Verification is slow, so the result is cached."""
-        if digest not in self._bases and DIGEST.fullmatch(digest) and self.store.base_file(digest, FILES[0]):
+        if (
+            digest not in self._bases
+            and DIGEST_PATTERN.fullmatch(digest)
+            and self.store.base_file(digest, DISTRIBUTED_FILES[0])
+        ):
             self._bases[digest] = await asyncio.to_thread(self.store.base, digest)
         if digest not in self._bases:
             raise NotFound(
@@ -564,8 +572,8 @@ def _server_options(limits: Limits) -> list[tuple[str, int]]:
         ("grpc.max_concurrent_streams", limits.calls_per_hospital),
         ("grpc.so_reuseport", 0),
         ("grpc.server_handshake_timeout_ms", 10_000),
-        ("grpc.max_receive_message_length", MAX_MESSAGE),
-        ("grpc.max_send_message_length", MAX_MESSAGE),
+        ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_connection_age_ms", max_age_ms),
         ("grpc.max_connection_age_grace_ms", max_age_ms),
         ("grpc.keepalive_time_ms", 20_000),
@@ -590,7 +598,7 @@ async def _reject_removed_method(_: object, __: Call) -> None:
 
 async def _read_upload_header(call: Call) -> UploadOpen:
     """Read the first message of an upload, which announces the vector and the offset."""
-    message = read_request(await call.read() or b"")
+    message = parse_upload_message(await call.read() or b"")
     if isinstance(message, memoryview) or message.WhichOneof("part") != "open":
         raise ProtocolError("the upload did not begin with an `open` message", remedy="send open, chunks, final")
     return message.open
@@ -598,7 +606,7 @@ async def _read_upload_header(call: Call) -> UploadOpen:
 
 def _base_files(base: BaseModel) -> dict[str, Path]:
     """Return the files of a base model that hospitals may download, by name."""
-    return {name: base.path / name for name in FILES}
+    return {name: base.path / name for name in DISTRIBUTED_FILES}
 
 
 async def _describe_files(files: dict[str, Path]) -> list[FileInfo]:

@@ -9,8 +9,8 @@ import grpc
 
 from aggregator.settings import Tls
 from datavector.errors import CertificateError
-from datavector.pki.certificate import AGGREGATOR, CertificateReport, Credentials, minute
-from datavector.pki.reload import Renewable
+from datavector.pki.certificate import AGGREGATOR, CertificateReport, Credentials, format_utc_minute
+from datavector.pki.reload import ReloadableCredentials
 
 logger = logging.getLogger(__name__)
 
@@ -22,12 +22,12 @@ class ReloadingCredentials:
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        self._files = Renewable(tls.certificate, tls.key, tls.ca, self._require_aggregator_identity)
+        self._files = ReloadableCredentials(tls.certificate, tls.key, tls.ca, self._require_aggregator_identity)
         self._in_use = self._files.current
 
     def expiry_timestamp(self) -> float:
         """Return the Unix time at which the certificate or its CA expires, whichever is earlier."""
-        return self._files.current.ends.timestamp()
+        return self._files.current.expires_at.timestamp()
 
     def for_grpc(self) -> grpc.ServerCredentials:
         """Return dynamic credentials, which gRPC refreshes before each handshake."""
@@ -40,7 +40,7 @@ class ReloadingCredentials:
         last_warning = ""
         while True:
             self._reload()
-            warning = self._files.current.warning()
+            warning = self._files.current.expiry_warning()
             if warning and warning != last_warning:
                 logger.warning("%s", warning)
             last_warning = warning
@@ -56,10 +56,10 @@ class ReloadingCredentials:
         return _to_grpc_configuration(current)
 
     def _reload(self) -> None:
-        if self._files.renew():
+        if self._files.reload():
             logger.info(
                 "renewed certificate files are in use; the certificate is valid until %s",
-                minute(self._files.current.ends),
+                format_utc_minute(self._files.current.expires_at),
             )
 
     def _require_aggregator_identity(self, report: CertificateReport) -> None:

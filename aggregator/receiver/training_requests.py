@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from aggregator.control.generations import Generations
-from aggregator.control.policy_state import Vectors
+from aggregator.control.policy_state import VectorIndex
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion
@@ -27,12 +27,12 @@ class TrainingRequest(NamedTuple):
     """The aggregator's request that a hospital retrain.
 
     Attributes:
-        network: The merged version to start from. None means the base model, with a new seed.
+        start_version: The merged version to start from. None means the base model, with a new seed.
         generation: The generation of the new vector.
         last_sequence: The highest sequence number among the hospital's vectors.
     """
 
-    network: ModelVersion | None
+    start_version: ModelVersion | None
     generation: int
     last_sequence: int
 
@@ -47,7 +47,7 @@ class _CohortRequest(NamedTuple):
 _NEVER_REQUESTED = _CohortRequest(sequence=-1, requested_at=0.0)
 
 
-class Trainings:
+class RetrainingCoordinator:
     """Issues training requests, and tracks in memory which hospitals were asked to complete a cohort."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Trainings:
         # agents ignore the request, so these hospitals are not counted on.
         self._idle_hospitals: defaultdict[str, set[str]] = defaultdict(set)
 
-    def wish(
+    def request_for(
         self,
         hospital: str,
         policy: MergePolicy,
@@ -65,28 +65,34 @@ class Trainings:
         vectors: Iterable[DataVector],
         versions: Iterable[ModelVersion],
         *,
-        has_news: bool,
+        has_unreconciled_vector: bool,
     ) -> TrainingRequest | None:
         """Return the training that a hospital should run now, if any.
 
         Args:
             base: The policy's base model.
-            has_news: The hospital has uploaded a vector that the reconciler has not processed yet.
+            has_unreconciled_vector: The hospital has uploaded a vector that the reconciler has not processed yet.
         """
-        base_vectors = Vectors(vector for vector in vectors if vector.spec.base_model_ref == base.digest)
-        current_vectors = [vector for vector in base_vectors.newest if vector.granted and not vector.status.erased_at]
+        base_vectors = VectorIndex(vector for vector in vectors if vector.spec.base_model_ref == base.digest)
+        current_vectors = [
+            vector for vector in base_vectors.newest if vector.has_consent and not vector.status.erased_at
+        ]
         generations = Generations(policy, base, versions, current_vectors)
         awaits_review = any(vector.spec.hospital == hospital for vector in base_vectors.quarantined)
-        is_needed = not has_news and not awaits_review and self._recruit_for_cohort(hospital, policy, base_vectors)
-        start_version = generations.to_teach(hospital, needed=is_needed)
+        is_needed = (
+            not has_unreconciled_vector
+            and not awaits_review
+            and self._recruit_for_cohort(hospital, policy, base_vectors)
+        )
+        start_version = generations.version_to_retrain_from(hospital, is_needed_for_cohort=is_needed)
         sequence = last_sequence(base_vectors, hospital, base.digest)
         if start_version:
-            return TrainingRequest(start_version, generations.after(start_version), sequence)
+            return TrainingRequest(start_version, generations.next_generation(start_version), sequence)
         if is_needed and sequence:
             return TrainingRequest(None, 0, sequence)
         return None
 
-    def _recruit_for_cohort(self, hospital: str, policy: MergePolicy, vectors: Vectors) -> bool:
+    def _recruit_for_cohort(self, hospital: str, policy: MergePolicy, vectors: VectorIndex) -> bool:
         """Return True if the policy's cohort rule needs a new vector from this hospital, and record the request."""
         if policy.spec.suspend:
             return False
@@ -115,7 +121,7 @@ class Trainings:
         if has_not_delivered and now - previous_request.requested_at < 2 * RESPONSE_TIMEOUT_SECONDS:
             return False  # its request has timed out, and other hospitals get their turn first
         expected_cohort_size = len(waiting_hospitals) + len(pending_hospitals - idle_hospitals)
-        if expected_cohort_size >= policy.spec.trigger.fewest_together:
+        if expected_cohort_size >= policy.spec.trigger.min_cohort_size:
             return False
 
         requests[hospital] = _CohortRequest(sequence, now)

@@ -11,8 +11,8 @@ from pathlib import Path
 from aggregator.receiver.metrics import Metrics
 from datavector.artifacts.vector import VectorScanner
 from datavector.errors import ArtifactError, DataVectorError, ProtocolError, TryAgain
-from datavector.utils.fs import disk_full_at
-from datavector.wire.upload_chunks import CHUNK, read_request
+from datavector.utils.fs import translate_disk_full
+from datavector.wire.upload_chunks import CHUNK_BYTES, parse_upload_message
 
 ReadMessage = Callable[[], Awaitable[bytes | None]]
 """Returns the next serialized message of an upload, or None at the end of the stream."""
@@ -78,7 +78,7 @@ async def append_chunks(
         ArtifactError: The file does not match the announced digest or the base model's layout.
         DiskFull: No space is left.
     """
-    with disk_full_at(path), path.open("ab", buffering=0) as file:
+    with translate_disk_full(path), path.open("ab", buffering=0) as file:
         if file.tell() != offset:
             raise interrupted_error(f"the upload must resume at byte {file.tell()}, not {offset}")
         if offset:
@@ -89,7 +89,7 @@ async def append_chunks(
             abort_handle.raise_if_aborted()
             if serialized is None:
                 raise interrupted_error("the stream ended without its final record")
-            message = read_request(serialized)
+            message = parse_upload_message(serialized)
             if not isinstance(message, memoryview):  # a control message instead of a chunk
                 break
             scanner.feed(message)
@@ -115,5 +115,5 @@ def interrupted_error(reason: str) -> TryAgain:
 def _rescan(path: Path, scanner: VectorScanner) -> None:
     """Feed a partial file to the scanner, so that a resumed upload is validated from its first byte."""
     with path.open("rb", buffering=0) as file:
-        while block := file.read(CHUNK):
+        while block := file.read(CHUNK_BYTES):
             scanner.feed(block)

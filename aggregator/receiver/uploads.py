@@ -21,7 +21,7 @@ from pathlib import Path
 
 import numpy as np
 
-from aggregator.control.revocation import taken_back
+from aggregator.control.revocation import mark_withdrawn
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.upload_stream import (
@@ -33,10 +33,17 @@ from aggregator.receiver.upload_stream import (
     interrupted_error,
 )
 from aggregator.resources.common import Artifact, Metadata, utc_now
-from aggregator.resources.vector import MOST_IMAGES, DataVector, VectorSpec, VectorStatus, last_sequence, vector_name
+from aggregator.resources.vector import (
+    MAX_SAMPLE_COUNT,
+    DataVector,
+    VectorSpec,
+    VectorStatus,
+    last_sequence,
+    vector_name,
+)
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
-from aggregator.store.files import PART, PENDING_RECORD_FILE, Store
+from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner
@@ -52,8 +59,8 @@ from datavector.errors import (
     WrongLayout,
 )
 from datavector.labels import count_images
-from datavector.utils.clock import is_of_late
-from datavector.utils.fs import disk_full_at, fsync, sha256_file, write_json
+from datavector.utils.clock import is_within_last_day
+from datavector.utils.fs import fsync, sha256_file, translate_disk_full, write_json
 from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, WithdrawRequest
 
 logger = logging.getLogger(__name__)
@@ -101,7 +108,7 @@ def parse_announcement(
 def _is_valid_announcement(info: VectorInfo, base: BaseModel, start_version: ModelVersion | None) -> bool:
     if not SHA256_PATTERN.fullmatch(info.sha256):
         return False
-    if not (1 <= info.sequence <= MAX_SEQUENCE and 1 <= info.sample_count <= MOST_IMAGES):
+    if not (1 <= info.sequence <= MAX_SEQUENCE and 1 <= info.sample_count <= MAX_SAMPLE_COUNT):
         return False
     if len(info.class_counts) not in (0, len(base.classes)):  # old agents send no class counts
         return False
@@ -156,7 +163,7 @@ class Uploads:
         if stored := await self._find_stored(vector):
             return BeginUploadReply(offset=stored.spec.artifact.size, committed=True, vector=stored.name)
         self._claim_upload_slot(vector)
-        path = self._store.upload(*vector.file) / PART
+        path = self._store.upload(*vector.blob_key) / PARTIAL_FILE
         offset = path.stat().st_size if path.is_file() else 0
         remaining_bytes = vector.spec.artifact.size - offset
         if not self._store.has_room(remaining_bytes):
@@ -175,17 +182,19 @@ class Uploads:
             self._metrics.uploads.labels("repeated").inc()
             return stored
         self._claim_upload_slot(vector)
-        folder = self._store.upload(*vector.file)
+        folder = self._store.upload(*vector.blob_key)
         try:
             self._write_pending_record(vector)
             async with abortable() as abort_handle:
                 stream = UploadStream(vector, abort_handle)
-                self._streams[vector.file] = stream
+                self._streams[vector.blob_key] = stream
                 try:
                     scanner = VectorScanner(layout)
-                    await append_chunks(folder / PART, offset, read, scanner, folder.name, abort_handle, self._metrics)
+                    await append_chunks(
+                        folder / PARTIAL_FILE, offset, read, scanner, folder.name, abort_handle, self._metrics
+                    )
                     # The commit finishes even if the call is cancelled. An agent that lost the reply asks again.
-                    stream.commit = asyncio.create_task(self._commit(stream, folder / PART))
+                    stream.commit = asyncio.create_task(self._commit(stream, folder / PARTIAL_FILE))
                     recorded = await asyncio.shield(stream.commit)
                 finally:
                     if stream.commit is None:
@@ -231,7 +240,7 @@ class Uploads:
                 stream.abort(error)
         for folder, vector in unfinished.items():
             self._discard_folder(hospital, folder)
-            write_json(folder / PENDING_RECORD_FILE, taken_back(vector, utc_now()).dump(), mode=0o600)
+            write_json(folder / PENDING_RECORD_FILE, mark_withdrawn(vector, utc_now()).dump(), mode=0o600)
         self._discard_retrained_from(revoked_versions)
         return names, revoked_versions
 
@@ -253,11 +262,11 @@ class Uploads:
         Waits for a commit in progress, and records a blob that a crash left unrecorded. Returns None for a recorded
         vector whose file is lost or damaged.
         """
-        stream = self._streams.get(vector.file)
+        stream = self._streams.get(vector.blob_key)
         if stream and stream.commit:
             await asyncio.wait([stream.commit])
         self._require_acceptable(vector)
-        blob = self._store.blob(*vector.file)
+        blob = self._store.blob(*vector.blob_key)
         is_intact = await asyncio.to_thread(_has_digest, blob, blob.name)
         # While the file was being hashed, another call may have recorded or withdrawn the vector.
         recorded = self._require_acceptable(vector)
@@ -276,15 +285,15 @@ class Uploads:
             Replaced: The hospital has sent a newer vector for the same policy and generation.
         """
         spec = announced.spec
-        if withdrawal := self._resources.blocking_withdrawal(*announced.file):
+        if withdrawal := self._resources.blocking_withdrawal(*announced.blob_key):
             raise _already_withdrawn_error(withdrawal.vector, withdrawal.withdrawn_at)
         vectors = self._resources.by_name(DataVector)
         existing = vectors.get(announced.name)
         if existing is None:
-            pending = _read_pending_record(self._store.upload(*announced.file))
-            if pending and not pending.granted:
+            pending = _read_pending_record(self._store.upload(*announced.blob_key))
+            if pending and not pending.has_consent:
                 existing = pending
-        same_slot = (vector for vector in vectors.values() if vector.place == announced.place)
+        same_slot = (vector for vector in vectors.values() if vector.slot == announced.slot)
         newest_sequence = last_sequence(same_slot, spec.hospital, spec.base_model_ref)
         if existing is None:
             if spec.sequence < newest_sequence:
@@ -295,7 +304,7 @@ class Uploads:
                     "agent",
                 )
             return None
-        if not existing.granted:
+        if not existing.has_consent:
             # `withdrawn_at` may be None: the operator sets it a moment after the consent changes.
             raise _already_withdrawn_error(existing.name, existing.status.withdrawn_at)
         if existing.spec.sequence < newest_sequence or existing.status.erased_at is not None:
@@ -309,7 +318,9 @@ class Uploads:
     def _check_quota(self, hospital: str) -> None:
         """Raise QuotaExceeded if a hospital has reached its limit of vectors per day, or of stored vectors."""
         vectors = [vector for vector in self._resources.vectors() if vector.spec.hospital == hospital]
-        recent = [vector for vector in vectors if vector.status.stored_at and is_of_late(vector.status.stored_at)]
+        recent = [
+            vector for vector in vectors if vector.status.stored_at and is_within_last_day(vector.status.stored_at)
+        ]
         if len(recent) >= MAX_VECTORS_PER_DAY:
             raise QuotaExceeded(
                 f"{hospital!r} has sent {MAX_VECTORS_PER_DAY} vectors within a day, which is the limit",
@@ -328,9 +339,9 @@ class Uploads:
         Raises:
             QuotaExceeded: The hospital has too many vectors or open streams.
         """
-        hospital, sha256 = vector.file
+        hospital, sha256 = vector.blob_key
         max_uploads = self._limits.uploads_per_hospital
-        if older_stream := self._streams.pop(vector.file, None):
+        if older_stream := self._streams.pop(vector.blob_key, None):
             older_stream.abort(interrupted_error("another stream of this vector took over"))
         self._check_quota(hospital)
         streaming_digests = {digest for uploader, digest in self._streams if uploader == hospital}
@@ -350,7 +361,7 @@ class Uploads:
 
     def _write_pending_record(self, vector: DataVector) -> None:
         """Create a vector's upload folder with its pending record, unless that exists."""
-        folder = self._store.upload(*vector.file)
+        folder = self._store.upload(*vector.blob_key)
         if _read_pending_record(folder) is None:
             write_json(folder / PENDING_RECORD_FILE, _with_timestamps(vector).dump(), mode=0o600)
 
@@ -359,7 +370,7 @@ class Uploads:
         recorded_digests = {
             vector.spec.artifact.digest
             for vector in self._resources.vectors()
-            if vector.granted and vector.spec.hospital == hospital
+            if vector.has_consent and vector.spec.hospital == hospital
         }
         if f"sha256:{folder.name}" not in recorded_digests:
             self._store.erase_blob(hospital, folder.name)
@@ -379,7 +390,7 @@ class Uploads:
 
     async def _commit(self, stream: UploadStream, path: Path) -> DataVector:
         try:
-            with disk_full_at(path):
+            with translate_disk_full(path):
                 await asyncio.to_thread(fsync, path)
                 return self._promote_to_blob(stream, path)
         except FileNotFoundError:
@@ -394,7 +405,7 @@ class Uploads:
         This has no `await`. A withdrawal thus comes either before it and prevents it, or after it and finds the vector.
         """
         stream.abort_handle.raise_if_aborted()
-        blob = self._store.blob(*stream.vector.file)
+        blob = self._store.blob(*stream.vector.blob_key)
         if not blob.parent.is_dir():
             blob.parent.mkdir()
             fsync(blob.parent.parent)
@@ -412,12 +423,12 @@ class Uploads:
             self._store.upgrade_format_for_generations()
         recorded = self._resources.add(_with_timestamps(vector))
         self._wake()
-        shutil.rmtree(self._store.upload(*vector.file), ignore_errors=True)
+        shutil.rmtree(self._store.upload(*vector.blob_key), ignore_errors=True)
         return recorded
 
     def _unregister(self, stream: UploadStream) -> None:
-        if self._streams.get(stream.vector.file) is stream:  # a newer stream may have taken over
-            del self._streams[stream.vector.file]
+        if self._streams.get(stream.vector.blob_key) is stream:  # a newer stream may have taken over
+            del self._streams[stream.vector.blob_key]
 
 
 def _with_timestamps(vector: DataVector) -> DataVector:

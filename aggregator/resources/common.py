@@ -17,7 +17,7 @@ from pydantic.alias_generators import to_camel
 
 GROUP = "datavector.dev"
 API_VERSION = "v1alpha1"
-LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
+UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 # A resource name, within Kubernetes' limit of 253 characters.
 ObjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$")]
@@ -26,7 +26,7 @@ Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,61}[a-z
 Digest = Annotated[str, StringConstraints(pattern=r"^sha256:[0-9a-f]{64}$")]
 
 
-class Part(Schema):
+class FrozenModel(Schema):
     """An immutable pydantic model with camelCase JSON keys that rejects unknown fields."""
 
     model_config = ConfigDict(
@@ -34,7 +34,7 @@ class Part(Schema):
     )
 
 
-class Metadata(Part):
+class Metadata(FrozenModel):
     """Resource metadata. Kubernetes sets `uid`, `resource_version` and `generation`."""
 
     name: ObjectName
@@ -44,7 +44,7 @@ class Metadata(Part):
     generation: int | None = None
 
 
-class Resource(Part):
+class Resource(FrozenModel):
     """Base class of all resources. The class attribute `kind_name` is the Kubernetes `kind`."""
 
     kind_name: ClassVar[str]
@@ -64,7 +64,9 @@ class Resource(Part):
         matches = (condition for condition in self.status.conditions if condition.type == condition_type)
         return next(matches, ABSENT_CONDITION)
 
-    def with_status(self, updates: Said = MappingProxyType({}), now: datetime = LONG_AGO, **changes: Any) -> Self:
+    def with_status(
+        self, updates: ConditionUpdates = MappingProxyType({}), now: datetime = UNIX_EPOCH, **changes: Any
+    ) -> Self:
         """Return a copy with an updated status, or this very object if nothing changes.
 
         Args:
@@ -122,7 +124,7 @@ def field_paths(model: type[Schema], prefix: str = "") -> Iterator[str]:
 ConditionStatus = Literal["True", "False", "Unknown"]
 
 
-class Condition(Part):
+class Condition(FrozenModel):
     """A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/, "Conditions")."""
 
     type: str = Field(description="Type of the condition, such as Ready.")
@@ -135,18 +137,18 @@ class Condition(Part):
     last_transition_time: datetime = Field(description="When the status last changed.")
 
 
-ABSENT_CONDITION = Condition(type="", status="Unknown", reason="", last_transition_time=LONG_AGO)
+ABSENT_CONDITION = Condition(type="", status="Unknown", reason="", last_transition_time=UNIX_EPOCH)
 
-Said = Mapping[str, tuple[ConditionStatus, str, str] | None]
+ConditionUpdates = Mapping[str, tuple[ConditionStatus, str, str] | None]
 """(status, reason, message) by condition type. None removes the condition."""
 
 
-def ready_conditions(reason: str, message: str = "") -> Said:
+def ready_conditions(reason: str, message: str = "") -> ConditionUpdates:
     """Return the conditions of a resource that matches its spec."""
     return {"Ready": ("True", reason, message), "Stalled": None}
 
 
-def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = False) -> Said:
+def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = False) -> ConditionUpdates:
     """Return the conditions of a resource that does not match its spec.
 
     Args:
@@ -156,7 +158,7 @@ def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = Fals
     return {"Ready": ("False", reason, message), "Stalled": ("True", reason, message) if stalled else None}
 
 
-class Artifact(Part):
+class Artifact(FrozenModel):
     digest: Digest = Field(description="SHA-256 of the content, as sha256:<hex>.")
     size: int = Field(gt=0, description="Size in bytes.")
 

@@ -6,10 +6,10 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
-from aggregator.resources.common import Condition, Metadata, Name, Part, Resource
-from datavector.card_fields import About
+from aggregator.resources.common import Condition, FrozenModel, Metadata, Name, Resource
+from datavector.card_fields import CardFields
 from datavector.errors import ConfigError
-from datavector.merge import choose
+from datavector.merge import configure_method
 
 PolicyName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,50}[a-z0-9])?$")]
 Seconds = Annotated[float, Field(ge=0, le=10 * 365 * 86400)]
@@ -26,13 +26,13 @@ Parameters = dict[str, float]
 IGNORED_DESCRIPTION = "Deprecated and ignored."
 IgnoredField = Annotated[dict[str, Any] | None, Field(description=IGNORED_DESCRIPTION)]
 AUTO = "auto"
-NO_PURPOSE = (
+NO_PURPOSE_MESSAGE = (
     "its reports cannot say what the model is for: state the intended use in spec.about.purpose, such as "
     '"helps dermatologists to find melanomas among photographs of moles"'
 )
 
 
-class MethodChoice(Part):
+class MethodChoice(FrozenModel):
     name: str = Field(
         default=AUTO,
         description="Merge method; `datavector merge --methods` lists them. auto selects the base model's default.",
@@ -49,10 +49,10 @@ class MethodChoice(Part):
     def check(self) -> None:
         """Raise ConfigError if the method or one of its parameters is unknown."""
         if self.name != AUTO:
-            choose(self.name, self.parameters)
+            configure_method(self.name, self.parameters)
 
 
-class Trigger(Part):
+class Trigger(FrozenModel):
     min_hospitals: int = Field(default=2, ge=1, description="Minimum number of hospitals in a version.")
     together: int | None = Field(
         default=None,
@@ -78,12 +78,12 @@ class Trigger(Part):
         return self
 
     @property
-    def fewest_together(self) -> int:
+    def min_cohort_size(self) -> int:
         """The minimum cohort size: `together`, or its default."""
         return self.together or min(2, self.min_hospitals)
 
 
-class GenerationSettings(Part):
+class GenerationSettings(FrozenModel):
     most: int = Field(
         default=1,
         ge=0,
@@ -99,7 +99,7 @@ class GenerationSettings(Part):
     )
 
 
-class GateCriterion(Part):
+class GateCriterion(FrozenModel):
     label: str = Field(min_length=1, description="Class of the base model, such as melanoma.")
     measure: Literal["sensitivity", "specificity", "auroc"] = Field(
         description="Metric. Sensitivity and specificity are measured at the served version's screening threshold."
@@ -113,7 +113,7 @@ class GateCriterion(Part):
     )
 
 
-class ReleaseGate(Part):
+class ReleaseGate(FrozenModel):
     demands: tuple[GateCriterion, ...] = Field(
         default=(),
         max_length=32,
@@ -137,12 +137,12 @@ Quantity = Annotated[str, Field(max_length=32), BeforeValidator(_number_as_text)
 Quantities = Annotated[dict[str, Quantity], Field(max_length=16)]
 
 
-class Resources(Part):
+class Resources(FrozenModel):
     requests: Quantities = Field(default={}, description="Resource requests of the container, such as cpu: 500m.")
     limits: Quantities = Field(default={}, description="Resource limits of the container, such as memory: 4Gi.")
 
 
-class Toleration(Part):
+class Toleration(FrozenModel):
     key: str | None = Field(default=None, description="Taint key to tolerate. If absent, all taints match.")
     operator: Literal["Equal", "Exists"] = Field("Equal", description="How the taint's value is compared.")
     value: str | None = Field(default=None, description="Taint value to match, for the operator Equal.")
@@ -152,7 +152,7 @@ class Toleration(Part):
     toleration_seconds: int | None = Field(default=None, ge=0, description="How long a NoExecute taint is tolerated.")
 
 
-class JobSettings(Part):
+class JobSettings(FrozenModel):
     image: str | None = Field(
         default=None, min_length=1, description="Container image of merge Jobs. Defaults to the operator's setting."
     )
@@ -173,7 +173,7 @@ class JobSettings(Part):
     )
 
 
-class PolicySpec(Part):
+class PolicySpec(FrozenModel):
     base_model_ref: str = Field(min_length=1, description="Name or sha256: digest of a base model in the store.")
     method: MethodChoice = Field(default=MethodChoice(), description="How the vectors are merged.")
     trigger: Trigger = Field(default=Trigger(), description="When uploads are merged into a new version.")
@@ -185,7 +185,9 @@ class PolicySpec(Part):
         description="Release gate that a Ready version must pass before it is served. Even without a gate, a version "
         "is held back while it lacks decision thresholds or a final head, if the served version has them.",
     )
-    about: About = Field(default=About(), description="Model card fields, such as the intended use; shown in reports.")
+    about: CardFields = Field(
+        default=CardFields(), description="Model card fields, such as the intended use; shown in reports."
+    )
     job: JobSettings = Field(default=JobSettings(), description="Settings of merge Jobs. Ignored outside Kubernetes.")
     history_limit: int = Field(default=5, ge=1, description="Number of Ready versions to keep.")
     retention_days: float = Field(
@@ -210,7 +212,7 @@ class PolicySpec(Part):
             )
 
 
-class PolicyStatus(Part):
+class PolicyStatus(FrozenModel):
     observed_generation: int | None = Field(
         default=None, description="The metadata.generation that this status is based on."
     )
@@ -244,7 +246,7 @@ class MergePolicy(Resource):
     status: PolicyStatus = PolicyStatus()
 
     @property
-    def described(self) -> bool:
+    def has_purpose(self) -> bool:
         """Whether the policy states the model's intended use."""
         return "purpose" in self.spec.about.stated()
 
@@ -254,7 +256,7 @@ class MergePolicy(Resource):
         return self.spec.gate.approved if self.spec.gate else None
 
     @property
-    def ignored(self) -> str:
+    def ignored_fields_notice(self) -> str:
         """A notice that lists the fields which are set but have no effect; empty if there are none."""
         spec = self.spec
         values = {

@@ -10,9 +10,9 @@ from typing import ClassVar
 
 from pydantic import Field
 
-from aggregator.resources.common import LONG_AGO, Artifact, Condition, Digest, Name, ObjectName, Part, Resource
+from aggregator.resources.common import UNIX_EPOCH, Artifact, Condition, Digest, FrozenModel, Name, ObjectName, Resource
 
-MOST_IMAGES = 10**9  # upper bound of the training set size that a hospital may report
+MAX_SAMPLE_COUNT = 10**9  # upper bound of the training set size that a hospital may report
 MAX_CLASSES = 10_000
 
 QUARANTINED = "Quarantined"  # a condition type, and a reason of the Ready condition
@@ -23,12 +23,12 @@ class Consent(StrEnum):
     WITHDRAWN = "Withdrawn"
 
 
-class VectorSpec(Part):
+class VectorSpec(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the vector, as named in its certificate.")
     base_model_ref: Digest = Field(description="Digest of the base model that was fine-tuned.")
     sequence: int = Field(ge=1, description="Sequence number among the hospital's vectors; the highest is used.")
     artifact: Artifact = Field(description="The vector's file in the store.")
-    sample_count: int = Field(ge=1, le=MOST_IMAGES, description="Number of training images.")
+    sample_count: int = Field(ge=1, le=MAX_SAMPLE_COUNT, description="Number of training images.")
     class_counts: tuple[int, ...] = Field(
         default=(),
         max_length=MAX_CLASSES,
@@ -52,7 +52,7 @@ class VectorSpec(Part):
     )
 
 
-class VectorStatus(Part):
+class VectorStatus(FrozenModel):
     stored_at: datetime | None = Field(
         default=None, description="When the file was stored with the expected size, which makes the vector mergeable."
     )
@@ -75,16 +75,16 @@ class DataVector(Resource):
     status: VectorStatus = VectorStatus()
 
     @property
-    def granted(self) -> bool:
+    def has_consent(self) -> bool:
         return self.spec.consent is Consent.GRANTED
 
     @property
-    def file(self) -> tuple[str, str]:
+    def blob_key(self) -> tuple[str, str]:
         """(hospital, SHA-256): the key of the vector's file in the store."""
         return self.spec.hospital, self.spec.artifact.digest.removeprefix("sha256:")
 
     @property
-    def place(self) -> tuple[str, str, int]:
+    def slot(self) -> tuple[str, str, int]:
         """(hospital, policy, generation): a newer vector replaces an older one in the same slot.
 
         The policy is that of the version which the vector was retrained from, or empty for the base model.
@@ -98,7 +98,7 @@ class DataVector(Resource):
         return self.spec.accepted or bool(self.spec.released)
 
     @property
-    def quarantine(self) -> str:
+    def quarantine_reason(self) -> str:
         """Why the vector is quarantined; empty if it never was, or has been accepted."""
         return "" if self.accepted else self.condition(QUARANTINED).message
 
@@ -106,12 +106,12 @@ class DataVector(Resource):
     def is_usable(self) -> bool:
         """Whether the vector can be merged, regardless of whether a newer one has replaced it."""
         status = self.status
-        return self.granted and bool(status.stored_at) and not status.erased_at and not self.quarantine
+        return self.has_consent and bool(status.stored_at) and not status.erased_at and not self.quarantine_reason
 
     @property
     def arrived_at(self) -> datetime:
         """When the file was stored. Falls back to the resource's creation time, then to the Unix epoch."""
-        return self.status.stored_at or self.metadata.creation_timestamp or LONG_AGO
+        return self.status.stored_at or self.metadata.creation_timestamp or UNIX_EPOCH
 
 
 def vector_name(hospital: str, base_digest: str, sha256: str) -> str:

@@ -12,12 +12,12 @@ from typing import Any, ClassVar, Literal, Self
 from pydantic import Field
 
 from aggregator.resources.common import (
-    LONG_AGO,
+    UNIX_EPOCH,
     Condition,
     Digest,
+    FrozenModel,
     Name,
     ObjectName,
-    Part,
     Resource,
     not_ready_conditions,
     ready_conditions,
@@ -46,7 +46,7 @@ POD_FAILED = "PodFailed"
 RETRY_REASONS = (JOB_FAILED, POD_FAILED)
 
 
-class VersionInput(Part):
+class VersionInput(FrozenModel):
     data_vector: ObjectName = Field(description="Name of the DataVector.")
     hospital: Name = Field(description="Hospital that uploaded the vector.")
     digest: Digest = Field(description="Digest of the vector's file.")
@@ -58,7 +58,7 @@ class VersionInput(Part):
     )
 
 
-class VersionVisit(Part):
+class VersionVisit(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the feature statistics.")
     digest: Digest = Field(description="Digest of the feature statistics.")
 
@@ -69,7 +69,7 @@ class VersionGuest(VersionVisit):
     )
 
 
-class VersionSpec(Part):
+class VersionSpec(FrozenModel):
     policy_ref: Name = Field(description="Name of the MergePolicy that created the version.")
     base_model_ref: Digest = Field(description="Digest of the base model.")
     method: MethodChoice = Field(description="How the vectors are merged.")
@@ -95,7 +95,7 @@ class VersionSpec(Part):
     )
 
 
-class Score(Part):
+class Score(FrozenModel):
     images: int = Field(description="Number of held-out images.")
     accuracy: float = Field(description="Fraction of them that is classified correctly.")
     margin: float = Field(description="Half-width of the 95% confidence interval of the accuracy.")
@@ -110,7 +110,7 @@ class HospitalScore(Score):
     external: bool = Field(description="True for external validation: the hospital contributed nothing to the model.")
 
 
-class Evaluation(Part):
+class Evaluation(FrozenModel):
     """The scores of a version, by the source of the held-out images."""
 
     site: Score | None = Field(default=None, description="Score on the aggregator's reference set.")
@@ -120,7 +120,7 @@ class Evaluation(Part):
     all: Score | None = Field(default=None, description="Score pooled over these hospitals.")
 
 
-class HeadReport(Part):
+class HeadReport(FrozenModel):
     """How a version's classification head was obtained."""
 
     kind: Literal["merged", "site", "hospitals"] = Field(
@@ -139,7 +139,7 @@ class HeadReport(Part):
     note: str = Field(default="", description="Human-readable remarks, such as which statistics were excluded.")
 
 
-class VersionStatus(Part):
+class VersionStatus(FrozenModel):
     phase: Phase = Field(default=Phase.PENDING, description="Lifecycle phase of the version.")
     attempts: int = Field(default=0, description="Failed attempts of the merge Job, not counting transient failures.")
     retry_at: datetime | None = Field(default=None, description="When the merge Job is retried.")
@@ -171,7 +171,7 @@ class ModelVersion(Resource):
         return super().parse(content, unknown=unknown)
 
     @property
-    def served(self) -> bool:
+    def is_served(self) -> bool:
         """Whether the version is Ready and not held back from clients."""
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
 
@@ -181,13 +181,13 @@ class ModelVersion(Resource):
         return tuple(sorted({entry.hospital for entry in self.spec.inputs}))
 
     @property
-    def taught_by(self) -> frozenset[str]:
+    def latest_contributors(self) -> frozenset[str]:
         """The hospitals that contributed a vector to the version's latest generation."""
         latest = (entry for entry in self.spec.inputs if entry.generation == self.spec.generation)
         return frozenset(entry.hospital for entry in latest)
 
     @property
-    def added(self) -> dict[str, str]:
+    def added_vectors(self) -> dict[str, str]:
         """The vectors that the version adds to its start model, as hospital by vector name."""
         return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.held}
 
@@ -197,7 +197,7 @@ class ModelVersion(Resource):
         return (*self.spec.inputs, *self.spec.guests)
 
     @property
-    def vectors(self) -> frozenset[str]:
+    def vector_names(self) -> frozenset[str]:
         """The names of all vectors in the version, added or inherited."""
         return frozenset(entry.data_vector for entry in self.spec.inputs)
 
@@ -217,23 +217,23 @@ class ModelVersion(Resource):
         """Return a copy in the same phase whose status says why the version makes no progress."""
         return self.with_status(not_ready_conditions(reason, message), now, message=message, **changes)
 
-    def at_gate(self, hold_reason: str, *, now: datetime, by: str = "") -> ModelVersion:
+    def with_gate_decision(self, hold_reason: str, *, now: datetime, approver: str = "") -> ModelVersion:
         """Return a copy of this Ready version with the release gate's decision in its Served condition.
 
         Args:
             hold_reason: Why the version is held back; empty to serve it.
-            by: The approver's name; empty if the version met the gate's criteria.
+            approver: The approver's name; empty if the version met the gate's criteria.
         """
         if hold_reason:
             return self.with_status({SERVED: ("False", "AtGate", hold_reason)}, now)
-        if by:
-            return self.with_status({SERVED: ("True", APPROVED, f"by {by}")}, now)
+        if approver:
+            return self.with_status({SERVED: ("True", APPROVED, f"by {approver}")}, now)
         return self.with_status({SERVED: ("True", "GatePassed", "")}, now)
 
 
 def newest_served(versions: Iterable[ModelVersion]) -> ModelVersion | None:
     """Return the version that clients get: the newest Ready one that is not held back."""
-    return newest_ready(version for version in versions if version.served)
+    return newest_ready(version for version in versions if version.is_served)
 
 
 def served_by_policy(versions: Iterable[ModelVersion]) -> dict[str, ModelVersion]:
@@ -248,7 +248,7 @@ def served_by_policy(versions: Iterable[ModelVersion]) -> dict[str, ModelVersion
 def newest_ready(versions: Iterable[ModelVersion]) -> ModelVersion | None:
     """Return the version that became Ready most recently."""
     ready = [version for version in versions if version.status.phase is Phase.READY]
-    return max(ready, key=lambda version: (version.status.ready_at or LONG_AGO, version.name), default=None)
+    return max(ready, key=lambda version: (version.status.ready_at or UNIX_EPOCH, version.name), default=None)
 
 
 def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:

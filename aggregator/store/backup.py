@@ -55,7 +55,7 @@ from aggregator.store.files import (
     Store,
     lock_store,
 )
-from aggregator.store.inbox import VIEW
+from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.mount_check import require_mounted
 from datavector.errors import ArtifactError, NotFound, StoreMissing, TryAgain, UsageError
 from datavector.utils.console import format_count, format_list, print_line, progress
@@ -208,9 +208,9 @@ class BackupRepository:
         blob_sizes = list_blob_sizes(self._target)
         files = previous.files
         for _ in range(MAX_UPLOAD_PASSES):
-            view = _read_bytes_or_empty(root / VIEW)
+            view = _read_bytes_or_empty(root / VIEW_FILE)
             files = self._upload(root, _consented_paths(root), files, blob_sizes)
-            if view == _read_bytes_or_empty(root / VIEW):
+            if view == _read_bytes_or_empty(root / VIEW_FILE):
                 break
         Store(root, read_only=True).check()  # the volume may have been unmounted in the meantime
         if STORE_MARKER not in files:
@@ -322,9 +322,9 @@ class BackupRepository:
         """Return the manifest without the data that was withdrawn after the backup was made."""
         if manifest.withdrawals.keys() >= set(withdrawal_paths):
             return manifest
-        views = [_read_bytes_or_empty(root / VIEW)]
+        views = [_read_bytes_or_empty(root / VIEW_FILE)]
         with suppress(MissingAtTarget, KeyError):
-            views.append(b"".join(self._target.read_blocks(f"files/{manifest.files[VIEW].sha256}")))
+            views.append(b"".join(self._target.read_blocks(f"files/{manifest.files[VIEW_FILE].sha256}")))
         is_withdrawn = build_withdrawn_filter(views, {Path(path).stem for path in withdrawal_paths})
         files = {path: entry for path, entry in manifest.files.items() if not is_withdrawn(path)}
         return replace(manifest, files=files)
@@ -420,9 +420,9 @@ class BackupRepository:
             (root / RECOVERED_MARKER).touch()
             (root / RESTORED_MARKER).touch()
             # The store marker comes last: without it, the folder is not a store yet.
-            if VIEW in lost_paths or not self._download(root, STORE_MARKER, files[STORE_MARKER]):
+            if VIEW_FILE in lost_paths or not self._download(root, STORE_MARKER, files[STORE_MARKER]):
                 raise NotFound(
-                    f"the backup of {format_backup_time(chosen.name)} has lost {VIEW} or {STORE_MARKER}, "
+                    f"the backup of {format_backup_time(chosen.name)} has lost {VIEW_FILE} or {STORE_MARKER}, "
                     "and cannot be restored",
                     remedy="choose an earlier time with --at",
                 )
@@ -523,7 +523,7 @@ def _consented_paths(root: Path) -> list[str]:
     """Return the files to back up, without withdrawn data that the store has not erased yet."""
     paths = list(walk_store(root))
     withdrawn_digests = {Path(path).stem for path in paths if is_under(path, ("withdrawn",))}
-    is_withdrawn = build_withdrawn_filter([_read_bytes_or_empty(root / VIEW)], withdrawn_digests)
+    is_withdrawn = build_withdrawn_filter([_read_bytes_or_empty(root / VIEW_FILE)], withdrawn_digests)
     return [path for path in paths if not is_withdrawn(path)]
 
 
@@ -538,7 +538,7 @@ def _changed_file_digests(root: Path, backed_up: Mapping[str, FileEntry]) -> set
     return digests
 
 
-def copied_at(root: Path) -> float:
+def last_backup_timestamp(root: Path) -> float:
     """Return the Unix time of a store's last backup, or of its creation if it has none. NaN if there is no store."""
     with suppress(KeyError, UsageError):
         return parse_backup_time(_read_state(root)["copied"]).timestamp()

@@ -23,7 +23,7 @@ from obstore.store import ObjectStore, from_url
 
 from aggregator.store.backup_target import MissingAtTarget, TargetError
 from datavector.errors import ConfigError
-from datavector.utils.fs import BLOCK
+from datavector.utils.fs import IO_BLOCK_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class BucketTarget:
                 offset = received
                 options: Any = {"range": {"offset": offset}} if offset else None
                 try:
-                    for block in obstore.get(self._client, path, options=options).stream(min_chunk_size=BLOCK):
+                    for block in obstore.get(self._client, path, options=options).stream(min_chunk_size=IO_BLOCK_BYTES):
                         received += len(block)
                         yield bytes(block)
                 except (NotFoundError, FileNotFoundError) as error:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from aggregator.store.backup_target import BackupTarget
 from aggregator.store.files import RECOVERED_MARKER, RESTORED_MARKER, RESTORING_MARKER, STORE_MARKER, UNCONFIRMED_FOLDER
 from datavector.errors import TryAgain, UsageError
-from datavector.utils.fs import refuse_newer
+from datavector.utils.fs import reject_newer_format
 
 MANIFEST_FORMAT = "datavector-backup/1"
 BACKUP_NAME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -77,7 +77,7 @@ class BackupManifest:
     def read(cls, target: BackupTarget, name: str) -> BackupManifest:
         try:
             content = json.loads(b"".join(target.read_blocks(f"copies/{name}.json")))
-            refuse_newer(Path(target.name), content, MANIFEST_FORMAT, UsageError)
+            reject_newer_format(Path(target.name), content, MANIFEST_FORMAT, UsageError)
             files = {path: FileEntry(*fields) for path, fields in content["files"].items()}
             manifest = cls(name, content["store"], files)
             if "sha256" in content and content["sha256"] != manifest.digest():

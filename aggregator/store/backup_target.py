@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Protocol
 
 from datavector.errors import TryAgain
-from datavector.utils.fs import BLOCK, fsync
+from datavector.utils.fs import IO_BLOCK_BYTES, fsync
 
 TARGET_FOLDERS = ("files", "copies")
 
@@ -70,7 +70,7 @@ class FolderTarget:
         with self._translate_errors(needed_bytes=size):
             try:
                 with partial.open("xb") as file:
-                    shutil.copyfileobj(content, file, BLOCK)
+                    shutil.copyfileobj(content, file, IO_BLOCK_BYTES)
                     file.flush()
                     os.fsync(file.fileno())
                 partial.replace(destination)
@@ -83,7 +83,7 @@ class FolderTarget:
         with self._translate_errors():
             try:
                 with (self.path / path).open("rb") as file:
-                    while block := file.read(BLOCK):
+                    while block := file.read(IO_BLOCK_BYTES):
                         yield block
             except FileNotFoundError as error:
                 (self.path / path).parent.stat()  # raises if the whole disk is gone: then the file is not lost

@@ -16,9 +16,9 @@ import yaml
 from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
 from aggregator.resources.common import Metadata
 from aggregator.store.files import Store, object_name
-from datavector.artifacts.base_model import DESCRIPTION, FILES, GRAPH, REFERENCE
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BASE_GRAPH_FILE, DISTRIBUTED_FILES, REFERENCE_FILE
 from datavector.errors import BaseModelError, DiskFull, StoreMissing, UsageError
-from datavector.utils.fs import BLOCK, disk_full_at, locked
+from datavector.utils.fs import IO_BLOCK_BYTES, locked, translate_disk_full
 
 MAX_ARCHIVE_MEMBERS = 10_000
 MAX_HEADER_BYTES = 1 << 20  # tarfile reads an extended header into memory
@@ -34,9 +34,9 @@ def import_base(source: Path, store: Path) -> str:
     """
     _require_store(store)
     base = Store(store).import_base(source)
-    if not (base.path / GRAPH).is_file():
+    if not (base.path / BASE_GRAPH_FILE).is_file():
         raise BaseModelError(
-            f"{source} has no {GRAPH}, without which nothing can be released",
+            f"{source} has no {BASE_GRAPH_FILE}, without which nothing can be released",
             remedy=f"run `datavector base graph {source}` on a machine with torch, and import it again",
         )
     spec = BaseModelSpec(
@@ -66,7 +66,7 @@ def import_archive(stream: IO[bytes], store: Path) -> str:
     # On the store's volume, as a Pod's /tmp is small. Backups skip hidden folders.
     staging = store / "bases" / ".import"
     staging.mkdir(0o700, exist_ok=True)
-    with locked(staging / "lock"), disk_full_at(store):
+    with locked(staging / "lock"), translate_disk_full(store):
         for leftover in staging.glob("stdin-*"):  # of a killed import
             shutil.rmtree(leftover)
         with tempfile.TemporaryDirectory(dir=staging, prefix="stdin-") as folder:
@@ -112,24 +112,24 @@ def _unpack(stream: IO[bytes], folder: Path) -> None:
             path = PurePosixPath(member.name)
             if index >= MAX_ARCHIVE_MEMBERS:
                 raise ValueError(f"it has more than {MAX_ARCHIVE_MEMBERS:,} entries")
-            if path.name not in (*FILES, GRAPH, REFERENCE):
+            if path.name not in (*DISTRIBUTED_FILES, BASE_GRAPH_FILE, REFERENCE_FILE):
                 continue
             if not member.isreg():
                 raise ValueError(f"{member.name!r} is not a regular file; tar -h follows links")
             parents.add(path.parent)
             if len(parents) > 1 or (folder / path.name).exists():
                 raise ValueError(f"{member.name!r} belongs to a second base model")
-            if path.name == DESCRIPTION and member.size > MAX_DESCRIPTION_BYTES:
+            if path.name == BASE_DESCRIPTION_FILE and member.size > MAX_DESCRIPTION_BYTES:
                 raise ValueError(f"{member.name!r} has {member.size:,} bytes")
             if shutil.disk_usage(folder).free < 2 * member.size:  # the staged file and its final copy
                 raise DiskFull(folder.parents[2], needed=2 * member.size)
             with (folder / path.name).open("xb") as file:
-                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file, BLOCK)
-    while content.read(BLOCK):  # gzip's checksum comes last, and the writer must not get SIGPIPE
+                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file, IO_BLOCK_BYTES)
+    while content.read(IO_BLOCK_BYTES):  # gzip's checksum comes last, and the writer must not get SIGPIPE
         pass
     buffered.detach()
-    if not (folder / DESCRIPTION).exists():
-        raise ValueError(f"it has no {DESCRIPTION}")
+    if not (folder / BASE_DESCRIPTION_FILE).exists():
+        raise ValueError(f"it has no {BASE_DESCRIPTION_FILE}")
 
 
 def _require_store(store: Path) -> None:

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.errors import UsageError
-from datavector.pki.certificate import HOSPITAL_NAME
+from datavector.pki.certificate import HOSPITAL_NAME_PATTERN
 from datavector.utils.fs import atomic_write, fsync, read_text
 
-DENIED = "denied"
+DENY_LIST_FILE = "denied"
 DENIALS_FOLDER = "denials"
 # Separates the two sections of the file `denied`. It is a stored format: do not reword it.
 UNLISTED_HEADER = "# not on the list any more, and not lifted:"
@@ -69,11 +69,11 @@ class ParsedDenyList:
     Attributes:
         entries: Names of hospitals and readers, `serial=<hex>`, and fingerprints. An ambiguous token yields several
             entries: `4f2a9c1b77` is both a name and a serial number.
-        unclear: The lines with a token that could not be parsed, each with its line number.
+        invalid_lines: The lines with a token that could not be parsed, each with its line number.
     """
 
     entries: frozenset[str] = frozenset()
-    unclear: tuple[str, ...] = ()
+    invalid_lines: tuple[str, ...] = ()
 
 
 def read_deny_list(path: Path) -> ParsedDenyList:
@@ -88,10 +88,10 @@ def read_deny_list(path: Path) -> ParsedDenyList:
         raise ValueError(f"it has {size} bytes, and a list has at most {MAX_LIST_BYTES}")
     if not size and (path.parent / DENIALS_FOLDER).is_dir():
         raise ValueError("it is empty, and the operator never writes an empty one")
-    return parse_list(read_text(path))
+    return parse_deny_list(read_text(path))
 
 
-def parse_list(text: str) -> ParsedDenyList:
+def parse_deny_list(text: str) -> ParsedDenyList:
     """Parse names, serial numbers and fingerprints in the forms in which tools print them and people paste them.
 
     `#` begins a comment. Entries are separated by newlines, commas, semicolons or spaces.
@@ -147,7 +147,7 @@ def _interpret_token(token: str) -> Iterator[str]:
     """Yield every entry that a normalized token may stand for, or nothing if it is invalid."""
     tag = next((tag for tag in (NAME_TAG, SERIAL_TAG, FINGERPRINT_TAG, NUMBER_TAG) if token.startswith(tag)), "")
     value = token.removeprefix(tag)
-    if tag in ("", NAME_TAG) and HOSPITAL_NAME.fullmatch(value):
+    if tag in ("", NAME_TAG) and HOSPITAL_NAME_PATTERN.fullmatch(value):
         yield value
     hex_match = re.fullmatch(r"(?:0x)?([0-9a-f]+)", value)
     if tag == NAME_TAG or not hex_match:
@@ -172,7 +172,7 @@ def unknown_names(entries: Collection[str], hospitals: Collection[str]) -> list[
     return sorted(entry for entry in entries if entry not in hospitals and not may_be_number(entry))
 
 
-def explain_unclear(invalid_lines: Sequence[str]) -> str:
+def describe_invalid_lines(invalid_lines: Sequence[str]) -> str:
     """Return an error message that quotes the first invalid lines."""
     quoted = "; ".join(invalid_lines[:MAX_QUOTED_LINES])
     if len(invalid_lines) > MAX_QUOTED_LINES:
@@ -183,7 +183,7 @@ def explain_unclear(invalid_lines: Sequence[str]) -> str:
 # --- Persistent denials in a cluster's store
 
 
-def follow_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
+def sync_deny_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
     """Apply the ConfigMap's current list to the store. Entries that were removed from it stay denied.
 
     Returns:
@@ -192,11 +192,11 @@ def follow_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
     Raises:
         UsageError: The very first list has an invalid line.
     """
-    path = store / DENIED
+    path = store / DENY_LIST_FILE
     folder = store / DENIALS_FOLDER
-    previous_entries = parse_list(path.read_text(encoding="utf-8")).entries if path.is_file() else None
-    if deny_list.unclear and previous_entries is None and not any(folder.iterdir()):
-        raise UsageError(explain_unclear(deny_list.unclear), remedy="correct the list")
+    previous_entries = parse_deny_list(path.read_text(encoding="utf-8")).entries if path.is_file() else None
+    if deny_list.invalid_lines and previous_entries is None and not any(folder.iterdir()):
+        raise UsageError(describe_invalid_lines(deny_list.invalid_lines), remedy="correct the list")
     persisted = {denial.name for denial in folder.iterdir()}
     new_entries = (deny_list.entries | (previous_entries or frozenset())) - persisted
     if new_entries:
@@ -206,14 +206,17 @@ def follow_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
     return _write_deny_file(store, deny_list.entries)
 
 
-def lift(store: Path, entry: str) -> str:
+def lift_denial(store: Path, entry: str) -> str:
     """Lift a denial whose entry has been removed from the list, and return a message for the user."""
-    denials = {path.name for path in (store / DENIALS_FOLDER).glob("*")} & parse_list(entry).entries
+    denials = {path.name for path in (store / DENIALS_FOLDER).glob("*")} & parse_deny_list(entry).entries
     listed_entries = _read_listed_entries(store)
     if not denials:
         raise UsageError(
             f"{store} has no denial of {entry!r}",
-            remedy=f"see {store / DENIED}; without a cluster, remove the entry from the file that tls.deny_list names",
+            remedy=(
+                f"see {store / DENY_LIST_FILE}; without a cluster, "
+                "remove the entry from the file that tls.deny_list names"
+            ),
         )
     if denials & listed_entries:
         raise UsageError(
@@ -222,7 +225,7 @@ def lift(store: Path, entry: str) -> str:
         )
     for denial in denials:
         (store / DENIALS_FOLDER / denial).unlink(missing_ok=True)
-    if not (store / DENIED).is_file():
+    if not (store / DENY_LIST_FILE).is_file():
         return f"{entry} is lifted, but ALL callers are denied while there is no list: see the condition Guarded"
     _write_deny_file(store, listed_entries)
     return f"{entry} is not denied any more"
@@ -231,17 +234,17 @@ def lift(store: Path, entry: str) -> str:
 def _read_listed_entries(store: Path) -> frozenset[str]:
     """Return the ConfigMap's entries as of the last sync."""
     try:
-        text = (store / DENIED).read_text(encoding="utf-8")
+        text = (store / DENY_LIST_FILE).read_text(encoding="utf-8")
     except FileNotFoundError:
         return frozenset()
-    return parse_list(text.partition(UNLISTED_HEADER)[0]).entries
+    return parse_deny_list(text.partition(UNLISTED_HEADER)[0]).entries
 
 
 def _write_deny_file(store: Path, listed_entries: frozenset[str]) -> frozenset[str]:
     """Write the file `denied` if its content changes. Return the entries that are denied but not listed."""
     unlisted_entries = frozenset(path.name for path in (store / DENIALS_FOLDER).glob("*")) - listed_entries
     text = "\n".join([*sorted(listed_entries), UNLISTED_HEADER, *sorted(unlisted_entries), ""])
-    path = store / DENIED
+    path = store / DENY_LIST_FILE
     if not path.is_file() or path.read_text(encoding="utf-8") != text:
         with atomic_write(path, mode=0o600) as file:
             file.write(text.encode())

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from datavector.errors import DiskFull
-from datavector.utils.fs import atomic_write, disk_full_at
+from datavector.utils.fs import atomic_write, translate_disk_full
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ RESERVE_BYTES = 1 << 20
 Result = TypeVar("Result")
 
 
-def keep_reserve(store: Path) -> None:
+def ensure_reserve(store: Path) -> None:
     """Create the ballast file if it is missing and there is space for it."""
     if not (store / RESERVE_FILE).exists():
         with contextlib.suppress(DiskFull), atomic_write(store / RESERVE_FILE, mode=0o600) as file:
@@ -40,7 +40,7 @@ def release_reserve_if_full(store: Path) -> None:
 def with_reserve(store: Path, write: Callable[[], Result]) -> Result:
     """Call `write` and return its result. If the disk is full, delete the ballast file and retry once."""
     try:
-        with disk_full_at(store):
+        with translate_disk_full(store):
             return write()
     except DiskFull:
         logger.debug("the disk of %s is full; releasing the reserved space", store)

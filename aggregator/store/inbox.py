@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from aggregator.resources.common import Digest, Name, Part
+from aggregator.resources.common import Digest, FrozenModel, Name
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
@@ -32,12 +32,12 @@ from datavector.utils.fs import atomic_write, fsync, write_json
 
 logger = logging.getLogger(__name__)
 
-VIEW = "view.json"
+VIEW_FILE = "view.json"
 
 Parsed = TypeVar("Parsed")
 
 
-class View(Part):
+class View(FrozenModel):
     """The snapshot of the registry that the receiver reads.
 
     A policy's baseModelRef here is a digest, or the name of a base model in the store.
@@ -50,14 +50,14 @@ class View(Part):
     @classmethod
     def read(cls, store: Path) -> View:
         """Read a store's view. Raises ValueError if it is damaged, or written by an incompatible version."""
-        return cls.model_validate_json((store / VIEW).read_bytes(), by_alias=True, by_name=False)
+        return cls.model_validate_json((store / VIEW_FILE).read_bytes(), by_alias=True, by_name=False)
 
     def write(self, store: Path) -> None:
-        with atomic_write(store / VIEW, mode=0o600) as file:
+        with atomic_write(store / VIEW_FILE, mode=0o600) as file:
             file.write(self.model_dump_json(by_alias=True, exclude_none=True).encode())
 
 
-class Withdrawal(Part):
+class Withdrawal(FrozenModel):
     """The permanent record that a vector was withdrawn. The field names are a stored format.
 
     Attributes:
@@ -75,7 +75,7 @@ class Withdrawal(Part):
     only_said: bool = False
 
     @classmethod
-    def of(cls, vector: DataVector, now: datetime) -> Withdrawal:
+    def from_vector(cls, vector: DataVector, now: datetime) -> Withdrawal:
         """Build a vector's withdrawal, dated `now` unless the vector's status has a time."""
         spec = vector.spec
         return cls(
@@ -87,7 +87,7 @@ class Withdrawal(Part):
         )
 
 
-def in_force(
+def effective_withdrawals(
     withdrawals: Mapping[str, Withdrawal], vectors: Iterable[DataVector], versions: Iterable[ModelVersion]
 ) -> dict[str, Withdrawal]:
     """Return the withdrawals that apply, by digest: all but unverified ones of a vector that another hospital sent."""
@@ -131,7 +131,7 @@ class Inbox:
         (self._inbox_folder / f"{name}.json").unlink(missing_ok=True)
         fsync(self._inbox_folder)
 
-    def take_over_outbox(self, now: datetime) -> None:
+    def migrate_outbox(self, now: datetime) -> None:
         """Import `outbox/`, where the first release (commit 609bb02) queued changes for the Kubernetes API.
 
         Withdrawals are imported before vectors.
@@ -146,12 +146,12 @@ class Inbox:
                 queued[path] = _parse_file(path, DataVector.parse)
             except UsageError as error:
                 read_error = error
-        for path in sorted(queued, key=lambda path: queued[path].granted):
+        for path in sorted(queued, key=lambda path: queued[path].has_consent):
             vector = queued[path]
-            if vector.granted:
+            if vector.has_consent:
                 self.add(vector)
             else:
-                self.withdraw(Withdrawal.of(vector, now))
+                self.withdraw(Withdrawal.from_vector(vector, now))
             path.unlink(missing_ok=True)
         if read_error:
             raise read_error

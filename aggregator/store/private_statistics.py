@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from aggregator.resources.version import Visit
-from datavector.head.private_statistics import Frame, Guests, GuestSums
+from datavector.head.private_statistics import ClippingFrame, GuestStatistics, NoisyStatistics
 from datavector.utils.fs import atomic_write, fsync, write_json
 
 
-class Look(NamedTuple):
+class DpQuery(NamedTuple):
     """One DP query that a guest has answered. The field names are those of the protobuf message.
 
     Attributes:
@@ -37,51 +37,51 @@ class Look(NamedTuple):
     noise: int
 
 
-class GuestBook:
+class GuestStore:
     """Reads and writes guests' files in the store at `root`."""
 
     def __init__(self, root: Path) -> None:
         self._visits_folder = root / "visits"
         self._queries_folder = root / "looks"
 
-    def frame(self, body: str) -> Frame | None:
+    def load_clipping(self, backbone: str) -> ClippingFrame | None:
         """Load a backbone's clipping centre and radius. Return None if the file is missing or damaged."""
         try:
-            radius, *centre = np.load(self._visits_folder / body / "frame.npy", allow_pickle=False)
+            radius, *centre = np.load(self._visits_folder / backbone / "frame.npy", allow_pickle=False)
         except (FileNotFoundError, ValueError, EOFError):
             return None
-        return Frame(np.array(centre), float(radius))
+        return ClippingFrame(np.array(centre), float(radius))
 
-    def save_frame(self, body: str, clipping: Frame) -> None:
-        with atomic_write(self._visits_folder / body / "frame.npy") as file:
-            np.save(file, np.insert(clipping.centre, 0, clipping.length))
+    def save_clipping(self, backbone: str, clipping: ClippingFrame) -> None:
+        with atomic_write(self._visits_folder / backbone / "frame.npy") as file:
+            np.save(file, np.insert(clipping.centre, 0, clipping.radius))
 
-    def add(self, body: str, hospital: str, query: Look, statistics: GuestSums) -> None:
+    def add(self, backbone: str, hospital: str, query: DpQuery, statistics: NoisyStatistics) -> None:
         """Store a guest's statistics for a backbone. The query is logged first: its budget is spent in any case."""
         past_queries = self.queries(hospital)
         if query not in past_queries:
             self._queries_folder.mkdir(mode=0o700, exist_ok=True)
             write_json(self._queries_folder / f"{hospital}.json", [*past_queries, query], mode=0o600)
-        folder = self._visits_folder / body / "guests"
+        folder = self._visits_folder / backbone / "guests"
         folder.mkdir(exist_ok=True)
         content = {"counts": statistics.counts.tolist(), "sums": statistics.sums.tolist(), "noise": statistics.noise}
         write_json(folder / f"{hospital}.{query.sha256}.json", content, mode=0o600)
 
-    def guests(self, body: str, withdrawn: Container[str] = ()) -> dict[str, Visit]:
+    def guests(self, backbone: str, withdrawn: Container[str] = ()) -> dict[str, Visit]:
         """Return the report digest and arrival time of each guest's statistics for a backbone.
 
         Args:
             withdrawn: Digests of reports to skip.
         """
         visits = {}
-        for path in (self._visits_folder / body / "guests").glob("*.json"):
+        for path in (self._visits_folder / backbone / "guests").glob("*.json"):
             hospital, _, sha256 = path.stem.rpartition(".")
             digest = f"sha256:{sha256}"
             if digest not in withdrawn:
                 visits[hospital] = Visit(digest, datetime.fromtimestamp(path.stat().st_mtime, UTC))
         return visits
 
-    def read(self, body: str, digests: dict[str, str]) -> Guests:
+    def read(self, backbone: str, digests: dict[str, str]) -> GuestStatistics:
         """Load guests' statistics for a backbone, together with its clipping parameters.
 
         Args:
@@ -92,20 +92,22 @@ class GuestBook:
         """
         statistics = {}
         for hospital, digest in digests.items():
-            path = self._visits_folder / body / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
+            path = self._visits_folder / backbone / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
             content = _read_json_or_none(path)
             if not content:
                 path.unlink(missing_ok=True)
                 raise FileNotFoundError(
                     f"the feature statistics of the guest {hospital!r} are lost; it may send them again"
                 )
-            statistics[hospital] = GuestSums(np.array(content["counts"]), np.array(content["sums"]), content["noise"])
-        return Guests(self.frame(body), statistics)
+            statistics[hospital] = NoisyStatistics(
+                np.array(content["counts"]), np.array(content["sums"]), content["noise"]
+            )
+        return GuestStatistics(self.load_clipping(backbone), statistics)
 
-    def queries(self, hospital: str) -> tuple[Look, ...]:
+    def queries(self, hospital: str) -> tuple[DpQuery, ...]:
         """Return all of a guest's DP queries, including those whose statistics were erased."""
         rows = _read_json_or_none(self._queries_folder / f"{hospital}.json") or ()
-        return tuple(Look(*row) for row in rows)
+        return tuple(DpQuery(*row) for row in rows)
 
     def names(self) -> frozenset[str]:
         """Return every hospital that has ever taken part as a guest."""

@@ -20,7 +20,7 @@ from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER, Store
 
 logger = logging.getLogger(__name__)
 
-HEARING = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
+HOLD_DURATION = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
 POLL_SECONDS = 2
 
 
@@ -74,7 +74,7 @@ class RestoreHold:
             try:
                 if self._store.is_on_hold():
                     self._mark_hospitals_unconfirmed()
-                    seconds = HEARING.total_seconds()
+                    seconds = HOLD_DURATION.total_seconds()
                     logger.warning("the store was restored: serving waits %d s for withdrawals", seconds)
                     await asyncio.sleep(seconds)
                     (self._store.root / RESTORED_MARKER).unlink(missing_ok=True)

@@ -13,19 +13,19 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import REFERENCE, BaseModel
+from datavector.artifacts.base_model import REFERENCE_FILE, BaseModel
 from datavector.errors import BaseModelError
 from datavector.labels import known_labels
 from datavector.utils.fs import atomic_write
 
-FEWEST_IMAGES = 20  # needed to warm-start a base model
-MOST_KEPT = 1024  # enough to fit a head; every merge runs inference on all of them
+MIN_REFERENCE_IMAGES = 20  # needed to warm-start a base model
+MAX_REFERENCE_SAMPLES = 1024  # enough to fit a head; every merge runs inference on all of them
 MAX_CASE_IMAGES = 4096  # in total, if samples are cases with many images each
 MIN_SAMPLES_PER_STRATUM = 10  # subsampling first keeps this many samples of each class in each split
 
 
 @dataclass(frozen=True, eq=False)
-class Reference:
+class ReferenceImages:
     """The decoded images of a reference set. A sample is an image or, with case-level labels, a case.
 
     The field names are the keys of `reference.npz`. Do not rename them.
@@ -42,24 +42,24 @@ class Reference:
     held_out: NDArray[np.bool_]
     sizes: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, dtype=np.int64))
 
-    def subset(self, indices: NDArray[np.int64]) -> Reference:
+    def subset(self, indices: NDArray[np.int64]) -> ReferenceImages:
         """Return the samples with these indices, which must be in ascending order."""
         if not len(self.sizes):
-            return Reference(self.images[indices], self.labels[indices], self.held_out[indices])
+            return ReferenceImages(self.images[indices], self.labels[indices], self.held_out[indices])
         case_of_image = np.repeat(np.arange(len(self.sizes)), self.sizes)
         images = self.images[np.isin(case_of_image, indices)]
-        return Reference(images, self.labels[indices], self.held_out[indices], self.sizes[indices])
+        return ReferenceImages(images, self.labels[indices], self.held_out[indices], self.sizes[indices])
 
 
-def save_reference(path: Path, reference: Reference) -> None:
+def save_reference(path: Path, reference: ReferenceImages) -> None:
     """Write the reference set into the base model's folder `path`, subsampled if it is too large."""
     subsample = reference.subset(_subsample_indices(reference))
     arrays = {name: values for name, values in vars(subsample).items() if name != "sizes" or len(values)}
-    with atomic_write(path / REFERENCE, mode=0o600) as file:
+    with atomic_write(path / REFERENCE_FILE, mode=0o600) as file:
         np.savez(file, **arrays)
 
 
-def _subsample_indices(reference: Reference) -> NDArray[np.int64]:
+def _subsample_indices(reference: ReferenceImages) -> NDArray[np.int64]:
     """Draw the samples to keep, so that rare classes survive. A stratum is one class in one of the two splits."""
     shuffled = np.random.default_rng(0).permutation(len(reference.labels))
     positions, labels = known_labels(reference.labels[shuffled])
@@ -72,18 +72,18 @@ def _subsample_indices(reference: Reference) -> NDArray[np.int64]:
     by_priority = shuffled[np.argsort(np.minimum(ranks, MIN_SAMPLES_PER_STRATUM), kind="stable")]
     if len(reference.sizes):
         by_priority = by_priority[reference.sizes[by_priority].cumsum() <= MAX_CASE_IMAGES]
-    return np.sort(by_priority[:MOST_KEPT])
+    return np.sort(by_priority[:MAX_REFERENCE_SAMPLES])
 
 
-def load_reference(base: BaseModel) -> Reference | None:
+def load_reference(base: BaseModel) -> ReferenceImages | None:
     """Read a base model's reference set; return None if it was created without one."""
-    if not base.taught:
+    if not base.reference_summary:
         return None
     try:
-        with np.load(base.path / REFERENCE, allow_pickle=False) as file:
-            return Reference(**file)
+        with np.load(base.path / REFERENCE_FILE, allow_pickle=False) as file:
+            return ReferenceImages(**file)
     except (OSError, ValueError, TypeError, EOFError, BadZipFile) as error:
         raise BaseModelError(
-            f"{base.path / REFERENCE} cannot be read ({error})",
+            f"{base.path / REFERENCE_FILE} cannot be read ({error})",
             remedy="import the base model again, from the folder that `datavector base create` wrote",
         ) from error

@@ -133,7 +133,7 @@ LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean")
 LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
 
 
-def full_fine_tuning(*, any_orientation: bool) -> Recipe:
+def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
     """Return the recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence.
 
     Args:

@@ -30,8 +30,8 @@ def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -
     Returns:
         SHA-256 of the file, 64 hexadecimal digits.
     """
-    with base.open_start() as start:
-        deltas = (_weight_delta(start, tuned, spec.name) for spec in base.tuned_layout.tensors)
+    with base.open_start_weights() as start:
+        deltas = (_weight_delta(start, tuned, spec.name) for spec in base.trainable_layout.tensors)
         write_tensors(path, base.vector_layout, deltas, mode=0o600)
     return sha256_file(path)
 

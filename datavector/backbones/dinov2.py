@@ -20,7 +20,7 @@ from torchvision.models.vision_transformer import EncoderBlock
 from datavector.artifacts.layer_scale import scaled_layers
 
 PATCH_PIXELS = 14
-SIZE = 126  # the published weights were trained at 518
+DEFAULT_INPUT_PIXELS = 126  # the published weights were trained at 518
 BLOCK_NAME = "encoder.layers.encoder_layer_{}"
 BLOCK_INDEX = re.compile(re.escape(BLOCK_NAME.format("")) + r"(\d+)\.")
 BLOCK_LAYERS = ("ln_1", "self_attention", "ln_2", "mlp")  # a block's layers, without LayerScale
@@ -48,7 +48,7 @@ UNUSED_TENSORS = re.compile(r"(^|\.)mask_token$|^(classifier|head)\.")
 
 
 @dataclass(frozen=True)
-class Shape:
+class Dinov2Config:
     """The dimensions of a DINOv2 variant: embedding width, number of blocks, and number of attention heads."""
 
     width: int
@@ -56,10 +56,10 @@ class Shape:
     heads: int
 
 
-SHAPES = {
-    "dinov2_small": Shape(width=384, blocks=12, heads=6),
-    "dinov2_base": Shape(width=768, blocks=12, heads=12),
-    "dinov2_large": Shape(width=1024, blocks=24, heads=16),
+DINOV2_CONFIGS = {
+    "dinov2_small": Dinov2Config(width=384, blocks=12, heads=6),
+    "dinov2_base": Dinov2Config(width=768, blocks=12, heads=12),
+    "dinov2_large": Dinov2Config(width=1024, blocks=24, heads=16),
 }
 
 
@@ -99,7 +99,7 @@ class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no typ
         patch_dropout: fraction of the patches that are dropped in training mode.
     """
 
-    def __init__(self, config: Shape, num_classes: int, size: int, *, layer_scale: bool = False) -> None:
+    def __init__(self, config: Dinov2Config, num_classes: int, size: int, *, layer_scale: bool = False) -> None:
         super().__init__(
             size, PATCH_PIXELS, config.blocks, config.heads, config.width, 4 * config.width, num_classes=num_classes
         )
@@ -142,24 +142,24 @@ def drop_patches(tokens: torch.Tensor, drop_fraction: float) -> torch.Tensor:
     return torch.cat([tokens[:, :1], tokens.gather(1, token_indices.expand(-1, -1, width))], dim=1)
 
 
-def full_fine_tuning_modules(config: Shape) -> tuple[str, ...]:
+def full_fine_tuning_modules(config: Dinov2Config) -> tuple[str, ...]:
     """Return the modules that full fine-tuning trains: all except the embeddings and LayerScale."""
     layers = (f"{BLOCK_NAME.format(index)}.{layer}" for index in range(config.blocks) for layer in BLOCK_LAYERS)
     return (*layers, FINAL_NORM, HEAD)
 
 
-def count_blocks_above(config: Shape, tensor: str) -> int:
+def count_blocks_above(config: Dinov2Config, tensor: str) -> int:
     """Count the blocks between a tensor and the head; 0 for a tensor outside the blocks."""
     match = BLOCK_INDEX.match(tensor)
     return config.blocks - 1 - int(match[1]) if match else 0
 
 
-def last_block_modules(config: Shape, count: int) -> tuple[str, ...]:
+def last_block_modules(config: Dinov2Config, count: int) -> tuple[str, ...]:
     """Return the names of the last `count` blocks and of the layers after them."""
     return (*(BLOCK_NAME.format(index) for index in range(config.blocks - count, config.blocks)), FINAL_NORM, HEAD)
 
 
-def count_frozen_blocks(config: Shape, trainable_modules: Sequence[str]) -> int:
+def count_frozen_blocks(config: Dinov2Config, trainable_modules: Sequence[str]) -> int:
     """Count the blocks before the first one that is in `trainable_modules`."""
     return next(
         (index for index in range(config.blocks) if BLOCK_NAME.format(index) in trainable_modules), config.blocks

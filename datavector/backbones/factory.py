@@ -20,26 +20,26 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torchvision import models
 
-from datavector.artifacts.base_model import WEIGHTS, BaseModel, Input, Seeing, save_base
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel, Input, InputOptions, save_base
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray, TensorSpec
 from datavector.artifacts.training_recipe import (
     LAST_BLOCKS_CASE_LEVEL_RECIPE,
     LAST_BLOCKS_RECIPE,
     Recipe,
-    full_fine_tuning,
+    full_fine_tuning_recipe,
 )
 from datavector.backbones import dinov2
-from datavector.backbones.dinov2 import SHAPES, Dinov2
+from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2
 from datavector.backbones.load_pretrained import load_pretrained
-from datavector.backbones.pretrained import LITE0, find_weights, needs_lite0_packages
+from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights, needs_lite0_packages
 from datavector.case_pooling import SHARPNESS
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 from datavector.labels import Classes
 
 DEFAULT = "dinov2_small"  # the default architecture
 # Trainable blocks of multi-label and case-level models, for which full fine-tuning has not been measured.
-BLOCKS = 2
+DEFAULT_TRAINABLE_BLOCKS = 2
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 UNSUPPORTED_ARCHITECTURES = ("googlenet", "inception_v3")  # their auxiliary heads make training return tuples
@@ -49,7 +49,7 @@ MIN_INPUT_PIXELS = 32
 MAX_INPUT_PIXELS = 1024
 
 
-class NetworkOptions(Seeing, total=False):
+class NetworkOptions(InputOptions, total=False):
     """The keyword arguments of `create_base` that select the network and its preprocessing."""
 
     architecture: str
@@ -62,7 +62,9 @@ class NetworkOptions(Seeing, total=False):
 
 def list_architectures() -> list[str]:
     """Return the sorted names of the supported architectures."""
-    return sorted({LITE0, *SHAPES, *models.list_models(module=models)} - set(UNSUPPORTED_ARCHITECTURES))
+    return sorted(
+        {EFFICIENTNET_LITE0, *DINOV2_CONFIGS, *models.list_models(module=models)} - set(UNSUPPORTED_ARCHITECTURES)
+    )
 
 
 def create_base(
@@ -76,7 +78,7 @@ def create_base(
     size: int | None = None,
     blocks: int | None = None,
     seed: int = 0,
-    **input_options: Unpack[Seeing],
+    **input_options: Unpack[InputOptions],
 ) -> BaseModel:
     """Create a base model with a new head in the folder `path`.
 
@@ -127,15 +129,15 @@ def _choose_recipe(
     architecture: str, classes: Classes, input_: Input, blocks: int | None
 ) -> tuple[tuple[str, ...], Recipe]:
     """Return the trainable modules of a new base model (empty for all), and its training recipe."""
-    config = SHAPES.get(architecture)
+    config = DINOV2_CONFIGS.get(architecture)
     if config is None:
         if blocks is not None:
             raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --blocks")
         return (), Recipe()
     if blocks is None and not classes.is_multilabel and not classes.is_case_level:
-        return dinov2.full_fine_tuning_modules(config), full_fine_tuning(any_orientation=input_.mirror == "both")
+        return dinov2.full_fine_tuning_modules(config), full_fine_tuning_recipe(any_orientation=input_.mirror == "both")
     if blocks is None:
-        blocks = BLOCKS
+        blocks = DEFAULT_TRAINABLE_BLOCKS
     if not 1 <= blocks <= config.blocks:
         raise UsageError(
             f"cannot train {blocks} blocks of {architecture}", remedy=f"give a number from 1 to {config.blocks}"
@@ -144,7 +146,7 @@ def _choose_recipe(
     return dinov2.last_block_modules(config, blocks), recipe
 
 
-def build(base: BaseModel) -> nn.Module:
+def build_model(base: BaseModel) -> nn.Module:
     """Build a base model's network with its start weights, in eval mode, on the CPU.
 
     The network maps normalised images, shape (N, 3, size, size), to logits, shape (N, classes).
@@ -155,26 +157,26 @@ def build(base: BaseModel) -> nn.Module:
         network = _instantiate(
             base.architecture, len(base.classes), base.input.size, base.head_seed, layer_scale=has_layer_scale
         )
-        load_file(network, base, base.path / WEIGHTS)
+        load_weights(network, base, base.path / BASE_WEIGHTS_FILE)
         if base.start:
-            load_file(network, base, base.start)
+            load_weights(network, base, base.start)
     except (UsageError, WrongLayout) as error:
         raise BaseModelError(
             f"base model {base.name} cannot be built: {error.message}",
             remedy="use the version of DataVector that created it",
         ) from error
     for name, parameter in network.named_parameters():
-        parameter.requires_grad_(base.is_trained(name))
+        parameter.requires_grad_(base.is_trainable(name))
     if isinstance(network, Dinov2):
-        if base.caches_tokens:
-            network.frozen_blocks = dinov2.count_frozen_blocks(SHAPES[base.architecture], base.trained)
+        if base.caches_activations:
+            network.frozen_blocks = dinov2.count_frozen_blocks(DINOV2_CONFIGS[base.architecture], base.trained)
         network.patch_dropout = base.recipe.patch_dropout
     return network.eval()
 
 
-def blocks_above(architecture: str, tensor: str) -> int:
+def count_blocks_above(architecture: str, tensor: str) -> int:
     """Count the blocks between a tensor and the head, for layer-wise learning rate decay; 0 except for DINOv2."""
-    return dinov2.count_blocks_above(SHAPES[architecture], tensor) if architecture in SHAPES else 0
+    return dinov2.count_blocks_above(DINOV2_CONFIGS[architecture], tensor) if architecture in DINOV2_CONFIGS else 0
 
 
 def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
@@ -190,7 +192,7 @@ def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
     return torch.stack([(channel - mean) / std for channel, mean, std in channels], dim=1)
 
 
-def soft_maximum(logits: torch.Tensor) -> torch.Tensor:
+def log_mean_exp_pool(logits: torch.Tensor) -> torch.Tensor:
     """Pool the logits of a case's images, shape (images, outputs), to shape (1, outputs) by log-mean-exp.
 
     This is the differentiable counterpart of the pooling in `datavector.case_pooling`.
@@ -209,7 +211,7 @@ def export_tensors(network: nn.Module) -> dict[str, FloatArray]:
     }
 
 
-def load_file(network: nn.Module, base: BaseModel, path: Path) -> None:
+def load_weights(network: nn.Module, base: BaseModel, path: Path) -> None:
     """Copy fine-tuned weights, merged weights or the base model's own from a file into the base model's network.
 
     Raises:
@@ -223,7 +225,7 @@ def load_file(network: nn.Module, base: BaseModel, path: Path) -> None:
             f"{len(mismatched)} tensors do not match the network, first {mismatched[0]}",
             remedy="use weights of this architecture",
         )
-    with base.open_tuned(path) as file, torch.no_grad():
+    with base.open_weights(path) as file, torch.no_grad():
         for spec in file.layout.tensors:
             state[spec.name].copy_(torch.from_numpy(file.read(spec.name)))
 
@@ -248,9 +250,9 @@ def _default_input(architecture: str, size: int | None) -> Input:
     """Return the preprocessing of the architecture's published weights, at `size` pixels if that is given."""
     if size is not None:
         _require_valid_size(architecture, size)
-    if architecture in SHAPES:
-        return Input(size or dinov2.SIZE, IMAGENET_MEAN, IMAGENET_STD)
-    if architecture == LITE0:
+    if architecture in DINOV2_CONFIGS:
+        return Input(size or dinov2.DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
+    if architecture == EFFICIENTNET_LITE0:
         return Input(size or LITE0_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
     preset = models.get_model_weights(architecture).DEFAULT.transforms()
     return Input(size or preset.crop_size[0], tuple(preset.mean), tuple(preset.std))
@@ -258,10 +260,10 @@ def _default_input(architecture: str, size: int | None) -> Input:
 
 def _require_valid_size(architecture: str, size: int) -> None:
     is_in_range = MIN_INPUT_PIXELS <= size <= MAX_INPUT_PIXELS
-    if architecture in SHAPES and not (is_in_range and size % dinov2.PATCH_PIXELS == 0):
+    if architecture in DINOV2_CONFIGS and not (is_in_range and size % dinov2.PATCH_PIXELS == 0):
         raise UsageError(
             f"cannot use an input of {size} pixels for {architecture}",
-            remedy=f"give a multiple of {dinov2.PATCH_PIXELS} from 42 to 1022, such as {dinov2.SIZE}",
+            remedy=f"give a multiple of {dinov2.PATCH_PIXELS} from 42 to 1022, such as {dinov2.DEFAULT_INPUT_PIXELS}",
         )
     if not is_in_range:
         raise UsageError(
@@ -277,9 +279,9 @@ def _instantiate(
     network: nn.Module
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        if architecture in SHAPES:
-            network = Dinov2(SHAPES[architecture], num_classes, size, layer_scale=layer_scale)
-        elif architecture == LITE0:
+        if architecture in DINOV2_CONFIGS:
+            network = Dinov2(DINOV2_CONFIGS[architecture], num_classes, size, layer_scale=layer_scale)
+        elif architecture == EFFICIENTNET_LITE0:
             network = _instantiate_lite0(num_classes, size)
         else:
             network = _instantiate_torchvision(architecture, num_classes, size)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.groups import Output, certs_app
+from datavector.commands.groups import OutputOption, certs_app
 from datavector.errors import UsageError
 
 ServerNamesOption = Annotated[
@@ -23,7 +23,7 @@ DaysOption = Annotated[int, typer.Option(min=1, help="Validity period in days.")
 
 @certs_app.command("init")
 def certs_init(
-    output: Output = Path("certs"),
+    output: OutputOption = Path("certs"),
     trust_domain: Annotated[str, typer.Option(help="SPIFFE trust domain of all identities.")] = "datavector.local",
     server_name: ServerNamesOption = None,
 ) -> None:
@@ -46,7 +46,7 @@ def certs_init(
 @certs_app.command("request")
 def certs_request(
     hospital: Annotated[str, typer.Option(help="Name of the hospital.")],
-    output: Output = Path("certs"),
+    output: OutputOption = Path("certs"),
 ) -> None:
     """At a hospital: create its private key, which stays there, and a certificate signing request (CSR)."""
     from datavector.pki.signing_request import create_request

@@ -21,9 +21,9 @@ certs_app = typer.Typer(no_args_is_help=True)
 release_app = typer.Typer(no_args_is_help=True)
 
 # Headings in --help.
-HOSPITAL = "At a hospital"
+HOSPITAL_PANEL = "At a hospital"
 AGGREGATOR_PANEL = "At the aggregator"
-ANYWHERE = "Anywhere"
+ANYWHERE_PANEL = "Anywhere"
 
 app.add_typer(
     base_app,
@@ -35,57 +35,59 @@ app.add_typer(
     certs_app,
     name="certs",
     help="Certificates: a hospital's signing request, and a CA for small collaborations.",
-    rich_help_panel=ANYWHERE,
+    rich_help_panel=ANYWHERE_PANEL,
 )
-app.add_typer(release_app, name="release", help="Released merged models, ready to use.", rich_help_panel=HOSPITAL)
+app.add_typer(release_app, name="release", help="Released merged models, ready to use.", rich_help_panel=HOSPITAL_PANEL)
 
-Config = Annotated[Path | None, typer.Option("--config", help="TOML file; the environment and flags override it.")]
-Set = Annotated[
+ConfigOption = Annotated[
+    Path | None, typer.Option("--config", help="TOML file; the environment and flags override it.")
+]
+SetOption = Annotated[
     list[str] | None,
     typer.Option(
         "--set", metavar="NAME=VALUE", help="Any setting by its name, such as tls.ca=ca.crt; may be repeated."
     ),
 ]
-Unsigned = Annotated[bool, typer.Option("--unsigned", help="Accept a release without verifying its signature.")]
-AuthorityOption = Annotated[
+UnsignedOption = Annotated[bool, typer.Option("--unsigned", help="Accept a release without verifying its signature.")]
+CaOption = Annotated[
     Path | None,
     typer.Option(
         "--ca", envvar="DATAVECTOR_CA", help="CA certificate against which to verify the release's signature."
     ),
 ]
-FrequenciesOption = Annotated[
+PrevalenceOption = Annotated[
     Path | None,
     typer.Option(
         help="JSON file with your number of patients per class, for prevalence-adjusted probabilities. By default the "
         "hospital's own, which `release fetch` puts next to the release."
     ),
 ]
-Output = Annotated[Path, typer.Option("--output", help="Folder to write.")]
+OutputOption = Annotated[Path, typer.Option("--output", help="Folder to write.")]
 Bounds = tuple[float, float] | None
-Window = Annotated[Bounds, typer.Option(metavar="LOW HIGH", help="Raw intensities that map to black and white.")]
-Percentiles = Annotated[
+WindowOption = Annotated[Bounds, typer.Option(metavar="LOW HIGH", help="Raw intensities that map to black and white.")]
+PercentilesOption = Annotated[
     Bounds, typer.Option(metavar="LOW HIGH", help="Instead of a window: percentiles of each image's intensities.")
 ]
-Values = Literal["colour", "grey", "measured"]  # "measured" means raw intensities, such as Hounsfield units
+PixelValues = Literal["colour", "grey", "measured"]  # "measured" means raw intensities, such as Hounsfield units
 LabelsOption = Annotated[
-    Literal["one", "several"],
-    typer.Option(help="Labels per image. `several` is multi-label: each class is a finding that is present or absent."),
+    Literal["one", "multilabel", "several"],
+    typer.Option(help="Labels per image. With multilabel (or: several), each class is a finding, present or absent."),
 ]
-PicturesOption = Annotated[
+ImagesPerCaseOption = Annotated[
     int,
     typer.Option(
         min=1, help="Maximum images per case, such as the slices of a study with one label; 1 for image-level labels."
     ),
 ]
-Uncertain = Annotated[
+UncertainOption = Annotated[
     Literal["", "unknown", "yes", "no"], typer.Option(help="Multi-label only: what -1 means in the manifest.")
 ]
-Blank = Annotated[
+BlankOption = Annotated[
     Literal["", "unknown", "no"], typer.Option(help="Multi-label only: what an empty cell means in the manifest.")
 ]
 
 
-def authority(ca: Path | None, unsigned: bool) -> Path | None:
+def resolve_signature_ca(ca: Path | None, unsigned: bool) -> Path | None:
     """Resolve --ca and --unsigned to the CA that must have signed a release, or warn and return None to skip that."""
     if unsigned:
         typer.echo("unsigned: the signature of this release is not verified", err=True)
@@ -99,7 +101,7 @@ def authority(ca: Path | None, unsigned: bool) -> Path | None:
     return ca
 
 
-def assigned(assignments: list[str] | None, flag: str = "--set") -> dict[str, str]:
+def parse_assignments(assignments: list[str] | None, flag: str = "--set") -> dict[str, str]:
     """Parse the NAME=VALUE arguments of a repeatable option. `flag` names the option in errors."""
     values = {}
     for assignment in assignments or ():
@@ -113,7 +115,7 @@ def assigned(assignments: list[str] | None, flag: str = "--set") -> dict[str, st
 TLS_FLAGS = {"--certificate": "tls.certificate", "--key": "tls.key", "--ca": "tls.ca"}
 
 
-def with_flags(base_class: type[Any], flags: Mapping[str, str]) -> type[Any]:
+def with_legacy_flags(base_class: type[Any], flags: Mapping[str, str]) -> type[Any]:
     """Subclass a command so that it accepts the flags of older versions: `--ca FILE` becomes `--set tls.ca=FILE`.
 
     Args:

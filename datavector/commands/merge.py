@@ -9,10 +9,10 @@ import numpy as np
 from rich.markup import escape
 from rich.table import Table
 
-from datavector.errors import ConfigError, needs_extra
-from datavector.merge import find, method_names
+from datavector.errors import ConfigError, requires_extra
+from datavector.merge import get_method, method_names
 from datavector.merge.checkpoints import checkpoint_gram_matrix, merge_checkpoints
-from datavector.merge.vector_set import DoubleArray, cosines
+from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.utils.console import print_line, progress, wide_console
 
 MAX_ANNOTATED_VECTORS = 20  # a larger heatmap has no room for numbers
@@ -50,7 +50,7 @@ def print_methods() -> None:
     """Print every merge method with its default parameters and its summary."""
     table = Table("method", "parameters", "description")
     for name in method_names():
-        method = find(name)
+        method = get_method(name)
         defaults = ", ".join(f"{parameter}={value:g}" for parameter, value in method.parameters.items())
         table.add_row(name, defaults, method.summary)
     wide_console().print(table)
@@ -60,7 +60,7 @@ def print_similarities(base: Path, models: Sequence[Path], heatmap: Path | None 
     """Print the norms and cosine similarities of the models' vectors, and plot them to the file `heatmap` if given."""
     gram = checkpoint_gram_matrix(base, models)
     norms = np.sqrt(np.diag(gram))
-    similarities = cosines(gram)
+    similarities = cosine_matrix(gram)
     names = _display_names(models)
     numbers = [str(index + 1) for index in range(len(names))]
     table = Table("vector", "norm", *numbers, title="Cosine similarity")
@@ -79,7 +79,7 @@ def _display_names(paths: Sequence[Path]) -> list[str]:
 
 
 def _plot_heatmap(names: Sequence[str], norms: DoubleArray, similarities: DoubleArray, path: Path) -> None:
-    with needs_extra("demo", "--picture needs matplotlib"):
+    with requires_extra("demo", "--picture needs matplotlib"):
         import matplotlib as mpl
     mpl.use("agg")
     from matplotlib import pyplot as plt

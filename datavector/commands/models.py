@@ -10,22 +10,22 @@ from typing import Annotated, Literal
 import typer
 
 from datavector.commands.groups import (
-    ANYWHERE,
-    AuthorityOption,
-    Blank,
-    FrequenciesOption,
+    ANYWHERE_PANEL,
+    BlankOption,
+    CaOption,
+    ImagesPerCaseOption,
     LabelsOption,
-    Output,
-    Percentiles,
-    PicturesOption,
-    Uncertain,
-    Unsigned,
-    Values,
-    Window,
+    OutputOption,
+    PercentilesOption,
+    PixelValues,
+    PrevalenceOption,
+    UncertainOption,
+    UnsignedOption,
+    WindowOption,
     app,
-    assigned,
-    authority,
     base_app,
+    parse_assignments,
+    resolve_signature_ca,
 )
 from datavector.errors import DataError, ReleaseError, UsageError
 
@@ -34,7 +34,7 @@ ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder.")]
 
 @base_app.command("create")
 def base_create(
-    output: Output,
+    output: OutputOption,
     architecture: Annotated[
         str,
         typer.Option(
@@ -60,13 +60,13 @@ def base_create(
     name: Annotated[str | None, typer.Option(help="Name that policies refer to. Default: the architecture.")] = None,
     size: Annotated[int | None, typer.Option(help="Side of the network's square input, in pixels.")] = None,
     values: Annotated[
-        Values,
+        PixelValues,
         typer.Option(
             help="Pixel type: 8-bit colour, 8-bit grey, or measured (raw intensities, such as Hounsfield units)."
         ),
     ] = "colour",
-    window: Window = None,
-    percentiles: Percentiles = None,
+    window: WindowOption = None,
+    percentiles: PercentilesOption = None,
     fit: Annotated[
         Literal["pad", "crop", "stretch"],
         typer.Option(help="How to make images square: pad with black, crop the centre, or stretch."),
@@ -87,9 +87,9 @@ def base_create(
         ),
     ] = None,
     labels: LabelsOption = "one",
-    pictures: PicturesOption = 1,
-    uncertain: Uncertain = "",
-    blank: Blank = "",
+    pictures: ImagesPerCaseOption = 1,
+    uncertain: UncertainOption = "",
+    blank: BlankOption = "",
     column: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME=YOURS", help="Your name for a manifest column, such as label=diagnosis."),
@@ -105,14 +105,14 @@ def base_create(
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
 ) -> None:
     """Create the base model that the aggregator distributes to every hospital."""
-    from datavector.artifacts.base_model import GRAPH
-    from datavector.data import Table
+    from datavector.artifacts.base_model import BASE_GRAPH_FILE
+    from datavector.data import ManifestOptions
     from datavector.labels import Classes
-    from datavector.training.create_base import create
+    from datavector.training.create_base import create_and_warm_start
 
-    if (output / GRAPH).is_file():
+    if (output / BASE_GRAPH_FILE).is_file():
         raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
-    base = create(
+    base = create_and_warm_start(
         output,
         architecture=architecture,
         classes=classes,
@@ -122,11 +122,11 @@ def base_create(
         name=name,
         size=size,
         blocks=blocks,
-        table=Table(
+        manifest_options=ManifestOptions(
             classes=Classes(is_multilabel=labels != "one", pictures=pictures),
             uncertain=uncertain,
             blank=blank,
-            columns=assigned(column, "--column"),
+            columns=parse_assignments(column, "--column"),
         ),
         seed=seed,
         epochs=epochs,
@@ -148,8 +148,8 @@ def base_create(
     typer.echo(f"normalisation: mean {list(base.input.mean)}, std {list(base.input.std)}")
     if base.origin.source:
         typer.echo(f"pretrained weights: {base.origin}")
-    if base.origin.caution:
-        typer.echo(f"warning: {base.origin.caution}", err=True)
+    if base.origin.licence_warning:
+        typer.echo(f"warning: {base.origin.licence_warning}", err=True)
     typer.echo(base.digest)
 
 
@@ -157,14 +157,14 @@ def base_create(
 def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base model.")]) -> None:
     """Add graph.onnx, which merging requires, to a base model from an older version."""
     from datavector.artifacts.base_model import BaseModel
-    from datavector.backbones.factory import build
+    from datavector.backbones.factory import build_model
     from datavector.release.export import write_graph
 
     base = BaseModel.load(folder)
-    typer.echo(write_graph(base, build(base)))
+    typer.echo(write_graph(base, build_model(base)))
 
 
-@app.command("merge", rich_help_panel=ANYWHERE)
+@app.command("merge", rich_help_panel=ANYWHERE_PANEL)
 def merge_models(
     models: Annotated[
         list[Path] | None,
@@ -206,42 +206,42 @@ def merge_models(
     run_merge(base, models, method, param or [], output, samples or [])
 
 
-@app.command(rich_help_panel=ANYWHERE)
-def verify(release: ReleaseArgument, ca: AuthorityOption = None, unsigned: Unsigned = False) -> None:
+@app.command(rich_help_panel=ANYWHERE_PANEL)
+def verify(release: ReleaseArgument, ca: CaOption = None, unsigned: UnsignedOption = False) -> None:
     """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
     from datavector.release.verify import verify_release
 
-    report = verify_release(release, authority(ca, unsigned))
+    report = verify_release(release, resolve_signature_ca(ca, unsigned))
     for check in report.checks:
         typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
     if not report.ok:
         raise ReleaseError(f"{release} does not verify", remedy="fetch or create the release again")
 
 
-@app.command(rich_help_panel=ANYWHERE)
+@app.command(rich_help_panel=ANYWHERE_PANEL)
 def predict(
     release: ReleaseArgument,
     images: Annotated[list[Path], typer.Argument(help="Image files; for a case-level model also study folders.")],
-    ca: AuthorityOption = None,
-    unsigned: Unsigned = False,
+    ca: CaOption = None,
+    unsigned: UnsignedOption = False,
     series: Annotated[
         str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
     ] = "",
-    frequencies: FrequenciesOption = None,
+    frequencies: PrevalenceOption = None,
     dicom: Annotated[
         Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
     ] = None,
 ) -> None:
     """Classify images or studies with a release. Prints one JSON object per line."""
     from datavector.release.predict import predict as classify
-    from datavector.utils.names import tell_names
+    from datavector.utils.names import show_file_paths
 
     if dicom:
-        from datavector.pacs.file_export import write_files  # fail before inference if the extra is missing
-    tell_names()  # errors may name files, since the output does too
+        from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
+    show_file_paths()  # errors may name files, since the output does too
     failures = 0
     predictions = []
-    trusted_ca = authority(ca, unsigned)
+    trusted_ca = resolve_signature_ca(ca, unsigned)
     log = partial(typer.echo, err=True)
     for result in classify(release, images, trusted_ca, series=series, frequencies=frequencies, on_provider=log):
         if "error" in result:
@@ -253,13 +253,13 @@ def predict(
         from datavector.artifacts.base_model import Input
         from datavector.release.lineage import read_description
 
-        written = write_files(dicom, predictions, Input.parse(read_description(release)["input"]))
+        written = export_predictions(dicom, predictions, Input.parse(read_description(release)["input"]))
         typer.echo(f"{dicom}: {len(written)} DICOM files", err=True)
     if failures:
         raise DataError(f"{failures} of {len(images)} images could not be read", remedy="see the lines above")
 
 
-@app.command(rich_help_panel=ANYWHERE)
+@app.command(rich_help_panel=ANYWHERE_PANEL)
 def results(
     source: Annotated[
         Path, typer.Argument(help="Settings file of the DICOM listener, or the output folder of `predict --dicom`.")
@@ -271,18 +271,18 @@ def results(
 ) -> None:
     """List the predictions that were sent to a PACS. Prints one JSON object per line."""
     from datavector.config import load_settings
-    from datavector.pacs.settings import PREFIX, ArchiveSettings
-    from datavector.pacs.study_spool import Results
+    from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+    from datavector.pacs.study_spool import ResultLog
 
     if revoke and (source.is_dir() or not version):
         raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
-    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PREFIX)
+    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
     if revoke and settings:
         from datavector.pacs.revoke import revoke as revoke_in_pacs
 
         for message in revoke_in_pacs(settings, version):
             typer.echo(message)
         return
-    for record in Results(settings.folder if settings else source).answers():
+    for record in ResultLog(settings.folder if settings else source).latest_records():
         if version in ("", record.version):
             typer.echo(json.dumps(record._asdict()))

@@ -13,9 +13,9 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.decode import read_images
-from datavector.data.io.resize import downscale_values, see, to_graph_input
+from datavector.data.io.resize import downscale_values, to_graph_input, to_network_input
 from datavector.data.notes import Note
-from datavector.data.records import Picture
+from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import format_count
 
@@ -32,18 +32,18 @@ class Case(NamedTuple):
 
     images: NDArray[Any]
     seen: NDArray[np.uint8]
-    pictures: Sequence[Picture]
+    pictures: Sequence[ImageRef]
     left_out: Sequence[Note]
 
 
-def load_case(image_refs: Sequence[Picture], notes: Sequence[Note], input: Input) -> Case:
+def load_case(image_refs: Sequence[ImageRef], notes: Sequence[Note], input: Input) -> Case:
     """Decode the images of a case, holding only one at a time in memory at full resolution.
 
     Raises:
         UnreadableData: none of the images can be decoded.
     """
     squares = list[NDArray[np.uint8]]()
-    decoded_refs = list[Picture]()
+    decoded_refs = list[ImageRef]()
     errors = list[UnreadableData]()
     values = list[FloatArray]()  # only for graphs that compute a percentile window themselves
     for image_ref, image in zip(image_refs, read_images(image_refs, input), strict=True):
@@ -53,7 +53,7 @@ def load_case(image_refs: Sequence[Picture], notes: Sequence[Note], input: Input
         if input.percentiles and not isinstance(image, Image.Image):
             # `to_network_input` overwrites the values.
             values.append(downscale_values(image.copy(), input, values[0].shape if values else None))
-        squares.append(see(image, input))
+        squares.append(to_network_input(image, input))
         decoded_refs.append(image_ref)
     if not squares:
         raise errors[0]

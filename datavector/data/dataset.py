@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from datavector.artifacts.base_model import Input
-from datavector.case_pooling import Sizes
+from datavector.case_pooling import CaseSizes
 from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, summarise
 from datavector.data.decode import read_images
@@ -21,25 +21,25 @@ from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.resize import MAX_OVERSAMPLING
 from datavector.data.notes import Note
 from datavector.data.records import (
-    Picture,
-    Record,
-    Table,
+    ImageRecord,
+    ImageRef,
+    ManifestOptions,
     assign_splits,
-    classes_of,
+    collect_classes,
     count_classes,
     require_known_labels,
 )
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
-from datavector.utils.console import Progress
-from datavector.utils.fs import can_be_read
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import is_readable_file
 
 if TYPE_CHECKING:
     import torch
 
 
 @dataclass(frozen=True)
-class Images:
+class ImageDataset:
     """An index of images or cases that have not been decoded yet.
 
         dataset = ImageDataset.read(Path("scans"), ManifestOptions(classes=base.classes))
@@ -50,28 +50,28 @@ class Images:
         classes: the valid labels. If empty, every label is accepted.
         source: the image folder or manifest, if there is one.
         notes: messages from `read` about skipped files and about unknown or ignored findings.
-        left_out: notes on the files that `from_case_files` skipped.
+        case_notes: notes on the files that `from_case_files` skipped.
     """
 
-    records: Sequence[Record]
+    records: Sequence[ImageRecord]
     classes: Classes = UNNAMED_CLASSES
     source: Path | None = None
     notes: Sequence[str] = ()
-    left_out: Sequence[Note] = ()
+    case_notes: Sequence[Note] = ()
 
     @classmethod
-    def read(cls, source: Path, options: Table) -> Images:
+    def read(cls, source: Path, options: ManifestOptions) -> ImageDataset:
         """Index the labelled images of an image folder or a manifest.
 
         Raises:
             DataError: there are no images, or the manifest is ambiguous.
         """
         notes = list[str]()
-        read = read_strict_manifest if options.alone else read_records
+        read = read_strict_manifest if options.strict else read_records
         return cls(read(source, options, notes.append), options.classes, source, notes)
 
     @classmethod
-    def find(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> Images:
+    def from_case_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
         """Index the files and folders of one unlabelled case, for inference.
 
         Args:
@@ -81,38 +81,38 @@ class Images:
             DataError: there are no images, or they belong to more than one study.
         """
         ((path, frame), *others), notes = find_case(paths, classes.pictures, series)
-        return cls([Record(path, (), frame=frame, others=tuple(others))], classes, left_out=notes)
+        return cls([ImageRecord(path, (), frame=frame, extra_images=tuple(others))], classes, case_notes=notes)
 
     @classmethod
-    def find_sent(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> Images:
+    def from_uploaded_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
         """Index one case like `from_case_files`, then clear the header cache so that no trace of the upload remains."""
         try:
-            return cls.find(paths, classes, series)
+            return cls.from_case_files(paths, classes, series)
         finally:
             clear_header_cache()
 
     def __len__(self) -> int:
         return len(self.records)
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[ImageRecord]:
         return iter(self.records)
 
     @property
-    def pictures(self) -> list[Picture]:
+    def image_refs(self) -> list[ImageRef]:
         """The images of all records, in order. A case contributes several."""
-        return [image_ref for record in self.records for image_ref in record.pictures]
+        return [image_ref for record in self.records for image_ref in record.image_refs]
 
     @property
-    def present(self) -> Classes:
+    def observed_classes(self) -> Classes:
         """The sorted classes that occur in the labels, including any that the base model lacks."""
-        return classes_of(self.records, self.classes)
+        return collect_classes(self.records, self.classes)
 
     @property
-    def counts(self) -> Counter[str]:
+    def class_counts(self) -> Counter[str]:
         """The number of records per class. A multi-label record counts once for each of its labels."""
         return count_classes(self.records)
 
-    def require_known(self) -> None:
+    def require_known_labels(self) -> None:
         """Raise DataError if a label is not one of `classes`."""
         require_known_labels(self.records, self.classes)
 
@@ -120,42 +120,52 @@ class Images:
         """Count the records and run the checks that need no decoding."""
         return summarise(self.records, self.classes, self.source)
 
-    def divided(
-        self, *, validation: float, seed: int, test: float = 0, taught: Callable[[Record], bool] = lambda _: False
-    ) -> Images:
+    def with_splits(
+        self,
+        *,
+        validation: float,
+        seed: int,
+        test: float = 0,
+        was_trained_on: Callable[[ImageRecord], bool] = lambda _: False,
+    ) -> ImageDataset:
         """Return the dataset with a split assigned to every record. See `datavector.data.records.assign_splits`."""
         records = assign_splits(
-            self.records, validation=validation, seed=seed, test=test, taught=taught, classes=self.classes
+            self.records,
+            validation=validation,
+            seed=seed,
+            test=test,
+            was_trained_on=was_trained_on,
+            classes=self.classes,
         )
         return replace(self, records=records)
 
-    def part(self, *splits: str) -> Images:
+    def subset(self, *splits: str) -> ImageDataset:
         """Return the records of some splits: "train", "val" (selects the epoch) or "test" (evaluates releases)."""
         return replace(self, records=[record for record in self.records if record.split in splits])
 
-    def apart(self) -> Images:
+    def split_into_images(self) -> ImageDataset:
         """Return an image-level dataset, in which each image of a case is a separate record."""
         if not self.classes.is_case_level:
             return self
-        records = [image_record for record in self.records for image_record in record.apart()]
+        records = [image_record for record in self.records for image_record in record.split_into_images()]
         return replace(self, records=records, classes=Classes(self.classes, pictures=1))
 
     # --- Decoding -------------------------------------------------------------------------------------------------
 
-    def case(self, input: Input) -> Case:
+    def load_case(self, input: Input) -> Case:
         """Decode the dataset's only record as the input of a released case-level model.
 
         Raises:
             UnreadableData: none of its images can be decoded.
         """
         (record,) = self.records
-        return load_case(record.pictures, self.left_out, input)
+        return load_case(record.image_refs, self.case_notes, input)
 
-    def largest_side(self, input: Input) -> int:
+    def max_side(self, input: Input) -> int:
         """Return the maximum width or height, in pixels, of the images that `load_case` returns."""
         return MAX_OVERSAMPLING * input.size if input.percentiles else input.size
 
-    def most_pixels(self, input: Input) -> int:
+    def max_pixel_count(self, input: Input) -> int:
         """Return the pixel count of the largest image, without decoding. A compressed volume counts as one image."""
         largest = 0
 
@@ -164,13 +174,18 @@ class Images:
             largest = max(largest, pixels)
             raise UnreadableData("decoding was skipped: only the size is needed", remedy="")
 
-        for _ in read_images(self.pictures, input, reserve=measure):
+        for _ in read_images(self.image_refs, input, reserve=measure):
             pass
         return largest
 
-    def decoded(
-        self, input: Input, *, cache: Path | None = None, max_corrupt: float = 0.05, progress: Progress | None = None
-    ) -> Decoded:
+    def decode(
+        self,
+        input: Input,
+        *,
+        cache: Path | None = None,
+        max_corrupt: float = 0.05,
+        progress: ProgressCallback | None = None,
+    ) -> DecodedImages:
         """Decode all images in order, on all CPU cores. A case keeps those of its images that can be decoded.
 
         Args:
@@ -183,22 +198,22 @@ class Images:
 
         from datavector.data.decoded_cache import decode_all
 
-        self.require_known()
-        image_refs = self.pictures
+        self.require_known_labels()
+        image_refs = self.image_refs
         images, failed = decode_all(image_refs, input, cache, progress)
         corrupt = tuple(failure for _, failure in failed)
-        self.require_few(corrupt, max_corrupt)
+        self.require_few_failures(corrupt, max_corrupt)
         records = tuple(_drop_images(self.records, {index for index, _ in failed}))
         labels = encode_labels([record.labels for record in records], self.classes)
-        sizes = tuple(len(record.pictures) for record in records) if self.classes.is_case_level else ()
-        return Decoded(images, torch.from_numpy(labels), records, corrupt, sizes)
+        sizes = tuple(len(record.image_refs) for record in records) if self.classes.is_case_level else ()
+        return DecodedImages(images, torch.from_numpy(labels), records, corrupt, sizes)
 
-    def require_few(self, corrupt: Sequence[DecodeFailure], max_corrupt: float) -> None:
+    def require_few_failures(self, corrupt: Sequence[DecodeFailure], max_corrupt: float) -> None:
         """Raise DataError if more than the fraction `max_corrupt` of the images failed to decode."""
-        count = len(self.pictures)
+        count = len(self.image_refs)
         if len(corrupt) <= max_corrupt * count:
             return
-        inaccessible_count = sum(not can_be_read(failure.path) for failure in corrupt)
+        inaccessible_count = sum(not is_readable_file(failure.path) for failure in corrupt)
         if 2 * inaccessible_count > len(corrupt):
             remedy = "check that their drive is mounted and readable, then start again"
         else:
@@ -209,14 +224,14 @@ class Images:
             remedy=remedy,
         )
 
-    def room(self, input: Input, cache: Path) -> tuple[int, int]:
+    def cache_requirements(self, input: Input, cache: Path) -> tuple[int, int]:
         """Return the most bytes that decoding all splits can add to `cache`, and the bytes that `prune_cache` frees."""
         from datavector.data.decoded_cache import cache_size
 
         needed = sum(cache_size(image_refs, input, cache) for image_refs in self._images_per_split())
         return needed, sum(file.stat().st_size for file in self._unused_cache_files(input, cache))
 
-    def clean(self, input: Input, cache: Path) -> None:
+    def prune_cache(self, input: Input, cache: Path) -> None:
         """Delete the files in `cache` that belong to no split of this dataset."""
         for file in self._unused_cache_files(input, cache):
             file.unlink()
@@ -226,12 +241,12 @@ class Images:
 
         return unused_caches(self._images_per_split(), input, cache)
 
-    def _images_per_split(self) -> Sequence[Sequence[Picture]]:
-        return [self.part(split).pictures for split in ("train", "val", "test")]
+    def _images_per_split(self) -> Sequence[Sequence[ImageRef]]:
+        return [self.subset(split).image_refs for split in ("train", "val", "test")]
 
 
 @dataclass(frozen=True)
-class Decoded:
+class DecodedImages:
     """Decoded images with their labels.
 
     Attributes:
@@ -239,27 +254,29 @@ class Decoded:
         labels: int64 class indices, shape (records,); for multi-label data (records, findings).
         records: one record per image or case, without the images that failed to decode.
         corrupt: the files that failed to decode, with the reasons.
-        sizes: the number of images in each case, which are stored consecutively; empty for image-level labels.
+        case_sizes: the number of images in each case, which are stored consecutively; empty for image-level labels.
     """
 
     images: torch.Tensor
     labels: torch.Tensor
-    records: tuple[Record, ...]
+    records: tuple[ImageRecord, ...]
     corrupt: tuple[DecodeFailure, ...]
-    sizes: Sizes = ()
+    case_sizes: CaseSizes = ()
 
     def __len__(self) -> int:
         return len(self.records)
 
 
-def _drop_images(records: Sequence[Record], missing: Set[int]) -> Iterator[Record]:
+def _drop_images(records: Sequence[ImageRecord], missing: Set[int]) -> Iterator[ImageRecord]:
     """Remove the images whose dataset-wide indices are in `missing`, and drop the records that become empty."""
     end = 0
     for record in records:
         begin = end
-        end = begin + 1 + len(record.others)
+        end = begin + 1 + len(record.extra_images)
         if missing.isdisjoint(range(begin, end)):
             yield record
-        elif remaining := [image_ref for index, image_ref in enumerate(record.pictures, begin) if index not in missing]:
+        elif remaining := [
+            image_ref for index, image_ref in enumerate(record.image_refs, begin) if index not in missing
+        ]:
             (path, frame), *others = remaining
-            yield replace(record, path=path, frame=frame, others=tuple(others))
+            yield replace(record, path=path, frame=frame, extra_images=tuple(others))

@@ -40,7 +40,7 @@ from datavector.data.io.formats import FORMATS, VIDEO_EXTENSIONS, VOLUME_EXTENSI
 from datavector.data.io.nifti import count_slices, open_volume, slice_size
 from datavector.data.io.resize import fill_non_finite
 from datavector.data.io.video import count_frames, frame_size, open_video
-from datavector.data.records import Picture
+from datavector.data.records import ImageRef
 from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 
 PILLOW_FORMATS = tuple(file_format.pillow for file_format in FORMATS if file_format.pillow)
@@ -77,7 +77,11 @@ def decode(path: Path, input: Input, frame: int = 0) -> NDArray[Any]:
 
 
 def read_images(
-    image_refs: Sequence[Picture], input: Input, *, reserve: ReserveMemory = lambda _: None, min_side: int | None = None
+    image_refs: Sequence[ImageRef],
+    input: Input,
+    *,
+    reserve: ReserveMemory = lambda _: None,
+    min_side: int | None = None,
 ) -> Iterator[Pixels | UnreadableData]:
     """Yield the decoded images in order. For an image that cannot be decoded, yield the error and continue.
 
@@ -192,7 +196,7 @@ def stored_size(path: Path, frame: int = 0) -> tuple[int, int]:
         if suffix in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS):
             return slice_size(path) if suffix in VOLUME_EXTENSIONS else frame_size(path)
         if dicom.is_dicom(path):
-            return dicom.identify(path).size
+            return dicom.read_dicom_info(path).size
         with Image.open(path, formats=PILLOW_FORMATS) as file:
             file.seek(max(frame, 1) - 1)
             return file.size

@@ -27,12 +27,12 @@ from datavector.artifacts.base_model import Input
 from datavector.data.decode import MAX_IMAGE_PIXELS, read_images
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
-from datavector.data.io.resize import see
-from datavector.data.records import Picture
+from datavector.data.io.resize import to_network_input
+from datavector.data.records import ImageRef
 from datavector.errors import DataErrorCode, UnreadableData
-from datavector.utils.console import Progress
+from datavector.utils.console import ProgressCallback
 from datavector.utils.cpu_memory import available_cores
-from datavector.utils.fs import atomic_write, can_be_read, canonical_json, disk_full_at, sha256_file
+from datavector.utils.fs import atomic_write, canonical_json, is_readable_file, sha256_file, translate_disk_full
 
 DECODE_BATCH_SIZE = 256  # images in memory at once while a cache is written
 CACHE_FORMAT = "datavector-images/4"
@@ -48,7 +48,7 @@ StoredFailures = list[tuple[int, DecodeFailure, bool]]
 
 
 def decode_all(
-    image_refs: Sequence[Picture], input: Input, cache: Path | None, progress: Progress | None
+    image_refs: Sequence[ImageRef], input: Input, cache: Path | None, progress: ProgressCallback | None
 ) -> tuple[torch.Tensor, Failures]:
     """Decode images in order, on all CPU cores, skipping those that fail.
 
@@ -69,7 +69,7 @@ def decode_all(
     return _decode_with_cache(image_refs, input, cache, progress)
 
 
-def cache_size(image_refs: Sequence[Picture], input: Input, cache: Path) -> int:
+def cache_size(image_refs: Sequence[ImageRef], input: Input, cache: Path) -> int:
     """Return an upper bound on the bytes that `decode_all` would add to `cache`; 0 if the images are cached."""
     pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
     if _load_failures(image_refs, metadata_path) is not None:
@@ -78,7 +78,7 @@ def cache_size(image_refs: Sequence[Picture], input: Input, cache: Path) -> int:
     return len(image_refs) * 3 * input.size**2 - (partial_path.stat().st_size if partial_path.is_file() else 0)
 
 
-def unused_caches(used: Iterable[Sequence[Picture]], input: Input, cache: Path) -> list[Path]:
+def unused_caches(used: Iterable[Sequence[ImageRef]], input: Input, cache: Path) -> list[Path]:
     """List the files in `cache` that belong to none of the image lists in `used`."""
     needed = set[Path]()
     for image_refs in used:
@@ -90,7 +90,7 @@ def unused_caches(used: Iterable[Sequence[Picture]], input: Input, cache: Path) 
 
 
 def _decode_in_memory(
-    image_refs: Sequence[Picture], input: Input, progress: Progress | None
+    image_refs: Sequence[ImageRef], input: Input, progress: ProgressCallback | None
 ) -> tuple[torch.Tensor, Failures]:
     images = torch.empty((len(image_refs), 3, input.size, input.size), dtype=torch.uint8)
     failures: Failures = []
@@ -103,7 +103,7 @@ def _decode_in_memory(
 
 
 def _decode_with_cache(
-    image_refs: Sequence[Picture], input: Input, cache: Path, progress: Progress | None
+    image_refs: Sequence[ImageRef], input: Input, cache: Path, progress: ProgressCallback | None
 ) -> tuple[torch.Tensor, Failures]:
     pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
     failures = _load_failures(image_refs, metadata_path)
@@ -122,18 +122,22 @@ def _decode_with_cache(
 
 
 def _write_pixels(
-    image_refs: Sequence[Picture], input: Input, pixels_path: Path, metadata_path: Path, progress: Progress | None
+    image_refs: Sequence[ImageRef],
+    input: Input,
+    pixels_path: Path,
+    metadata_path: Path,
+    progress: ProgressCallback | None,
 ) -> Failures:
     """Decode into the cache file, resuming an interrupted run if possible, and then write the metadata."""
     partial_path = pixels_path.with_suffix(".part")
     checkpoint_path = metadata_path.with_suffix(".begun")
     done, stored_failures, digest = _resume_checkpoint(image_refs, input, partial_path, checkpoint_path)
     partial_path.parent.mkdir(parents=True, exist_ok=True)
-    with disk_full_at(partial_path), open(partial_path, "ab", opener=partial(os.open, mode=0o600)) as file:
+    with translate_disk_full(partial_path), open(partial_path, "ab", opener=partial(os.open, mode=0o600)) as file:
         for index, image in _iter_decoded(image_refs, input, done, progress):
             if isinstance(image, UnreadableData):
                 failure = DecodeFailure.from_error(image_refs[index][0], image)
-                stored_failures.append((index, failure, image.may_pass))
+                stored_failures.append((index, failure, image.is_transient))
             else:
                 file.write(image.data)
                 digest.update(image.data)
@@ -149,7 +153,7 @@ def _write_pixels(
 
 
 def _resume_checkpoint(
-    image_refs: Sequence[Picture], input: Input, partial_path: Path, checkpoint_path: Path
+    image_refs: Sequence[ImageRef], input: Input, partial_path: Path, checkpoint_path: Path
 ) -> tuple[int, StoredFailures, Any]:
     """Return an interrupted run's image count, failures and pixel digest, or a fresh start if it is unusable."""
     try:
@@ -195,7 +199,7 @@ def _write_metadata(metadata_path: Path, stored_failures: StoredFailures, sha256
         file.write(json.dumps(content).encode())
 
 
-def _parse_failures(image_refs: Sequence[Picture], content: Mapping[str, Any]) -> StoredFailures:
+def _parse_failures(image_refs: Sequence[ImageRef], content: Mapping[str, Any]) -> StoredFailures:
     """Parse the failures that `_write_metadata` stored. Releases up to 0.13 stored no error codes."""
     codes = content.get("codes", [DataErrorCode.OTHER] * len(content["corrupt"]))
     stored_failures: StoredFailures = []
@@ -205,12 +209,14 @@ def _parse_failures(image_refs: Sequence[Picture], content: Mapping[str, Any]) -
     return stored_failures
 
 
-def _load_failures(image_refs: Sequence[Picture], metadata_path: Path) -> Failures | None:
+def _load_failures(image_refs: Sequence[ImageRef], metadata_path: Path) -> Failures | None:
     """Load the failures of an earlier run; None if its metadata is missing, damaged or outdated."""
     try:
         content = json.loads(metadata_path.read_bytes())
         stored_failures = _parse_failures(image_refs, content)
-        is_outdated = any(is_transient and can_be_read(failure.path) for _, failure, is_transient in stored_failures)
+        is_outdated = any(
+            is_transient and is_readable_file(failure.path) for _, failure, is_transient in stored_failures
+        )
         if content["format"] != CACHE_FORMAT or is_outdated:
             return None
         return [(index, failure) for index, failure, _ in stored_failures]
@@ -218,7 +224,7 @@ def _load_failures(image_refs: Sequence[Picture], metadata_path: Path) -> Failur
         return None
 
 
-def _cache_paths(image_refs: Sequence[Picture], input: Input, cache: Path) -> tuple[Path, Path]:
+def _cache_paths(image_refs: Sequence[ImageRef], input: Input, cache: Path) -> tuple[Path, Path]:
     """Return the paths of the pixel file and of the metadata that is written once the pixels are complete."""
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     content = canonical_json(
@@ -245,15 +251,15 @@ def _image_fingerprint(path: Path, frame: int) -> list[object]:
 
 
 def _iter_decoded(
-    image_refs: Sequence[Picture], input: Input, start: int, progress: Progress | None
+    image_refs: Sequence[ImageRef], input: Input, start: int, progress: ProgressCallback | None
 ) -> Iterator[tuple[int, NDArray[np.uint8] | UnreadableData]]:
     """Yield the index of each image from `start` on, with its pixels of shape (3, size, size) or its error."""
     budget = _PixelBudget(MAX_IMAGE_PIXELS)
 
-    def load(run: Sequence[Picture]) -> list[NDArray[np.uint8] | UnreadableData]:
+    def load(run: Sequence[ImageRef]) -> list[NDArray[np.uint8] | UnreadableData]:
         with budget.reservation() as reserve:
             images = read_images(run, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
-            return [image if isinstance(image, UnreadableData) else see(image, input) for image in images]
+            return [image if isinstance(image, UnreadableData) else to_network_input(image, input) for image in images]
 
     pending = islice(image_refs, start, None)
     done = start

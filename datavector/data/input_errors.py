@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.console import format_list
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ def check_frame_number(frame_count: int, frame: int) -> Problem | None:
 
 def file_error(path: Path, code: DataErrorCode, problem: str, *, remedy: str) -> UnreadableData:
     """Create the error about one file. `problem` is a predicate, such as "has a damaged header"."""
-    return UnreadableData(problem, remedy=remedy, code=code, file=path, file_name=called(path))
+    return UnreadableData(problem, remedy=remedy, code=code, file=path, file_name=display_name(path))
 
 
 def raise_file_problems(path: Path, *candidates: Problem | None) -> None:
@@ -168,4 +168,4 @@ class DecodeFailure(NamedTuple):
         return cls(path, f"{error.problem}; {error.remedy}", error.code)
 
     def __str__(self) -> str:
-        return f"{called(self.path)} {self.reason}"
+        return f"{display_name(self.path)} {self.reason}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 
 class Note(str):
@@ -25,7 +25,7 @@ class Note(str):
 
     def __new__(cls, summary: str, *, detail: Sequence[str | Path] = ()) -> Note:
         pieces = tuple(detail) or (summary,)
-        text = "".join(called(piece) if isinstance(piece, Path) else piece for piece in pieces)
+        text = "".join(display_name(piece) if isinstance(piece, Path) else piece for piece in pieces)
         note = super().__new__(cls, text)
         note.summary = summary
         note._pieces = pieces

@@ -15,7 +15,7 @@ from typing import Final, Literal
 from datavector.errors import DataError, UsageError
 from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes, multilabel_classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import may_tell, resembles
+from datavector.utils.names import may_show_label, resembles
 
 MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
 SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.filters`: selects the DICOM series of each case
@@ -30,16 +30,16 @@ MIN_TEST_PATIENTS_PER_CLASS = 5  # a hospital reports no results on fewer
 MAX_LABELS_IN_MESSAGE = 12  # more unknown labels are not listed, because they may be patients' names
 
 
-Answer = Literal["", "unknown", "yes", "no"]
+CellMeaning = Literal["", "unknown", "yes", "no"]
 """How to read an uncertain or blank finding: as unknown, present or absent; "" if this is not configured."""
 
 
-Picture = tuple[Path, int]
+ImageRef = tuple[Path, int]
 """A file and a frame number, starting at 1; 0 for a single-frame file."""
 
 
 @dataclass(frozen=True, order=True)
-class Record:
+class ImageRecord:
     """One labelled sample: an image, or a case (several images with a study-level label).
 
     Attributes:
@@ -47,12 +47,12 @@ class Record:
         split: "train", "val", "test", or "" if not assigned yet.
         group: the patient, or "" if unknown. All images of a group are assigned to the same split.
         frame: the frame number, starting at 1; 0 requires a single-frame file.
-        traits: patient attributes from the manifest, such as {"sex": "female"}. Ignored in comparisons.
+        subgroups: patient attributes from the manifest, such as {"sex": "female"}. Ignored in comparisons.
         study: identifies a case among those of its patient: a study ID from the manifest or DICOM header, or a folder.
             "" if the file itself identifies the case, and for image-level labels.
-        others: the remaining images of a case, in order. `path` and `frame` refer to the first image.
-        shows: the kind of series that was selected automatically, such as "MR axial T1". "" if the user selected the
-            series, and for image-level labels.
+        extra_images: the remaining images of a case, in order. `path` and `frame` refer to the first image.
+        series_kind: the kind of series that was selected automatically, such as "MR axial T1". "" if the user selected
+            the series, and for image-level labels.
     """
 
     path: Path
@@ -60,22 +60,23 @@ class Record:
     split: str = ""
     group: str = ""
     frame: int = 0
-    traits: Mapping[str, str] = field(default_factory=dict, compare=False)
+    subgroups: Mapping[str, str] = field(default_factory=dict, compare=False)
     study: str = field(default="", compare=False)
-    others: tuple[Picture, ...] = ()
-    shows: str = field(default="", compare=False)
+    extra_images: tuple[ImageRef, ...] = ()
+    series_kind: str = field(default="", compare=False)
 
     @property
-    def pictures(self) -> tuple[Picture, ...]:
+    def image_refs(self) -> tuple[ImageRef, ...]:
         """All images of the record, in order."""
-        return ((self.path, self.frame), *self.others)
+        return ((self.path, self.frame), *self.extra_images)
 
-    def apart(self) -> list[Record]:
+    def split_into_images(self) -> list[ImageRecord]:
         """Return one record per image. Their `group` and `study` identify the case, by its first file if necessary."""
         study = self.study or str(self.path)
         group = self.group or study
         return [
-            Record(path, self.labels, self.split, group, frame, self.traits, study) for path, frame in self.pictures
+            ImageRecord(path, self.labels, self.split, group, frame, self.subgroups, study)
+            for path, frame in self.image_refs
         ]
 
     @property
@@ -85,7 +86,7 @@ class Record:
 
 
 @dataclass(frozen=True)
-class Table:
+class ManifestOptions:
     """How to interpret the columns and labels of a hospital's manifest or image folder.
 
     For example `ManifestOptions(columns={"label": "Diagnose"}, labels={"MEL": "melanoma"})`.
@@ -96,14 +97,14 @@ class Table:
             images. If the classes are known, the key "*" matches every label that is neither a class nor mapped.
         root: the folder that the manifest's paths are relative to; by default the manifest's folder.
         classes: the base model's classes, if known.
-        only: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
+        filters: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
             For case-level labels, SERIES_FILTER_KEY selects the series.
         uncertain: multi-label only: the meaning of -1.
         blank: multi-label only: the meaning of an empty cell.
-        known: multi-label only: the findings that were annotated on every image, for manifests that list only the
-            present ones. By default, every finding that the manifest lists for any image.
-        by: the columns that define subgroups; by default those for sex, age and device.
-        alone: read each row independently of all others, as patient-level differential privacy requires
+        annotated_findings: multi-label only: the findings that were annotated on every image, for manifests that list
+            only the present ones. By default, every finding that the manifest lists for any image.
+        subgroup_columns: the columns that define subgroups; by default those for sex, age and device.
+        strict: read each row independently of all others, as patient-level differential privacy requires
             (`datavector.data.index.strict_manifest`).
     """
 
@@ -111,12 +112,12 @@ class Table:
     labels: Mapping[str, str] = field(default_factory=dict)
     root: Path | None = None
     classes: Classes = UNNAMED_CLASSES
-    only: Mapping[str, str] = field(default_factory=dict)
-    uncertain: Answer = ""
-    blank: Answer = ""
-    known: Sequence[str] = ()
-    by: Sequence[str] = ()
-    alone: bool = False
+    filters: Mapping[str, str] = field(default_factory=dict)
+    uncertain: CellMeaning = ""
+    blank: CellMeaning = ""
+    annotated_findings: Sequence[str] = ()
+    subgroup_columns: Sequence[str] = ()
+    strict: bool = False
 
     @property
     def findings(self) -> Sequence[str]:
@@ -125,14 +126,14 @@ class Table:
 
 
 def assign_splits(
-    records: Sequence[Record],
+    records: Sequence[ImageRecord],
     *,
     validation: float,
     seed: int,
     test: float = 0,
-    taught: Callable[[Record], bool] = lambda _: False,
+    was_trained_on: Callable[[ImageRecord], bool] = lambda _: False,
     classes: Classes = UNNAMED_CLASSES,
-) -> list[Record]:
+) -> list[ImageRecord]:
     """Assign "train", "val" or "test" to every record, and return the records sorted.
 
     Splits given in the data are kept, and unassigned images follow the other images of their patient.
@@ -145,7 +146,8 @@ def assign_splits(
     Args:
         validation: the validation fraction, in [0, 1).
         test: the test fraction, in [0, 1).
-        taught: returns whether a vector was trained on this image or its patient. If so, it is never a test image.
+        was_trained_on: returns whether a vector was trained on this image or its patient. If so, it is never a test
+            image.
         classes: the base model's classes.
     """
     if not 0 <= validation < 1:
@@ -154,11 +156,13 @@ def assign_splits(
         )
     records = _inherit_group_splits(records)
     if test and not any(record.split == "test" for record in records):
-        test_records = _choose_test_set([record for record in records if record.split in ("", "train")], test, taught)
+        test_records = _choose_test_set(
+            [record for record in records if record.split in ("", "train")], test, was_trained_on
+        )
         records = [_with_split(record, "test" if record in test_records else record.split) for record in records]
     candidates = sorted(record for record in records if record.split in ("", "train"))
     has_validation_split = any(record.split == "val" for record in records)
-    validation_records = set[Record]()
+    validation_records = set[ImageRecord]()
     if not has_validation_split and validation != 0:
         validation_records = _choose_validation_set(candidates, validation, seed, is_multilabel=classes.is_multilabel)
     return sorted(
@@ -166,31 +170,31 @@ def assign_splits(
     )
 
 
-def count_record_images(records: Iterable[Record]) -> int:
+def count_record_images(records: Iterable[ImageRecord]) -> int:
     """Count the images of all records. A case has several."""
-    return sum(1 + len(record.others) for record in records)
+    return sum(1 + len(record.extra_images) for record in records)
 
 
-def count_classes(records: Iterable[Record]) -> Counter[str]:
+def count_classes(records: Iterable[ImageRecord]) -> Counter[str]:
     """Count the records per class. A multi-label record counts once for each of its labels."""
     return Counter(label for record in records for label in record.labels)
 
 
-def classes_of(records: Iterable[Record], like: Classes = UNNAMED_CLASSES) -> Classes:
+def collect_classes(records: Iterable[ImageRecord], template: Classes = UNNAMED_CLASSES) -> Classes:
     """Collect the sorted classes that occur in the records.
 
     Args:
-        like: determines whether the result is multi-label (with both classes of each finding) and case-level.
+        template: determines whether the result is multi-label (with both classes of each finding) and case-level.
     """
     labels = count_classes(records)
-    if like.is_multilabel:
+    if template.is_multilabel:
         return multilabel_classes(
-            sorted({label.removeprefix(NEGATIVE_PREFIX) for label in labels}), pictures=like.pictures
+            sorted({label.removeprefix(NEGATIVE_PREFIX) for label in labels}), pictures=template.pictures
         )
-    return Classes(sorted(labels), pictures=like.pictures)
+    return Classes(sorted(labels), pictures=template.pictures)
 
 
-def require_known_labels(records: Iterable[Record], classes: Sequence[str]) -> None:
+def require_known_labels(records: Iterable[ImageRecord], classes: Sequence[str]) -> None:
     """Raise DataError if a label is not one of `classes`. Labels that may be patient names are not quoted."""
     unknown = count_classes(records)
     for label in classes:
@@ -203,7 +207,7 @@ def require_known_labels(records: Iterable[Record], classes: Sequence[str]) -> N
     advice = ""
     if is_too_many or not any(resembles(label, name) for label in labels for name in classes):
         advice = "if they are patients, write a manifest with one row for each and the columns patient,label; else "
-    quotable = [] if is_too_many else [label for label in labels if may_tell(label, classes)]
+    quotable = [] if is_too_many else [label for label in labels if may_show_label(label, classes)]
     if quotable:
         names = [repr(label) for label in quotable]
         example = names[0]
@@ -227,7 +231,7 @@ def require_known_labels(records: Iterable[Record], classes: Sequence[str]) -> N
     )
 
 
-def _inherit_group_splits(records: Sequence[Record]) -> list[Record]:
+def _inherit_group_splits(records: Sequence[ImageRecord]) -> list[ImageRecord]:
     """Give unassigned records the split of their group: "test" if any image is in it, else "val", else "train"."""
     splits: dict[str, str] = {}
     for split in ("train", "val", "test"):
@@ -235,17 +239,17 @@ def _inherit_group_splits(records: Sequence[Record]) -> list[Record]:
     return [_with_split(record, record.split or splits.get(record.group, "")) for record in records]
 
 
-def _with_split(record: Record, split: str) -> Record:
+def _with_split(record: ImageRecord, split: str) -> ImageRecord:
     """A faster `replace(record, split=split)`, which would take a second per 100,000 records."""
     if record.split == split:
         return record
-    other_fields = record.group, record.frame, record.traits, record.study, record.others, record.shows
-    return Record(record.path, record.labels, split, *other_fields)
+    other_fields = record.group, record.frame, record.subgroups, record.study, record.extra_images, record.series_kind
+    return ImageRecord(record.path, record.labels, split, *other_fields)
 
 
 def _choose_test_set(
-    candidates: Sequence[Record], fraction: float, was_trained_on: Callable[[Record], bool]
-) -> set[Record]:
+    candidates: Sequence[ImageRecord], fraction: float, was_trained_on: Callable[[ImageRecord], bool]
+) -> set[ImageRecord]:
     """Choose the patients of each class whose IDs hash lowest: at least MIN_TEST_PATIENTS_PER_CLASS, or none.
 
     The choice depends on no seed or folder, and changes little when images are added or removed. A patient who was
@@ -266,14 +270,14 @@ def _choose_test_set(
     return {record for record in candidates if _patient_key(record) in chosen}
 
 
-def _patient_key(record: Record) -> str:
+def _patient_key(record: ImageRecord) -> str:
     """Return the patient ID or a stand-in. The study precedes the file name, which may repeat in every study."""
     return record.group or record.study or record.path.name
 
 
 def _choose_validation_set(
-    candidates: Sequence[Record], validation: float, seed: int, *, is_multilabel: bool
-) -> set[Record]:
+    candidates: Sequence[ImageRecord], validation: float, seed: int, *, is_multilabel: bool
+) -> set[ImageRecord]:
     """Choose the validation records greedily: add a group if that brings the class counts closer to their targets.
 
     For multi-label data, rare classes weigh more. Otherwise the many images without a finding would dominate.
@@ -285,7 +289,7 @@ def _choose_validation_set(
     target = {label: min(math.floor(validation * count + 0.5), count - 1) for label, count in totals.items()}
     weights = {label: 1 / max(count, 1) if is_multilabel else 1 for label, count in target.items()}
     chosen_counts: Counter[str] = Counter()
-    chosen: set[Record] = set()
+    chosen: set[ImageRecord] = set()
     for unit in units:
         unit_counts = count_classes(unit)
         gain = sum(
@@ -309,12 +313,12 @@ def _choose_validation_set(
     return chosen
 
 
-def _shuffled_groups(candidates: Sequence[Record], seed: int) -> list[list[Record]]:
+def _shuffled_groups(candidates: Sequence[ImageRecord], seed: int) -> list[list[ImageRecord]]:
     """Return the groups, and the single ungrouped images, shuffled by `seed`, group names and relative paths alone."""
     files = [os.path.split(record.path) for record in candidates]
     folders = {folder: os.path.normpath(Path(folder).absolute()) for folder in {folder for folder, _ in files}}
     common = os.path.commonpath(folders.values())
-    units: defaultdict[str, list[Record]] = defaultdict(list)
+    units: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record, (folder, name) in zip(candidates, files, strict=True):
         file = f"{folders[folder]}/{name}".removeprefix(common).lstrip("/")
         units[f"group\0{record.group}" if record.group else f"file\0{file}"].append(record)

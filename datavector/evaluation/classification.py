@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from datavector.evaluation.roc import coarse
+from datavector.evaluation.roc import quantize_scores
 
 Confusion = NDArray[np.int64]
-Weighed = NDArray[np.int64] | NDArray[np.float64]  # a confusion matrix whose counts may be fractional
+WeightedConfusion = NDArray[np.int64] | NDArray[np.float64]  # a confusion matrix whose counts may be fractional
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class ClassMetrics:
     support: int
 
 
-def capped(images: ArrayLike) -> NDArray[np.float64]:
+def cap_sample_counts(images: ArrayLike) -> NDArray[np.float64]:
     """Cap each hospital's claimed sample count at the sum of all other hospitals' counts.
 
     Args:
@@ -58,19 +58,19 @@ def confusion_matrix(labels: ArrayLike, predictions: ArrayLike, classes: int) ->
     return np.bincount(rows * classes + columns, minlength=classes * classes).reshape(classes, classes)
 
 
-def accuracy(confusion: Weighed) -> float:
+def accuracy(confusion: WeightedConfusion) -> float:
     """Return the fraction of correct predictions; NaN without images."""
     return float(np.trace(confusion) / confusion.sum()) if confusion.any() else math.nan
 
 
-def balanced_accuracy(confusion: Weighed) -> float:
+def balanced_accuracy(confusion: WeightedConfusion) -> float:
     """Mean sensitivity of the classes that have images; NaN without images."""
     support = confusion.sum(axis=1)
     present = support > 0
     return float(np.mean(np.diag(confusion)[present] / support[present])) if present.any() else math.nan
 
 
-def per_class(confusion: Confusion) -> list[ClassMetrics]:
+def per_class_metrics(confusion: Confusion) -> list[ClassMetrics]:
     """Return the one-vs-rest metrics of each class, in class order."""
     support = confusion.sum(axis=1)
     true_positives = np.diag(confusion)
@@ -81,10 +81,10 @@ def per_class(confusion: Confusion) -> list[ClassMetrics]:
     return [ClassMetrics(*scores) for scores in zip(*(column.tolist() for column in columns), strict=True)]
 
 
-LEVELS = 10  # confidence bins of the reliability diagram
+CONFIDENCE_BINS = 10  # confidence bins of the reliability diagram
 
 
-def reliability(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.float64]:
+def reliability_bins(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.float64]:
     """Compute the bins of a reliability diagram (arXiv 1706.04599).
 
     Args:
@@ -96,12 +96,12 @@ def reliability(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.float
     """
     truth = np.asarray(labels, dtype=np.int64)
     scores = np.asarray(probabilities, dtype=np.float64)
-    bins = np.zeros((LEVELS, 3))
+    bins = np.zeros((CONFIDENCE_BINS, 3))
     if len(truth):
         confidence = scores.max(axis=1)
         is_correct = scores.argmax(axis=1) == truth
-        bin_indices = np.clip((confidence * LEVELS).astype(np.int64), 0, LEVELS - 1)
-        np.add.at(bins, bin_indices, np.stack([np.ones(len(truth)), is_correct, coarse(confidence)], axis=1))
+        bin_indices = np.clip((confidence * CONFIDENCE_BINS).astype(np.int64), 0, CONFIDENCE_BINS - 1)
+        np.add.at(bins, bin_indices, np.stack([np.ones(len(truth)), is_correct, quantize_scores(confidence)], axis=1))
     return bins
 
 
@@ -114,7 +114,7 @@ def calibration_error(bins: NDArray[np.float64]) -> float:
     return float(np.abs(bins[:, 1] - bins[:, 2]).sum() / bins[:, 0].sum()) if bins[:, 0].any() else math.nan
 
 
-def margins(confusion: Weighed) -> tuple[float, float]:
+def accuracy_margins(confusion: WeightedConfusion) -> tuple[float, float]:
     """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy.
 
     The intervals are binomial. Two correct and two wrong predictions are added to each proportion, but not to its
@@ -125,37 +125,37 @@ def margins(confusion: Weighed) -> tuple[float, float]:
     present = support > 0
     variances = _variance(correct[present], support[present])
     balanced = math.sqrt(variances.sum()) / max(int(present.sum()), 1)
-    return margin_of(correct.sum(), support.sum()), 1.96 * balanced
+    return proportion_margin(correct.sum(), support.sum()), 1.96 * balanced
 
 
-def margin_of(correct: float, images: float) -> float:
+def proportion_margin(correct: float, images: float) -> float:
     """Return the half-width of the 95% confidence interval of the proportion `correct / images`."""
     return 1.96 * math.sqrt(float(_variance(np.asarray(correct), np.asarray(images))))
 
 
-def _variance(correct: Weighed, images: Weighed) -> NDArray[np.float64]:
+def _variance(correct: WeightedConfusion, images: WeightedConfusion) -> NDArray[np.float64]:
     """Return the binomial variance of `correct / images`, with add-two smoothing of the proportion."""
     proportions = (correct + 2) / (images + 4)
     return np.asarray(proportions * (1 - proportions) / np.maximum(images, 1))
 
 
-def by_rivals(confusion: Weighed, softmax_size: int) -> Weighed:
+def split_by_softmax_group(confusion: WeightedConfusion, softmax_size: int) -> WeightedConfusion:
     """Split a confusion matrix into one block per softmax group: shape (groups, softmax_size, softmax_size)."""
     groups = np.arange(len(confusion)).reshape(-1, softmax_size)
     return confusion[groups[:, :, None], groups[:, None, :]]
 
 
-def spread(confusion: Weighed, softmax_size: int) -> tuple[float, float]:
+def mean_accuracy_margins(confusion: WeightedConfusion, softmax_size: int) -> tuple[float, float]:
     """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy, for any task.
 
     For multi-label models they are averaged over the findings, whose errors are correlated: the patients are the same.
     """
-    blocks = [block for block in by_rivals(confusion, softmax_size) if block.any()]
-    overall, balanced = np.mean([margins(block) for block in blocks or [confusion]], axis=0).tolist()
+    blocks = [block for block in split_by_softmax_group(confusion, softmax_size) if block.any()]
+    overall, balanced = np.mean([accuracy_margins(block) for block in blocks or [confusion]], axis=0).tolist()
     return overall, balanced
 
 
-def in_percent(value: float | None, margin: float | None) -> str:
+def format_with_margin(value: float | None, margin: float | None) -> str:
     """Format a proportion and its confidence interval of half-width `margin`, such as "91.2 % (86 to 95)"."""
     if value is None or margin is None:
         return "only one class"

@@ -17,20 +17,20 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from datavector.evaluation.classification import Confusion, capped, confusion_matrix, reliability
-from datavector.evaluation.roc import Scores, count_scores
+from datavector.evaluation.classification import Confusion, cap_sample_counts, confusion_matrix, reliability_bins
+from datavector.evaluation.roc import ScoreHistograms, score_histograms
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
-MOST_GROUPS = 16  # subgroups that a hospital may report
+MAX_SUBGROUPS = 16  # subgroups that a hospital may report
 UNCAPPED_PATIENTS = 200  # a hospital's weight is never capped below this, or a small second hospital would erase it
-SMALLEST_CLASS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
+MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
 
-Group = tuple[str, str]
+Subgroup = tuple[str, str]
 """A subgroup: a patient attribute and its value, such as ("sex", "female")."""
 
 
 @dataclass(frozen=True, eq=False)
-class Rest:
+class RareClassCounts:
     """The pooled results for patients of suppressed classes.
 
     Attributes:
@@ -46,53 +46,53 @@ class Rest:
     scores: NDArray[np.int64]
 
     @property
-    def right(self) -> NDArray[np.int64]:
+    def correct_and_total(self) -> NDArray[np.int64]:
         """The number of correctly classified patients and the number of all patients, shape (2,)."""
         return np.asarray(self.bins[:, [1, 0]].sum(axis=0), dtype=np.int64)
 
 
 @dataclass(frozen=True, eq=False)
-class Counts:
+class EvaluationResults:
     """A model's evaluation results on one dataset.
 
     Attributes:
-        confusion: the confusion matrix, without the patients of `rest`.
+        confusion: the confusion matrix, without the patients of `rare_classes`.
         bins: the bins of the reliability diagram, shape (CONFIDENCE_BINS, 3).
         scores: score histograms of negatives and positives, shape (classes, 2, SCORE_BINS). None from older agents,
             which count images instead of patients.
-        several: True for a multi-label model. Classes are then (negative, positive) pairs, and a patient counts once
-            per labelled finding.
-        rest: the patients of suppressed classes; None if even together they are too few. They are included in `bins`,
-            and in `scores` as negatives of every reported class.
-        refused: per class, the patients whose images are all out-of-distribution. They are excluded from every other
-            count. None if OOD detection was not run.
+        is_multilabel: True for a multi-label model. Classes are then (negative, positive) pairs, and a patient counts
+            once per labelled finding.
+        rare_classes: the patients of suppressed classes; None if even together they are too few. They are included in
+            `bins`, and in `scores` as negatives of every reported class.
+        ood_patients: per class, the patients whose images are all out-of-distribution. They are excluded from every
+            other count. None if OOD detection was not run.
     """
 
     confusion: Confusion
     bins: NDArray[np.float64]
-    scores: Scores | None = None
-    several: bool = False
-    rest: Rest | None = None
-    refused: NDArray[np.int64] | None = None
+    scores: ScoreHistograms | None = None
+    is_multilabel: bool = False
+    rare_classes: RareClassCounts | None = None
+    ood_patients: NDArray[np.int64] | None = None
 
     @property
     def classes(self) -> Classes:
         """The classes, without their names."""
-        return Classes([""] * len(self.confusion), is_multilabel=self.several)
+        return Classes([""] * len(self.confusion), is_multilabel=self.is_multilabel)
 
     @property
-    def rivals(self) -> int:
+    def softmax_size(self) -> int:
         """The number of classes that share one softmax: all of them, or 2 for a multi-label model."""
         return self.classes.softmax_size
 
     @property
     def patients(self) -> int:
         """The number of patients; for a multi-label model, those labelled for the most often labelled finding."""
-        rare = int(self.rest.right[1]) if self.rest else 0
-        return count_images(self.confusion.sum(axis=1), self.rivals) + rare
+        rare = int(self.rare_classes.correct_and_total[1]) if self.rare_classes else 0
+        return count_images(self.confusion.sum(axis=1), self.softmax_size) + rare
 
 
-class Flow(NamedTuple):
+class PatientFlow(NamedTuple):
     """A hospital's patient flow. The numbers are rounded up, except for the evaluated patients that they imply.
 
     Attributes:
@@ -107,42 +107,42 @@ class Flow(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Trial:
+class PatientEvaluation:
     """One hospital's evaluation of a model.
 
     Attributes:
-        groups: score histograms by subgroup.
+        subgroups: score histograms by subgroup.
         about: the description of the hospital's images, by the fields of `datavector.card_fields`.
         untouched: False if the evaluated patients may have been used in training. Agents that count images instead of
             patients do not report this.
         flow: None from older agents.
     """
 
-    counts: Counts
-    groups: Mapping[Group, Scores] = field(default_factory=dict)
+    counts: EvaluationResults
+    subgroups: Mapping[Subgroup, ScoreHistograms] = field(default_factory=dict)
     about: Mapping[str, str] = field(default_factory=dict)
     untouched: bool = True
-    flow: Flow | None = None
+    flow: PatientFlow | None = None
 
 
 @dataclass(frozen=True, eq=False)
-class People:
+class PatientIndex:
     """Maps labelled images to patient entries: one entry per (patient, label).
 
     Attributes:
         images: the image index of every known label, shape (known labels,).
-        of_label: the entry index of every known label, shape (known labels,).
+        entry_indices: the entry index of every known label, shape (known labels,).
         labels: the class of every entry, shape (entries,).
-        several: True for multi-label data, where a patient has an entry per labelled finding.
+        is_multilabel: True for multi-label data, where a patient has an entry per labelled finding.
     """
 
     images: NDArray[np.int64]
-    of_label: NDArray[np.int64]
+    entry_indices: NDArray[np.int64]
     labels: NDArray[np.int64]
-    several: bool
+    is_multilabel: bool
 
     @classmethod
-    def find(cls, labels: ArrayLike, patients: Sequence[str] = ()) -> People:
+    def from_labels(cls, labels: ArrayLike, patients: Sequence[str] = ()) -> PatientIndex:
         """Group labelled images by patient and label.
 
         Args:
@@ -160,23 +160,23 @@ class People:
         entry_labels[of_label] = truth
         return cls(images, of_label, entry_labels, np.ndim(labels) == 2)
 
-    def tellable(self, classes: int, fewest: int) -> NDArray[np.bool_]:
+    def reportable_classes(self, num_classes: int, min_patients: int) -> NDArray[np.bool_]:
         """Return a mask of the classes with enough patients to report, shape (classes,). A finding needs both sides."""
-        return self.whole(np.bincount(self.labels, minlength=classes) >= fewest)
+        return self.complete_pairs(np.bincount(self.labels, minlength=num_classes) >= min_patients)
 
-    def whole(self, class_mask: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    def complete_pairs(self, class_mask: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Restrict a class mask to the findings whose negative and positive class are both in it, if multi-label."""
-        return np.repeat(class_mask.reshape(-1, 2).all(axis=1), 2) if self.several else class_mask
+        return np.repeat(class_mask.reshape(-1, 2).all(axis=1), 2) if self.is_multilabel else class_mask
 
     def mean(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
         """Average per-image `values`, shape (images, columns), over the images of each entry."""
         sums = np.zeros((len(self.labels), values.shape[1]))
-        np.add.at(sums, self.of_label, values[self.images])
-        return sums / np.bincount(self.of_label, minlength=len(self.labels))[:, None]
+        np.add.at(sums, self.entry_indices, values[self.images])
+        return sums / np.bincount(self.entry_indices, minlength=len(self.labels))[:, None]
 
 
-def summable(
-    labels: Labels, patients: Sequence[str], is_reportable: NDArray[np.bool_], fewest: int
+def drop_revealing_labels(
+    labels: Labels, patients: Sequence[str], is_reportable: NDArray[np.bool_], min_patients: int
 ) -> tuple[NDArray[np.bool_], Labels]:
     """Drop labels until the per-class feature sums reveal no single patient.
 
@@ -188,7 +188,7 @@ def summable(
     Args:
         patients: the patient ID of each image, "" if unknown.
         is_reportable: a mask of the classes that may be summed.
-        fewest: k.
+        min_patients: k.
     Returns:
         A mask of the images that still have a label, and the remaining labels of those images.
     """
@@ -203,7 +203,9 @@ def summable(
     )
     while True:
         is_labelled, remaining = drop_labels(
-            labels, is_reportable & People.find(labels, patients).tellable(len(is_reportable), fewest)
+            labels,
+            is_reportable
+            & PatientIndex.from_labels(labels, patients).reportable_classes(len(is_reportable), min_patients),
         )
         if labels.ndim == 1:
             return is_labelled, remaining
@@ -212,7 +214,7 @@ def summable(
         membership[truth, images] = 1
         leverage = (np.linalg.pinv(membership @ membership.T) @ membership * membership).sum(axis=0)
         patient_leverage = np.bincount(patient_indices[is_labelled], leverage, minlength=len(index_by_patient))
-        is_exposed = is_labelled & (patient_leverage[patient_indices] > 1 / fewest + 1e-9)
+        is_exposed = is_labelled & (patient_leverage[patient_indices] > 1 / min_patients + 1e-9)
         if not is_exposed.any():
             return is_labelled, remaining
         labels[is_exposed] = UNKNOWN
@@ -226,28 +228,28 @@ def softmax(logits: ArrayLike, softmax_size: int) -> NDArray[np.float64]:
     return np.asarray(odds / odds.sum(axis=1, keepdims=True)).reshape(values.shape)
 
 
-def count_answers(
+def evaluate_logits(
     labels: ArrayLike,
     logits: ArrayLike,
     patients: Sequence[str] = (),
     *,
-    fewest: int = 1,
-    unfamiliar: NDArray[np.bool_] | None = None,
-) -> Counts:
+    min_patients: int = 1,
+    is_ood: NDArray[np.bool_] | None = None,
+) -> EvaluationResults:
     """Compute patient-level evaluation results from per-image logits.
 
     Args:
         labels: class indices, shape (images,), or (images, findings) for multi-label data.
         logits: shape (images, classes).
         patients: the patient ID of each image, "" if unknown.
-        fewest: classes with fewer patients are suppressed. Their patients are pooled if they reach this number
+        min_patients: classes with fewer patients are suppressed. Their patients are pooled if they reach this number
             together.
-        unfamiliar: a mask of out-of-distribution images. Clients must not use their predictions, so they are excluded.
+        is_ood: a mask of out-of-distribution images. Clients must not use their predictions, so they are excluded.
     """
-    full_index = People.find(labels, patients)
+    full_index = PatientIndex.from_labels(labels, patients)
     softmax_size = _softmax_size(labels, logits)
-    is_reportable = full_index.tellable(np.shape(logits)[1], fewest)
-    index = full_index if unfamiliar is None else People.find(without_answer(labels, unfamiliar), patients)
+    is_reportable = full_index.reportable_classes(np.shape(logits)[1], min_patients)
+    index = full_index if is_ood is None else PatientIndex.from_labels(mask_ood_labels(labels, is_ood), patients)
     probabilities = index.mean(softmax(logits, softmax_size))
     is_reported = is_reportable[index.labels]
     truth = index.labels[is_reported]
@@ -257,52 +259,54 @@ def count_answers(
     group_labels = truth % softmax_size
     predictions = group_classes[np.arange(len(truth)), group_probabilities.argmax(axis=1)]
     refused = None
-    if unfamiliar is not None:
+    if is_ood is not None:
         all_patients = np.bincount(full_index.labels, minlength=len(is_reportable))
         in_distribution = np.bincount(index.labels, minlength=len(is_reportable))
         refused = np.where(is_reportable, all_patients - in_distribution, 0)
-    counts = Counts(
+    counts = EvaluationResults(
         confusion_matrix(truth, predictions, reported_probabilities.shape[1]),
-        reliability(group_labels, group_probabilities),
-        count_scores(truth, reported_probabilities, softmax_size),
-        index.several,
-        refused=refused,
+        reliability_bins(group_labels, group_probabilities),
+        score_histograms(truth, reported_probabilities, softmax_size),
+        index.is_multilabel,
+        ood_patients=refused,
     )
-    if index.several or (~is_reported).sum() < max(fewest, 1):
+    if index.is_multilabel or (~is_reported).sum() < max(min_patients, 1):
         return counts
-    return with_rest(
+    return add_rare_classes(
         counts, _count_rare_classes(index.labels[~is_reported], probabilities[~is_reported], is_reportable)
     )
 
 
-def without_answer(labels: ArrayLike, unfamiliar: NDArray[np.bool_]) -> Labels:
+def mask_ood_labels(labels: ArrayLike, is_ood: NDArray[np.bool_]) -> Labels:
     """Return the labels with those of out-of-distribution images set to UNKNOWN."""
     indices = np.asarray(labels, dtype=np.int64)
-    return np.where(unfamiliar if indices.ndim == 1 else unfamiliar[:, None], UNKNOWN, indices)
+    return np.where(is_ood if indices.ndim == 1 else is_ood[:, None], UNKNOWN, indices)
 
 
 def _count_rare_classes(
     labels: NDArray[np.int64], probabilities: NDArray[np.float64], is_reportable: NDArray[np.bool_]
-) -> Rest:
+) -> RareClassCounts:
     predictions = np.bincount(probabilities.argmax(axis=1), minlength=len(is_reportable)) * is_reportable
-    scores = count_scores(labels, probabilities, len(is_reportable)).sum(axis=1) * is_reportable[:, None]
-    return Rest(predictions, reliability(labels, probabilities), scores)
+    scores = score_histograms(labels, probabilities, len(is_reportable)).sum(axis=1) * is_reportable[:, None]
+    return RareClassCounts(predictions, reliability_bins(labels, probabilities), scores)
 
 
-def with_rest(counts: Counts, rest: Rest) -> Counts:
+def add_rare_classes(counts: EvaluationResults, rest: RareClassCounts) -> EvaluationResults:
     """Add the pooled patients of suppressed classes to evaluation results."""
-    return replace(counts, bins=counts.bins + rest.bins, scores=_add_negatives(counts.scores, rest.scores), rest=rest)
+    return replace(
+        counts, bins=counts.bins + rest.bins, scores=_add_negatives(counts.scores, rest.scores), rare_classes=rest
+    )
 
 
-def without_rest(counts: Counts) -> Counts:
+def remove_rare_classes(counts: EvaluationResults) -> EvaluationResults:
     """Remove the pooled patients of suppressed classes from evaluation results."""
-    if counts.rest is None:
+    if counts.rare_classes is None:
         return counts
-    scores = _add_negatives(counts.scores, -counts.rest.scores)
-    return replace(counts, bins=counts.bins - counts.rest.bins, scores=scores, rest=None)
+    scores = _add_negatives(counts.scores, -counts.rare_classes.scores)
+    return replace(counts, bins=counts.bins - counts.rare_classes.bins, scores=scores, rare_classes=None)
 
 
-def _add_negatives(scores: Scores | None, negatives: NDArray[np.int64]) -> Scores:
+def _add_negatives(scores: ScoreHistograms | None, negatives: NDArray[np.int64]) -> ScoreHistograms:
     """Add `negatives`, shape (classes, SCORE_BINS), to the negative side of each class's histogram."""
     assert scores is not None  # noqa: S101  only agents that count patients report rare classes
     return scores + np.stack([negatives, np.zeros_like(negatives)], axis=1)
@@ -310,8 +314,8 @@ def _add_negatives(scores: Scores | None, negatives: NDArray[np.int64]) -> Score
 
 def count_patients(labels: ArrayLike, patients: Sequence[str] = ()) -> int:
     """Count the patients with a known label. In multi-class data a patient counts once per distinct label."""
-    index = People.find(labels, patients)
-    if not index.several:
+    index = PatientIndex.from_labels(labels, patients)
+    if not index.is_multilabel:
         return len(index.labels)
     return len({(patients[image] if patients else "") or image for image in index.images.tolist()})
 
@@ -321,9 +325,13 @@ def _softmax_size(labels: ArrayLike, logits: ArrayLike) -> int:
     return int(np.shape(logits)[1] // math.prod(np.shape(labels)[1:]))
 
 
-def count_groups(
-    labels: ArrayLike, logits: ArrayLike, patients: Sequence[str], traits: Sequence[Mapping[str, str]], fewest: int
-) -> dict[Group, Scores]:
+def evaluate_subgroups(
+    labels: ArrayLike,
+    logits: ArrayLike,
+    patients: Sequence[str],
+    traits: Sequence[Mapping[str, str]],
+    min_patients: int,
+) -> dict[Subgroup, ScoreHistograms]:
     """Compute patient-level score histograms for each subgroup.
 
     If any subgroup of an attribute has too few patients of a class, that class is suppressed in all subgroups of the
@@ -331,54 +339,56 @@ def count_groups(
 
     Args:
         traits: the patient attributes of each image, such as {"sex": "female"}.
-        fewest: the smallest number of patients that may be reported.
+        min_patients: the smallest number of patients that may be reported.
     """
-    index = People.find(labels, patients)
+    index = PatientIndex.from_labels(labels, patients)
     classes = np.shape(logits)[1]
     softmax_size = _softmax_size(labels, logits)
     probabilities = index.mean(softmax(logits, softmax_size))
-    is_reportable = index.tellable(classes, fewest)
-    first_images = index.images[np.unique(index.of_label, return_index=True)[1]]
-    histograms = dict[Group, Scores]()
+    is_reportable = index.reportable_classes(classes, min_patients)
+    first_images = index.images[np.unique(index.entry_indices, return_index=True)[1]]
+    histograms = dict[Subgroup, ScoreHistograms]()
     for trait in dict.fromkeys(name for image_traits in traits for name in image_traits):
         values = np.array([traits[image].get(trait, "") for image in first_images])
         members_by_value = {value: values == value for value in sorted(set(values.tolist()))}
         tables = [np.bincount(index.labels[is_member], minlength=classes) for is_member in members_by_value.values()]
-        is_large_enough = np.all([(table == 0) | (table >= fewest) for table in tables], axis=0)
-        is_reported = (index.whole(is_large_enough) & is_reportable)[index.labels]
+        is_large_enough = np.all([(table == 0) | (table >= min_patients) for table in tables], axis=0)
+        is_reported = (index.complete_pairs(is_large_enough) & is_reportable)[index.labels]
         for value, is_member in members_by_value.items():
             if value and (is_member & is_reported).any():
-                histograms[trait, value] = count_scores(
+                histograms[trait, value] = score_histograms(
                     index.labels[is_member & is_reported], probabilities[is_member & is_reported], softmax_size
                 )
     return histograms
 
 
-def total(counts: Sequence[Counts]) -> Counts:
+def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
     """Sum the results of several hospitals. Optional parts are summed over the hospitals that report them."""
     scores = [result.scores for result in counts if result.scores is not None]
-    rare_counts = [vars(result.rest) for result in counts if result.rest]
-    refused = [result.refused for result in counts if result.refused is not None]
+    rare_counts = [vars(result.rare_classes) for result in counts if result.rare_classes]
+    refused = [result.ood_patients for result in counts if result.ood_patients is not None]
     rest = None
     if rare_counts:
-        rest = Rest(**{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]})
-    return Counts(
+        rest = RareClassCounts(
+            **{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]}
+        )
+    return EvaluationResults(
         np.sum([result.confusion for result in counts], axis=0),
         np.sum([result.bins for result in counts], axis=0),
         np.sum(scores, axis=0) if scores else None,
-        counts[0].several,
+        counts[0].is_multilabel,
         rest,
         np.sum(refused, axis=0) if refused else None,
     )
 
 
-def capped_total(tables: Sequence[NDArray[np.int64] | Scores], patients: Sequence[int]) -> NDArray[np.float64]:
+def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
     """Sum hospitals' tables, capping each one's weight at the larger of all others' together and UNCAPPED_PATIENTS.
 
     Args:
         tables: confusion matrices or histograms, all of one shape.
         patients: the number of patients of each hospital.
     """
-    weights = np.maximum(capped(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
+    weights = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
     summed: NDArray[np.float64] = np.tensordot(weights, np.array(tables), axes=1)
     return summed

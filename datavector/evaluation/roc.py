@@ -16,21 +16,21 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.labels import competing_classes
 
-Scores = NDArray[np.int64] | NDArray[np.float64]
+ScoreHistograms = NDArray[np.int64] | NDArray[np.float64]
 
-BINS = 100
+SCORE_BINS = 100
 # Thresholds between the bins: finer near 0 and 1, and finest near 0, where rare classes have their scores. Over 125
 # models of `bench.accuracy` the AUROC of a class was off by 0.0004 (median) and 0.009 at most; with 50 bins, by 0.033.
-EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, BINS - 1)))
-MIDDLES = np.convolve([0, *EDGES, 1], [0.5, 0.5], mode="valid")  # of the bins
+BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
+BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # of the bins
 
 # The targets of the operating points.
-SENSITIVITY = 0.95
-SPECIFICITY = 0.90
-RULED_IN = 0.98
-FEWEST = 10  # positives, and negatives, that a metric needs
+TARGET_SENSITIVITY = 0.95
+TARGET_SPECIFICITY = 0.90
+RULE_IN_SPECIFICITY = 0.98
+MIN_PATIENTS = 10  # positives, and negatives, that a metric needs
 MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
-CALIBRATED = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
+MAX_CALIBRATION_ERROR = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
 MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
 _Z_95 = 1.96
 _STUDENT_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at 0.975, for 3 to 10 degrees of freedom
@@ -52,7 +52,7 @@ class Point(NamedTuple):
     specificity: Estimate
 
 
-def count_scores(labels: ArrayLike, probabilities: ArrayLike, softmax_size: int) -> NDArray[np.int64]:
+def score_histograms(labels: ArrayLike, probabilities: ArrayLike, softmax_size: int) -> NDArray[np.int64]:
     """Compute the score histograms of the negatives and positives of each class.
 
     Args:
@@ -64,21 +64,21 @@ def count_scores(labels: ArrayLike, probabilities: ArrayLike, softmax_size: int)
     """
     truth = np.asarray(labels, dtype=np.int64)
     values = np.asarray(probabilities, dtype=np.float64)
-    histograms = np.zeros((values.shape[1], 2, BINS), dtype=np.int64)
+    histograms = np.zeros((values.shape[1], 2, SCORE_BINS), dtype=np.int64)
     group_classes = competing_classes(truth, softmax_size)
-    bin_indices = np.searchsorted(EDGES, np.take_along_axis(values, group_classes, axis=1), "right")
+    bin_indices = np.searchsorted(BIN_EDGES, np.take_along_axis(values, group_classes, axis=1), "right")
     np.add.at(histograms, (group_classes, (truth[:, None] == group_classes).astype(np.int64), bin_indices), 1)
     return histograms
 
 
-def coarse(probabilities: ArrayLike) -> NDArray[np.float64]:
+def quantize_scores(probabilities: ArrayLike) -> NDArray[np.float64]:
     """Replace probabilities by their bin centres. A sum of exact probabilities could reveal a single patient's."""
-    return np.asarray(MIDDLES[np.searchsorted(EDGES, probabilities, "right")])
+    return np.asarray(BIN_CENTRES[np.searchsorted(BIN_EDGES, probabilities, "right")])
 
 
-def auroc(negatives: Scores, positives: Scores) -> Estimate | None:
+def auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> Estimate | None:
     """Return the area under the ROC curve; None with fewer than MIN_PATIENTS positives or negatives."""
-    if min(negatives.sum(), positives.sum()) < FEWEST:
+    if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
         return None
     logit, variance = _delong_logit_auroc(negatives, positives)
     negatives_below = np.cumsum(negatives) - negatives / 2
@@ -87,12 +87,12 @@ def auroc(negatives: Scores, positives: Scores) -> Estimate | None:
     return Estimate(value, min(low, value), max(high, value))
 
 
-def count_able(scores: Scores) -> int:
+def count_auroc_classes(scores: ScoreHistograms) -> int:
     """Count the classes with enough positives and negatives for an AUROC."""
-    return int((scores.sum(axis=2).min(axis=1) >= FEWEST).sum())
+    return int((scores.sum(axis=2).min(axis=1) >= MIN_PATIENTS).sum())
 
 
-def mean_auroc(scores: Scores) -> Estimate | None:
+def mean_auroc(scores: ScoreHistograms) -> Estimate | None:
     """Return the macro-averaged AUROC of the classes that have one; None if no class does.
 
     The interval bounds are averaged too: the classes share their patients, so their errors are correlated.
@@ -104,7 +104,7 @@ def mean_auroc(scores: Scores) -> Estimate | None:
     return Estimate(*np.mean(estimates, axis=0).tolist()) if estimates else None
 
 
-def share(count: float, total: float) -> Estimate:
+def wilson_estimate(count: float, total: float) -> Estimate:
     """Return a proportion with its Wilson score interval (doi 10.1080/01621459.1927.10502953)."""
     value = count / total
     centre = (value + _Z_95**2 / total / 2) / (1 + _Z_95**2 / total)
@@ -114,23 +114,23 @@ def share(count: float, total: float) -> Estimate:
     return Estimate(float(value), float(low), float(high))
 
 
-def above(scores: Scores, threshold: float) -> float:
+def count_at_or_above(scores: ScoreHistograms, threshold: float) -> float:
     """Count the patients at or above a threshold, which is 0 or a (possibly rounded) bin edge."""
-    first_bin = int(np.abs(EDGES - threshold).argmin()) + 1 if threshold else 0
+    first_bin = int(np.abs(BIN_EDGES - threshold).argmin()) + 1 if threshold else 0
     return float(scores[first_bin:].sum())
 
 
-def at_threshold(negatives: Scores, positives: Scores, threshold: float) -> Point:
+def at_threshold(negatives: ScoreHistograms, positives: ScoreHistograms, threshold: float) -> Point:
     """Return sensitivity and specificity at a threshold, which is 0 or a (possibly rounded) bin edge."""
-    true_negatives = negatives.sum() - above(negatives, threshold)
+    true_negatives = negatives.sum() - count_at_or_above(negatives, threshold)
     return Point(
         float(threshold),
-        share(above(positives, threshold), positives.sum()),
-        share(float(true_negatives), negatives.sum()),
+        wilson_estimate(count_at_or_above(positives, threshold), positives.sum()),
+        wilson_estimate(float(true_negatives), negatives.sum()),
     )
 
 
-def operating_points(negatives: Scores, positives: Scores) -> dict[str, Point]:
+def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> dict[str, Point]:
     """Choose a class's thresholds, by name; none with fewer than MIN_PATIENTS positives or negatives.
 
     - `sensitivity95`: the highest threshold with a sensitivity of at least 95%.
@@ -142,15 +142,15 @@ def operating_points(negatives: Scores, positives: Scores) -> dict[str, Point]:
     a good model the first would be the highest, so the thresholds are reassigned in ascending order. Each still meets
     its target, and a later name is never less specific.
     """
-    if min(negatives.sum(), positives.sum()) < FEWEST:
+    if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
         return {}
-    thresholds = np.array([0, *EDGES])
+    thresholds = np.array([0, *BIN_EDGES])
     miss_rate = np.concatenate([[0], np.cumsum(positives)[:-1]]) / positives.sum()
     specificity = np.concatenate([[0], np.cumsum(negatives)[:-1]]) / negatives.sum()
-    indices = {"sensitivity95": np.flatnonzero(miss_rate <= 1 - SENSITIVITY + 1e-9)[-1]}
-    targets = {"specificity90": SPECIFICITY}
+    indices = {"sensitivity95": np.flatnonzero(miss_rate <= 1 - TARGET_SENSITIVITY + 1e-9)[-1]}
+    targets = {"specificity90": TARGET_SPECIFICITY}
     if negatives.sum() >= MIN_RULE_IN_NEGATIVES:
-        targets["specificity98"] = RULED_IN
+        targets["specificity98"] = RULE_IN_SPECIFICITY
     for name, target in targets.items():
         reaching = np.flatnonzero(specificity >= target - 1e-9)[:1]
         if len(reaching) and (name == "specificity90" or miss_rate[reaching[0]] < 1):
@@ -161,7 +161,7 @@ def operating_points(negatives: Scores, positives: Scores) -> dict[str, Point]:
     return {name: at_threshold(negatives, positives, thresholds[index]) for name, index in indices.items()}
 
 
-def elsewhere(hospitals: Sequence[Scores]) -> tuple[float, float] | None:
+def auroc_prediction_interval(hospitals: Sequence[ScoreHistograms]) -> tuple[float, float] | None:
     """Return the prediction interval for a class's AUROC at a new hospital.
 
     This is Student's t interval on the logit scale, with hospitals weighted equally. None if fewer than four hospitals
@@ -170,7 +170,7 @@ def elsewhere(hospitals: Sequence[Scores]) -> tuple[float, float] | None:
     Args:
         hospitals: each hospital's histograms of negatives and positives, shape (2, SCORE_BINS).
     """
-    eligible = [histograms for histograms in hospitals if min(histograms.sum(axis=1)) >= FEWEST]
+    eligible = [histograms for histograms in hospitals if min(histograms.sum(axis=1)) >= MIN_PATIENTS]
     if len(eligible) < 4:
         return None
     logits = [_delong_logit_auroc(*histograms)[0] for histograms in eligible]
@@ -198,12 +198,12 @@ class Calibration(NamedTuple):
     gap: float | None
 
 
-def calibrated(scores: ArrayLike, intercept: float, slope: float) -> NDArray[np.float64]:
+def apply_calibration(scores: ArrayLike, intercept: float, slope: float) -> NDArray[np.float64]:
     """Apply Platt scaling to the scores of a class: a logistic function of their logits."""
     return _logistic(intercept + slope * _logits(scores))
 
 
-def calibrate(hospitals: Sequence[Scores]) -> Calibration | None:
+def fit_calibration(hospitals: Sequence[ScoreHistograms]) -> Calibration | None:
     """Fit a class's Platt scaling on all hospitals; None with fewer than MIN_PATIENTS positives or negatives.
 
     The calibration error is cross-validated by leaving out one hospital at a time. Positives and negatives have equal
@@ -213,33 +213,35 @@ def calibrate(hospitals: Sequence[Scores]) -> Calibration | None:
         hospitals: each hospital's histograms of negatives and positives, shape (2, SCORE_BINS).
     """
     per_hospital = np.array(hospitals, dtype=np.float64)
-    bin_logits = _logits(MIDDLES)
+    bin_logits = _logits(BIN_CENTRES)
     pooled = per_hospital.sum(axis=0)
-    if pooled.sum(axis=1).min() < FEWEST:
+    if pooled.sum(axis=1).min() < MIN_PATIENTS:
         return None
     leave_one_out = pooled - per_hospital
-    is_eligible = np.minimum(per_hospital.sum(axis=2), leave_one_out.sum(axis=2)).min(axis=1) >= FEWEST
+    is_eligible = np.minimum(per_hospital.sum(axis=2), leave_one_out.sum(axis=2)).min(axis=1) >= MIN_PATIENTS
     gap = None
     if is_eligible.sum() >= MIN_CALIBRATION_HOSPITALS:
-        gap = float(gaps(per_hospital[is_eligible], _fit_logistic(bin_logits, leave_one_out[is_eligible])).mean())
+        gap = float(
+            calibration_errors(per_hospital[is_eligible], _fit_logistic(bin_logits, leave_one_out[is_eligible])).mean()
+        )
     intercept, slope = _fit_logistic(bin_logits, pooled).tolist()
     return Calibration(intercept, slope, gap)
 
 
-def gaps(hospitals: NDArray[np.float64], calibrations: NDArray[np.float64]) -> NDArray[np.float64]:
+def calibration_errors(hospitals: NDArray[np.float64], calibrations: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return a class's calibration error at each hospital, against a logistic calibration curve (doi 10.1002/sim.8281).
 
     Args:
         hospitals: histograms of negatives and positives, shape (hospitals, 2, SCORE_BINS).
         calibrations: the intercept and slope to test at each hospital, shape (hospitals, 2).
     """
-    predicted = calibrated(MIDDLES, *calibrations.T[..., None])
-    observed = calibrated(predicted, *_fit_logistic(_logits(predicted), hospitals).T[..., None])
+    predicted = apply_calibration(BIN_CENTRES, *calibrations.T[..., None])
+    observed = apply_calibration(predicted, *_fit_logistic(_logits(predicted), hospitals).T[..., None])
     weights = (hospitals / hospitals.sum(axis=2, keepdims=True)).mean(axis=1)
     return np.asarray((np.abs(predicted - observed) * weights).sum(axis=1))
 
 
-def _fit_logistic(logits: NDArray[np.float64], scores: Scores) -> NDArray[np.float64]:
+def _fit_logistic(logits: NDArray[np.float64], scores: ScoreHistograms) -> NDArray[np.float64]:
     """Fit intercept and slope by logistic regression, with a Gaussian prior centred on intercept 0 and slope 1.
 
     Args:
@@ -277,7 +279,7 @@ def _logistic(logits: ArrayLike) -> NDArray[np.float64]:
     return np.asarray(1 / (1 + np.exp(-np.asarray(logits, dtype=np.float64))))
 
 
-def _delong_logit_auroc(negatives: Scores, positives: Scores) -> tuple[float, float]:
+def _delong_logit_auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> tuple[float, float]:
     """Return the logit of the AUROC and its variance (DeLong, doi 10.2307/2531595).
 
     Half a patient with the other side's score distribution is added to each side, so a small sample never has zero
@@ -313,7 +315,7 @@ def format_auroc(estimate: Sequence[float] | None) -> str:
     return f"{value:.2f} ({low:.2f} to {high:.2f})"
 
 
-def percentages(estimate: Sequence[float] | None) -> str:
+def format_percent_interval(estimate: Sequence[float] | None) -> str:
     """Format a proportion with its confidence interval in whole percent, such as "91 % (86 to 95)"."""
     if estimate is None:
         return "too few patients"

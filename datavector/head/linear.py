@@ -15,22 +15,22 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
-from datavector.case_pooling import Sizes, shares
+from datavector.case_pooling import CaseSizes, pooling_weights
 from datavector.evaluation.patient_counts import softmax
-from datavector.head.ridge import FeatureSums, solve_head_by_group
+from datavector.head.ridge import FeatureStatistics, solve_head_by_group
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, known_labels
 
 BIAS_OFFSET_ITERATIONS = 100  # The more confident a head is, the more iterations its offsets need to converge.
 
 
-def solved_apart(classes: Classes) -> bool:
+def is_one_vs_rest(classes: Classes) -> bool:
     """Return whether the head is solved one-vs-rest, which holds for case-level multi-class models."""
     return classes.is_case_level and not classes.is_multilabel
 
 
-def apart(classes: Classes) -> Classes:
+def one_vs_rest_classes(classes: Classes) -> Classes:
     """Return the class layout of the feature statistics: a (rest, class) pair per class if solved one-vs-rest."""
-    if not solved_apart(classes):
+    if not is_one_vs_rest(classes):
         return classes
     names = []
     for name in classes:
@@ -38,17 +38,17 @@ def apart(classes: Classes) -> Classes:
     return Classes(names, is_multilabel=True, pictures=classes.pictures)
 
 
-def labels_apart(labels: Labels, classes: Classes) -> Labels:
+def one_vs_rest_labels(labels: Labels, classes: Classes) -> Labels:
     """Convert class indices to one-hot rows `(num_cases, num_classes)` if the head is solved one-vs-rest."""
-    if not solved_apart(classes):
+    if not is_one_vs_rest(classes):
         return labels
     one_hot = labels[:, None] == np.arange(len(classes))
     return np.where(labels[:, None] == UNKNOWN, UNKNOWN, one_hot)
 
 
-def counts_apart(counts: Sequence[int], classes: Classes) -> Sequence[int]:
+def one_vs_rest_counts(counts: Sequence[int], classes: Classes) -> Sequence[int]:
     """Convert per-class case counts to (rest, class) pairs of counts if the head is solved one-vs-rest."""
-    if not solved_apart(classes):
+    if not is_one_vs_rest(classes):
         return counts
     total = sum(counts)
     pair_counts = []
@@ -58,7 +58,7 @@ def counts_apart(counts: Sequence[int], classes: Classes) -> Sequence[int]:
 
 
 @dataclass(frozen=True, eq=False)
-class Layer:
+class LinearHead:
     """A linear head in the layout in which it is solved: one row per class of `one_vs_rest_classes(classes)`.
 
     Attributes:
@@ -72,21 +72,21 @@ class Layer:
     classes: Classes
 
     @classmethod
-    def from_network(cls, weight: FloatArray, bias: FloatArray, classes: Classes) -> Layer:
+    def from_network(cls, weight: FloatArray, bias: FloatArray, classes: Classes) -> LinearHead:
         """Convert from the network's layout, with one row per class. One-vs-rest heads get zeros as the rest rows."""
-        if solved_apart(classes):
+        if is_one_vs_rest(classes):
             weight = np.stack([0 * weight, weight], axis=1).reshape(-1, weight.shape[1])
             bias = np.stack([0 * bias, bias], axis=1).ravel()
         return cls(weight, bias, classes)
 
     @classmethod
-    def read(cls, file: TensorFile, base: BaseModel) -> Layer:
+    def read(cls, file: TensorFile, base: BaseModel) -> LinearHead:
         """Read the head from a weights file, or the head's delta from a vector file."""
         return cls.from_network(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
     def to_network(self) -> tuple[FloatArray, FloatArray]:
         """Return the weight and bias in the network's layout, with one row per class."""
-        if not solved_apart(self.classes):
+        if not is_one_vs_rest(self.classes):
             return self.weight, self.bias
         return self.weight[1::2] - self.weight[::2], self.bias[1::2] - self.bias[::2]
 
@@ -106,31 +106,32 @@ class Layer:
         logits: FloatArray = features @ weight.T + bias
         return logits
 
-    def shifted(self, offsets: FloatArray) -> Layer:
+    def with_bias_offsets(self, offsets: FloatArray) -> LinearHead:
         """Return a head that adds `offsets`, `(num_classes,)`, to the logits."""
         weight, bias = self.to_network()
-        return Layer.from_network(weight, bias + offsets, self.classes)
+        return LinearHead.from_network(weight, bias + offsets, self.classes)
 
-    def turned(self, matrix: FloatArray) -> Layer:
+    def project(self, matrix: FloatArray) -> LinearHead:
         """Return a head whose weight is `weight @ matrix`: this head in another feature basis."""
         return replace(self, weight=(self.weight @ matrix).astype(FLOAT))
 
-    def solved(self, statistics: FeatureSums, *, strength: float, kept: float = 0.0) -> Layer:
+    def refit(self, statistics: FeatureStatistics, *, penalty: float, prior_bias_fraction: float = 0.0) -> LinearHead:
         """Fit a ridge classifier from feature statistics, with this head as the prior to shrink towards.
 
         Args:
-            strength: Ridge penalty, in units of the mean feature variance.
-            kept: Fraction of this head's logits at the feature centroid that is retained in the new bias.
+            penalty: Ridge penalty, in units of the mean feature variance.
+            prior_bias_fraction: Fraction of this head's logits at the feature centroid that is retained in the new
+                bias.
         """
-        softmax_size = apart(self.classes).softmax_size
+        softmax_size = one_vs_rest_classes(self.classes).softmax_size
         weight, bias = solve_head_by_group(
-            statistics, self.weight, self.bias, softmax_size, penalty=strength, prior_bias_fraction=kept
+            statistics, self.weight, self.bias, softmax_size, penalty=penalty, prior_bias_fraction=prior_bias_fraction
         )
         return replace(self, weight=weight, bias=bias)
 
 
 def features_by_label(
-    features: FloatArray, labels: Labels, case_sizes: Sizes, logits: FloatArray, classes: Classes
+    features: FloatArray, labels: Labels, case_sizes: CaseSizes, logits: FloatArray, classes: Classes
 ) -> tuple[FloatArray, NDArray[np.int64]]:
     """Build one feature row per known label. For a case, pool its images' features with the weights of that label.
 
@@ -147,7 +148,7 @@ def features_by_label(
     samples, class_indices = known_labels(labels)
     if not classes.is_case_level:
         return features[samples], class_indices
-    weights = shares(logits, case_sizes, several=classes.is_multilabel)[:, classes.output_slice]
+    weights = pooling_weights(logits, case_sizes, is_multilabel=classes.is_multilabel)[:, classes.output_slice]
     case_ends = np.cumsum(case_sizes)
     pooled = np.zeros((len(class_indices), features.shape[1]), dtype=features.dtype)
     for row, (case, class_index) in enumerate(zip(samples.tolist(), class_indices.tolist(), strict=True)):
@@ -157,7 +158,7 @@ def features_by_label(
     return pooled, class_indices
 
 
-def level(logits: FloatArray, labels: Labels, softmax_size: int) -> FloatArray:
+def fit_bias_offsets(logits: FloatArray, labels: Labels, softmax_size: int) -> FloatArray:
     """Fit logit offsets with which each class is predicted as often as it occurs, in expectation.
 
     Log-mean-exp pooling gives a lower logit when few images show a class than when many do. A head that was solved from

@@ -15,30 +15,30 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.differential_privacy import STEPS, noisy_clipped_sum
-from datavector.head.ridge import TINY, FeatureSums, class_means
+from datavector.differential_privacy import FIXED_POINT_SCALE, noisy_clipped_sum
+from datavector.head.ridge import TINY, FeatureStatistics, class_means
 from datavector.merge.vector_set import DoubleArray
 
 MAX_GUEST_DIMENSIONS = 24  # The leading projection dimensions separate the classes best; each further one adds noise.
 # A patient's unit norm is split between its count and its features. The squares of the two weights sum to 1.
-COUNTED = 0.35
-TOLD = (1 - COUNTED**2) ** 0.5
+COUNT_WEIGHT = 0.35
+FEATURE_WEIGHT = (1 - COUNT_WEIGHT**2) ** 0.5
 
 
 @dataclass(frozen=True, eq=False)
-class Frame:
+class ClippingFrame:
     """The ball to which guests clip their features, fitted on the reference set in the leading projection dimensions.
 
     Attributes:
         centre: Mean of the class means, `(num_dimensions,)`.
-        length: Median distance of the reference features from the centre.
+        radius: Median distance of the reference features from the centre.
     """
 
     centre: DoubleArray
-    length: float
+    radius: float
 
     @classmethod
-    def find(cls, features: FloatArray, class_indices: NDArray[np.int64]) -> Frame | None:
+    def fit(cls, features: FloatArray, class_indices: NDArray[np.int64]) -> ClippingFrame | None:
         """Fit the frame on the reference set. Return None if that is empty, or its median distance is 0 or not finite.
 
         Args:
@@ -55,7 +55,7 @@ class Frame:
 
 
 @dataclass(frozen=True, eq=False)
-class GuestSums:
+class NoisyStatistics:
     """The noisy statistics of one guest, as fixed-point integers. The field names are stored and sent on the wire.
 
     Attributes:
@@ -68,7 +68,7 @@ class GuestSums:
     sums: NDArray[np.int64]
     noise: int
 
-    def scaled(self, softmax_size: int) -> tuple[DoubleArray, DoubleArray, tuple[float, float]]:
+    def dequantize(self, softmax_size: int) -> tuple[DoubleArray, DoubleArray, tuple[float, float]]:
         """Undo the weights and the fixed-point scale.
 
         Returns:
@@ -76,34 +76,34 @@ class GuestSums:
             deviations of the noise in these two.
         """
         num_groups = len(self.counts) / softmax_size
-        unit = np.sqrt(num_groups) / STEPS  # A patient's norm is divided among the softmax groups.
-        count_noise_std = float(self.noise * unit / COUNTED)
-        sum_noise_std = float(self.noise * unit / TOLD)
-        return self.counts * unit / COUNTED, self.sums * unit / TOLD, (count_noise_std, sum_noise_std)
+        unit = np.sqrt(num_groups) / FIXED_POINT_SCALE  # A patient's norm is divided among the softmax groups.
+        count_noise_std = float(self.noise * unit / COUNT_WEIGHT)
+        sum_noise_std = float(self.noise * unit / FEATURE_WEIGHT)
+        return self.counts * unit / COUNT_WEIGHT, self.sums * unit / FEATURE_WEIGHT, (count_noise_std, sum_noise_std)
 
 
 @dataclass(frozen=True, eq=False)
-class Guests:
+class GuestStatistics:
     """The statistics that guests have computed on one merged backbone.
 
     Attributes:
         frame: The clipping frame that they used. None until one has been fitted.
-        sums: Each guest's statistics, by hospital name.
+        by_hospital: Each guest's statistics, by hospital name.
     """
 
-    frame: Frame | None = None
-    sums: Mapping[str, GuestSums] = field(default_factory=dict)
+    frame: ClippingFrame | None = None
+    by_hospital: Mapping[str, NoisyStatistics] = field(default_factory=dict)
 
 
-def sum_as_guest(
+def compute_noisy_statistics(
     features: FloatArray,
     class_indices: NDArray[np.int64],
     patients: Sequence[str],
-    frame: Frame,
+    frame: ClippingFrame,
     num_classes: int,
     softmax_size: int,
     mu: float,
-) -> GuestSums:
+) -> NoisyStatistics:
     """Compute per-class counts and feature sums with patient-level differential privacy.
 
     Args:
@@ -124,9 +124,9 @@ def sum_as_guest(
 
         The rows of each softmax group are averaged, so a patient counts once, however many images they have.
         """
-        clipped = (features[rows, :num_dimensions] - frame.centre) / frame.length
+        clipped = (features[rows, :num_dimensions] - frame.centre) / frame.radius
         clipped /= np.maximum(np.linalg.norm(clipped, axis=1, keepdims=True), 1)
-        values = np.insert(TOLD * clipped, 0, COUNTED, axis=1)  # Column 0 is the count.
+        values = np.insert(FEATURE_WEIGHT * clipped, 0, COUNT_WEIGHT, axis=1)  # Column 0 is the count.
         groups = class_indices[rows] // softmax_size
         row_weights = 1 / np.bincount(groups)[groups] / np.sqrt(num_groups)
         by_class = np.zeros((num_classes, 1 + num_dimensions))
@@ -136,12 +136,12 @@ def sum_as_guest(
     patient_vectors = map(patient_vector, rows_by_patient.values())
     total, noise_std = noisy_clipped_sum(patient_vectors, num_classes * (1 + num_dimensions), mu)
     total = total.reshape(num_classes, -1)
-    return GuestSums(total[:, 0], total[:, 1:], noise_std)
+    return NoisyStatistics(total[:, 0], total[:, 1:], noise_std)
 
 
-def weigh_guests(
-    guests: Guests, exact: FeatureSums, softmax_size: int
-) -> tuple[dict[str, FeatureSums], dict[str, DoubleArray]]:
+def effective_statistics_by_guest(
+    guests: GuestStatistics, exact: FeatureStatistics, softmax_size: int
+) -> tuple[dict[str, FeatureStatistics], dict[str, DoubleArray]]:
     """Apply `to_effective_statistics` to every guest.
 
     Args:
@@ -153,14 +153,16 @@ def weigh_guests(
     assert guests.frame  # noqa: S101  Without a frame, no guest has statistics.
     statistics = {}
     mean_noise_stds = {}
-    for hospital, guest in guests.sums.items():
-        statistics[hospital], mean_noise_stds[hospital] = weigh_guest(guest, guests.frame, exact, softmax_size)
+    for hospital, guest in guests.by_hospital.items():
+        statistics[hospital], mean_noise_stds[hospital] = to_effective_statistics(
+            guest, guests.frame, exact, softmax_size
+        )
     return statistics, mean_noise_stds
 
 
-def weigh_guest(
-    guest: GuestSums, frame: Frame, exact: FeatureSums, softmax_size: int
-) -> tuple[FeatureSums, DoubleArray]:
+def to_effective_statistics(
+    guest: NoisyStatistics, frame: ClippingFrame, exact: FeatureStatistics, softmax_size: int
+) -> tuple[FeatureStatistics, DoubleArray]:
     """Convert a guest's noisy statistics to noise-free ones with the same effective sample size.
 
     With a within-class variance v per dimension, the mean of n patients has variance v/n. Noise of standard deviation s
@@ -176,9 +178,9 @@ def weigh_guest(
         The statistics, and the standard deviation of the noise in each class mean, `(num_classes,)`.
     """
     num_dimensions = len(frame.centre)
-    num_patients, feature_sums, (_, noise_std) = guest.scaled(softmax_size)
+    num_patients, feature_sums, (_, noise_std) = guest.dequantize(softmax_size)
     num_patients = np.where(exact.counts > 0, np.maximum(num_patients, 0), 0.0)
-    noise_std *= frame.length
+    noise_std *= frame.radius
 
     means = class_means(exact)
     within_covariance = (exact.second - (means.T * exact.counts) @ means) / exact.counts.sum()
@@ -186,7 +188,7 @@ def weigh_guest(
     effective_counts = num_patients**2 / np.maximum(num_patients + noise_std**2 / variance, TINY)
 
     present = effective_counts > 0
-    means[present, :num_dimensions] = feature_sums[present] * frame.length / num_patients[present, None] + frame.centre
+    means[present, :num_dimensions] = feature_sums[present] * frame.radius / num_patients[present, None] + frame.centre
     second_moment = effective_counts.sum() * within_covariance + (means.T * effective_counts) @ means
-    statistics = FeatureSums(effective_counts, effective_counts[:, None] * means, second_moment)
+    statistics = FeatureStatistics(effective_counts, effective_counts[:, None] * means, second_moment)
     return statistics, noise_std / np.maximum(num_patients, TINY)

@@ -20,11 +20,11 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ArtifactError, DataVectorError, WrongLayout
-from datavector.evaluation.classification import capped
+from datavector.evaluation.classification import cap_sample_counts
 from datavector.labels import known_labels
 from datavector.merge.vector_set import DoubleArray
 
-IMAGES_PER_DIRECTION = 8  # Per projection dimension. docs/privacy.md shows what fewer would reveal.
+MIN_IMAGES_PER_DIMENSION = 8  # Per projection dimension. docs/privacy.md shows what fewer would reveal.
 MAX_HEAD_DIMENSIONS = 32  # Limits the dimensions taken from heads, so that 256 images are always enough for them.
 MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
 RANK_TOLERANCE = 1e-6  # Singular values below this fraction of the largest count as zero.
@@ -32,7 +32,7 @@ TINY = 1e-30  # Lower bound for values that must not be zero.
 
 
 @dataclass(frozen=True, eq=False)
-class FeatureSums:
+class FeatureStatistics:
     """Sufficient statistics of the features h, the input of the head. All values are finite float64.
 
     The field names are stored in files. Do not rename them.
@@ -64,7 +64,7 @@ class FeatureSums:
 # --- Statistics --------------------------------------------------------------------------------------------------
 
 
-def sum_features(features: ArrayLike, labels: ArrayLike, num_classes: int) -> FeatureSums:
+def compute_feature_statistics(features: ArrayLike, labels: ArrayLike, num_classes: int) -> FeatureStatistics:
     """Compute the statistics of labelled images. A multi-label image counts once per known finding.
 
     Args:
@@ -72,24 +72,26 @@ def sum_features(features: ArrayLike, labels: ArrayLike, num_classes: int) -> Fe
         labels: Class indices `(num_images,)`, or 0 and 1 `(num_images, num_findings)`. `UNKNOWN` labels are skipped.
     """
     images, class_indices = known_labels(labels)
-    return sum_values(np.asarray(features)[images], class_indices, num_classes)
+    return compute_row_statistics(np.asarray(features)[images], class_indices, num_classes)
 
 
-def sum_values(features: ArrayLike, class_indices: NDArray[np.int64], num_classes: int) -> FeatureSums:
+def compute_row_statistics(
+    features: ArrayLike, class_indices: NDArray[np.int64], num_classes: int
+) -> FeatureStatistics:
     """Compute the statistics of feature rows that each belong to exactly one class."""
     rows = np.asarray(features, dtype=np.float64)
     counts = np.bincount(class_indices, minlength=num_classes).astype(np.float64)
     sums = np.zeros((num_classes, rows.shape[1]))
     np.add.at(sums, class_indices, rows)
-    return FeatureSums(counts, sums, rows.T @ rows)
+    return FeatureStatistics(counts, sums, rows.T @ rows)
 
 
-def class_means(statistics: FeatureSums) -> DoubleArray:
+def class_means(statistics: FeatureStatistics) -> DoubleArray:
     """Return the mean features of each class, `(num_classes, num_features)`. Counts below 1 are treated as 1."""
     return statistics.sums / np.maximum(statistics.counts, 1)[:, None]
 
 
-def weigh_sums(participants: Sequence[FeatureSums], softmax_size: int) -> list[FeatureSums]:
+def cap_participant_weights(participants: Sequence[FeatureStatistics], softmax_size: int) -> list[FeatureStatistics]:
     """Scale the participants' statistics down so that none outweighs all the others together.
 
     Each softmax group is weighted separately, because only a few participants may have labels for a finding.
@@ -99,24 +101,24 @@ def weigh_sums(participants: Sequence[FeatureSums], softmax_size: int) -> list[F
             "the feature statistics are missing, or from different models", remedy="pool the statistics of one model"
         )
     group_counts = np.array([statistics.counts.reshape(-1, softmax_size).sum(axis=1) for statistics in participants])
-    group_weights = capped(group_counts) / np.maximum(group_counts, 1)
+    group_weights = cap_sample_counts(group_counts) / np.maximum(group_counts, 1)
     class_weights = np.repeat(group_weights, softmax_size, axis=1)
     return [_scale_counts(statistics, weights) for statistics, weights in zip(participants, class_weights, strict=True)]
 
 
-def _scale_counts(statistics: FeatureSums, class_weights: DoubleArray) -> FeatureSums:
+def _scale_counts(statistics: FeatureStatistics, class_weights: DoubleArray) -> FeatureStatistics:
     """Multiply each class's count by its weight, preserving the class means and the within-class covariance."""
     means = class_means(statistics)
     within_scatter = statistics.second - (means.T * statistics.counts) @ means
     counts = class_weights * statistics.counts
     scatter_scale = counts.sum() / max(statistics.counts.sum(), 1)
     second_moment = scatter_scale * within_scatter + (means.T * counts) @ means
-    return FeatureSums(counts, counts[:, None] * means, second_moment)
+    return FeatureStatistics(counts, counts[:, None] * means, second_moment)
 
 
-def add_sums(participants: Sequence[FeatureSums]) -> FeatureSums:
+def pool_statistics(participants: Sequence[FeatureStatistics]) -> FeatureStatistics:
     """Add up the statistics of several participants."""
-    return FeatureSums(
+    return FeatureStatistics(
         counts=np.asarray(sum(statistics.counts for statistics in participants)),
         sums=np.asarray(sum(statistics.sums for statistics in participants)),
         second=np.asarray(sum(statistics.second for statistics in participants)),
@@ -126,7 +128,7 @@ def add_sums(participants: Sequence[FeatureSums]) -> FeatureSums:
 # --- Projection --------------------------------------------------------------------------------------------------
 
 
-def choose_directions(
+def choose_projection(
     head: FloatArray, hospital_heads: Sequence[FloatArray], max_dimensions: int, softmax_size: int
 ) -> FloatArray:
     """Choose a projection that preserves the directions in which the heads separate the classes.
@@ -148,7 +150,7 @@ def choose_directions(
     return basis[:max_dimensions].astype(FLOAT)
 
 
-def add_directions(projection: FloatArray, features: FloatArray, hospital_sizes: Sequence[int]) -> FloatArray:
+def extend_projection(projection: FloatArray, features: FloatArray, hospital_sizes: Sequence[int]) -> FloatArray:
     """Append the principal components of the reference features that are orthogonal to `projection`.
 
     Their number is limited so that every hospital with enough images for `projection` also has enough for the result,
@@ -159,9 +161,9 @@ def add_directions(projection: FloatArray, features: FloatArray, hospital_sizes:
         features: Of the reference set, `(num_images, num_features)`.
         hospital_sizes: Number of training images of each hospital.
     """
-    hospital_limits = [size // IMAGES_PER_DIRECTION for size in hospital_sizes]
+    hospital_limits = [size // MIN_IMAGES_PER_DIMENSION for size in hospital_sizes]
     hospital_limit = min((limit for limit in hospital_limits if limit >= len(projection)), default=0)
-    reference_limit = len(projection) + len(features) // IMAGES_PER_DIRECTION
+    reference_limit = len(projection) + len(features) // MIN_IMAGES_PER_DIMENSION
     num_dimensions = min(hospital_limit, reference_limit, MAX_PROJECTION_DIMENSIONS)
     num_added = max(num_dimensions - len(projection), 0)
 
@@ -170,14 +172,14 @@ def add_directions(projection: FloatArray, features: FloatArray, hospital_sizes:
     return np.concatenate([projection, components[:num_added]]).astype(FLOAT)
 
 
-def count_directions(hospital_sizes: Sequence[int], min_dimensions: int) -> int:
+def count_head_dimensions(hospital_sizes: Sequence[int], min_dimensions: int) -> int:
     """Return the most dimensions from heads for which half of the hospitals, and at least two, have enough images.
 
     Args:
         hospital_sizes: Number of training images of each hospital.
         min_dimensions: The fewest dimensions that can separate all classes. If the result would be lower, it is 0.
     """
-    limits = sorted((size // IMAGES_PER_DIRECTION for size in hospital_sizes), reverse=True)
+    limits = sorted((size // MIN_IMAGES_PER_DIMENSION for size in hospital_sizes), reverse=True)
     num_required_hospitals = max((len(limits) + 1) // 2, 2)
     num_dimensions = min(*limits[:num_required_hospitals], MAX_HEAD_DIMENSIONS)
     return num_dimensions if num_dimensions >= min_dimensions else 0
@@ -201,14 +203,14 @@ def _orthonormal_basis(rows: DoubleArray) -> DoubleArray:
 # --- Solver ------------------------------------------------------------------------------------------------------
 
 
-def solvable(statistics: FeatureSums, softmax_size: int) -> bool:
+def is_solvable(statistics: FeatureStatistics, softmax_size: int) -> bool:
     """Return whether some softmax group has samples of at least two classes."""
     classes_per_group = (statistics.counts > 0).reshape(-1, softmax_size).sum(axis=1)
     return bool(classes_per_group.max() >= 2)
 
 
 def solve_head_by_group(
-    statistics: FeatureSums,
+    statistics: FeatureStatistics,
     prior_weight: FloatArray,
     prior_bias: FloatArray,
     softmax_size: int,
@@ -228,16 +230,21 @@ def solve_head_by_group(
     for start in range(0, len(counts), softmax_size):
         group = slice(start, start + softmax_size)
         second_moment = counts[group].sum() * within_covariance + means[group].T @ (counts[group] * means[group])
-        group_statistics = FeatureSums(statistics.counts[group], statistics.sums[group], second_moment)
-        if solvable(group_statistics, softmax_size):
-            weight[group], bias[group] = solve_head(
-                group_statistics, weight[group], bias[group], strength=penalty, kept=prior_bias_fraction
+        group_statistics = FeatureStatistics(statistics.counts[group], statistics.sums[group], second_moment)
+        if is_solvable(group_statistics, softmax_size):
+            weight[group], bias[group] = solve_ridge_head(
+                group_statistics, weight[group], bias[group], penalty=penalty, prior_bias_fraction=prior_bias_fraction
             )
     return weight, bias
 
 
-def solve_head(
-    statistics: FeatureSums, prior_weight: FloatArray, prior_bias: FloatArray, *, strength: float, kept: float = 0.0
+def solve_ridge_head(
+    statistics: FeatureStatistics,
+    prior_weight: FloatArray,
+    prior_bias: FloatArray,
+    *,
+    penalty: float,
+    prior_bias_fraction: float = 0.0,
 ) -> tuple[FloatArray, FloatArray]:
     """Fit a class-balanced ridge classifier from pooled feature statistics, shrunk towards a prior head.
 
@@ -254,14 +261,14 @@ def solve_head(
         statistics: Pooled over all participants.
         prior_weight: `(num_classes, num_features)`.
         prior_bias: `(num_classes,)`.
-        strength: lambda, in units of the mean feature variance.
-        kept: Fraction of the prior's logits at the centroid (the mean of the class means) that is retained in the new
-            bias. With 0, all observed classes are equally likely at the centroid.
+        penalty: lambda, in units of the mean feature variance.
+        prior_bias_fraction: Fraction of the prior's logits at the centroid (the mean of the class means) that is
+            retained in the new bias. With 0, all observed classes are equally likely at the centroid.
 
     Returns:
         float32 weight `(num_classes, num_features)` and bias `(num_classes,)`.
     """
-    if not solvable(statistics, len(statistics.counts)):
+    if not is_solvable(statistics, len(statistics.counts)):
         raise DataVectorError(
             f"the feature statistics cover {np.count_nonzero(statistics.counts)} of {len(statistics.counts)} classes, "
             "and a head needs at least two",
@@ -282,7 +289,7 @@ def solve_head(
     centred_prior = prior_weight - prior_weight[observed].mean(axis=0, dtype=np.float64)
     prior_scale = max(_least_squares_scale(centred_prior[observed], cross_covariance, covariance), 0.0)
     ridge_target = prior_scale * centred_prior[observed]
-    ridge_lambda = strength * (np.trace(covariance) / num_features or 1.0)
+    ridge_lambda = penalty * (np.trace(covariance) / num_features or 1.0)
     residual = cross_covariance - ridge_target @ covariance
     solution = ridge_target + np.linalg.solve(covariance + ridge_lambda * np.eye(num_features), residual.T).T
     solution *= num_observed * _least_squares_scale(solution, cross_covariance, covariance)  # Also undoes shrinkage.
@@ -296,7 +303,9 @@ def solve_head(
 
     # The bias follows from the logits that are wanted at the centroid.
     prior_logits = prior_weight @ centroid + prior_bias
-    centroid_logits = np.where(observed, kept, 1.0) * scale * (prior_logits - prior_logits[observed].mean())
+    centroid_logits = (
+        np.where(observed, prior_bias_fraction, 1.0) * scale * (prior_logits - prior_logits[observed].mean())
+    )
     weight = full_weight.astype(FLOAT)
     bias = (centroid_logits - full_weight @ centroid).astype(FLOAT)
     if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
@@ -305,7 +314,7 @@ def solve_head(
 
 
 def _balanced_moments(
-    statistics: FeatureSums, observed: NDArray[np.bool_]
+    statistics: FeatureStatistics, observed: NDArray[np.bool_]
 ) -> tuple[DoubleArray, DoubleArray, DoubleArray]:
     """Compute the moments of the features as if all observed classes were equally frequent.
 

@@ -5,8 +5,8 @@ from datavector.merge.engine import MergeInput as MergeInput
 from datavector.merge.engine import gram_matrix as gram_matrix
 from datavector.merge.engine import merge_tensors as merge_tensors
 from datavector.merge.engine import merge_vectors as merge_vectors
-from datavector.merge.registry import Chosen as Chosen
-from datavector.merge.registry import choose as choose
-from datavector.merge.registry import find as find
+from datavector.merge.registry import ConfiguredMethod as ConfiguredMethod
+from datavector.merge.registry import configure_method as configure_method
+from datavector.merge.registry import get_method as get_method
 from datavector.merge.registry import method as method
 from datavector.merge.registry import method_names as method_names

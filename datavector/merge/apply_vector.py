@@ -18,20 +18,22 @@ def replace_tensors(weights: Path, base: BaseModel, tensors: Mapping[str, FloatA
     """Overwrite some tensors, such as the head, in place. This is not atomic: the file must not be in use yet."""
     with weights.open("r+b") as file:
         for name, tensor in tensors.items():
-            write_at(file.fileno(), np.ascontiguousarray(tensor, FLOAT).data.cast("B"), base.tuned_layout.offsets[name])
+            write_at(
+                file.fileno(), np.ascontiguousarray(tensor, FLOAT).data.cast("B"), base.trainable_layout.offsets[name]
+            )
         os.fsync(file.fileno())
 
 
-def write_tuned(output: Path, base: BaseModel, vector: Path) -> None:
+def write_local_weights(output: Path, base: BaseModel, vector: Path) -> None:
     """Write the trainable tensors of a hospital's local model: the weights that it started from plus its vector."""
-    layout = base.tuned_layout
-    with base.open_start() as start, open_vector(vector, base) as delta:
+    layout = base.trainable_layout
+    with base.open_start_weights() as start, open_vector(vector, base) as delta:
         write_tensors(output, layout, (start.read(spec.name) + delta.read(spec.name) for spec in layout.tensors))
 
 
-def write_whole(output: Path, base: BaseModel, weights: Path) -> None:
+def write_full_weights(output: Path, base: BaseModel, weights: Path) -> None:
     """Write all tensors of a model: the trainable ones from `weights`, and the frozen ones from the base model."""
-    with base.open() as pretrained, base.open_tuned(weights) as tuned:
+    with base.open() as pretrained, base.open_weights(weights) as tuned:
 
         def read_tensor(name: str) -> FloatArray:
             source = tuned if name in tuned.layout.by_name else pretrained

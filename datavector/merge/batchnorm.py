@@ -18,7 +18,7 @@ from datavector.artifacts.vector import open_vector
 from datavector.merge.vector_set import DoubleArray
 
 
-def statistic_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:
+def batchnorm_delta_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:
     """Return the L2 norm of each vector's change to the BatchNorm statistics: `(num_vectors,)`."""
     names = [f"{layer}.{kind}" for layer in base.batchnorm_layers for kind in ("running_mean", "running_var")]
     norms = []
@@ -29,7 +29,7 @@ def statistic_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:
     return np.array(norms)
 
 
-def pooled_statistics(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
+def pool_batchnorm_statistics(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
     """Compute the running means and variances over the images of all hospitals, weighting the hospitals equally.
 
     Args:
@@ -40,7 +40,7 @@ def pooled_statistics(base: BaseModel, vectors: Sequence[Path]) -> dict[str, Flo
     """
     pooled: dict[str, FloatArray] = {}
     with ExitStack() as stack:
-        start = stack.enter_context(base.open_start())
+        start = stack.enter_context(base.open_start_weights())
         deltas = [stack.enter_context(open_vector(path, base)) for path in vectors]
 
         def read_local_values(name: str) -> DoubleArray:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from datavector.artifacts.base_model import is_statistic
+from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.artifacts.checkpoints import Checkpoint, StoredTensor
 from datavector.artifacts.checkpoints.tensor_names import (
     TRAINING_ONLY,
@@ -256,7 +256,7 @@ def _layer_of(name: str) -> str:
 
 
 def _is_mergeable(name: str, tensor: StoredTensor) -> bool:
-    return tensor.is_float and not is_statistic(name)
+    return tensor.is_float and not is_batchnorm_statistic(name)
 
 
 def _shapes(tensors: StateDict) -> dict[str, tuple[int, ...]]:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.checkpoints import DTYPES, StoredTensor, load_checkpoint
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.errors import ArtifactError, UsageError, needs_extra
+from datavector.errors import ArtifactError, UsageError, requires_extra
 from datavector.utils.fs import atomic_write, write_at
 
 PYTORCH_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".pth.tar", ".pt.tar")
@@ -79,7 +79,7 @@ def safetensors_target(output: Path) -> Iterator[Path]:
     if not output.name.lower().endswith(PYTORCH_SUFFIXES):
         yield output
         return
-    with needs_extra("merge,networks", f"writing {output} needs torch, unlike writing a .safetensors file"):
+    with requires_extra("merge,networks", f"writing {output} needs torch, unlike writing a .safetensors file"):
         import torch
 
         from datavector.artifacts.checkpoints.torch_tensors import to_torch

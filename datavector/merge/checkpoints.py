@@ -15,17 +15,17 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.base_model import DESCRIPTION, BaseModel, is_statistic
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModel, is_batchnorm_statistic
 from datavector.artifacts.checkpoints import StoredTensor, load_checkpoint
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.training_recipe import Recipe
 from datavector.errors import UsageError
-from datavector.merge import MergeInput, choose, gram_matrix, merge_tensors, merge_vectors
-from datavector.merge.apply_vector import write_whole
+from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vectors
+from datavector.merge.apply_vector import write_full_weights
 from datavector.merge.checkpoint_alignment import Alignment, align
 from datavector.merge.checkpoint_output import SafetensorsWriter, in_storage_order, safetensors_target
-from datavector.merge.vector_set import Cohort, DoubleArray
-from datavector.utils.console import Progress
+from datavector.merge.vector_set import DoubleArray, VectorSet
+from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write
 
 BATCHNORM_NOTE = "the output's BatchNorm statistics are the base's: recalibrate them on your data before use"
@@ -56,7 +56,7 @@ def merge_checkpoints(
     method: str | None = None,
     parameters: Mapping[str, float] | None = None,
     samples: Sequence[int] = (),
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
 ) -> MergeResult:
     """Merge fine-tuned checkpoints into the checkpoint that they came from, or data vectors into their base model.
 
@@ -92,7 +92,7 @@ def merge_checkpoints(
         for path, count in sorted(zip(model_paths, samples or [1] * len(models), strict=True))
     ]
     with safetensors_target(output) as target:
-        if (base / DESCRIPTION).is_file():
+        if (base / BASE_DESCRIPTION_FILE).is_file():
             result = _merge_data_vectors(BaseModel.load(base), inputs, target, method, parameters or {}, progress)
         else:
             result = _merge_fine_tuned(base, inputs, target, method or Recipe().method, parameters or {}, progress)
@@ -109,7 +109,7 @@ def checkpoint_gram_matrix(base: str | Path, models: Sequence[str | Path]) -> Do
     """
     base = Path(base)
     model_paths = _as_paths(models)
-    if (base / DESCRIPTION).is_file():
+    if (base / BASE_DESCRIPTION_FILE).is_file():
         return gram_matrix(BaseModel.load(base), [MergeInput(path) for path in model_paths])
     alignment = align(load_checkpoint(base), [load_checkpoint(path) for path in model_paths])
     return _task_vectors(alignment, _BaseWeights(alignment.merged)).gram
@@ -155,11 +155,11 @@ def _as_paths(models: Sequence[str | Path]) -> list[Path]:
     return [Path(model) for model in models]
 
 
-def _task_vectors(alignment: Alignment, base: _BaseWeights, samples: Sequence[int] = ()) -> Cohort:
+def _task_vectors(alignment: Alignment, base: _BaseWeights, samples: Sequence[int] = ()) -> VectorSet:
     specs = tuple(TensorSpec(name, tensor.shape) for name, tensor in in_storage_order(alignment.merged).items())
     vectors = tuple(_TaskVector(model, base) for model in alignment.models)
     keys = tuple(str(index) for index in range(len(vectors)))
-    return Cohort(specs, vectors, tuple(samples), keys)
+    return VectorSet(specs, vectors, tuple(samples), keys)
 
 
 def _merge_data_vectors(
@@ -168,12 +168,12 @@ def _merge_data_vectors(
     output: Path,
     method: str | None,
     parameters: Mapping[str, float],
-    progress: Progress | None,
+    progress: ProgressCallback | None,
 ) -> MergeResult:
     method = method or base.recipe.method
     merge_vectors(base, vectors, method, parameters, output, progress=progress)
     if base.trained:
-        write_whole(output, base, output)
+        write_full_weights(output, base, output)
     return MergeResult(output, method, has_batchnorm=bool(base.batchnorm_layers), notes=())
 
 
@@ -183,9 +183,9 @@ def _merge_fine_tuned(
     output: Path,
     method: str,
     parameters: Mapping[str, float],
-    progress: Progress | None,
+    progress: ProgressCallback | None,
 ) -> MergeResult:
-    configured_method = choose(method, parameters)
+    configured_method = configure_method(method, parameters)
     base = load_checkpoint(base_path)
     alignment = align(base, [load_checkpoint(model.path) for model in models])
     metadata = {
@@ -219,7 +219,7 @@ def _merge_fine_tuned(
                 writer.write_slice(_mean([head[name] for head in alignment.new_heads]), name, 0)
             else:
                 writer.write_unconverted(tensor.read(), name)
-    has_batchnorm = any(is_statistic(name) for name in templates)
+    has_batchnorm = any(is_batchnorm_statistic(name) for name in templates)
     return MergeResult(output, method, has_batchnorm, tuple(alignment.notes))
 
 

@@ -16,14 +16,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from datavector.artifacts.base_model import BaseModel, is_statistic
+from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.vector import open_vector
 from datavector.errors import ArtifactError, DataVectorError
-from datavector.merge.registry import Chosen, choose
-from datavector.merge.vector_set import Cohort, DoubleArray, TensorSource, WholeTensor
-from datavector.utils.console import Progress
-from datavector.utils.cpu_memory import in_threads
+from datavector.merge.registry import ConfiguredMethod, configure_method
+from datavector.merge.vector_set import DoubleArray, TensorSource, VectorSet, WholeTensor
+from datavector.utils.console import ProgressCallback
+from datavector.utils.cpu_memory import thread_map
 from datavector.utils.fs import atomic_write, sha256_file, write_at
 
 BLOCKS_PER_TASK = 8  # Consecutive blocks that one thread merges, reusing its buffer.
@@ -66,9 +66,9 @@ def merge_vectors(
     parameters: Mapping[str, Any],
     output: Path,
     *,
-    share: float = 1.0,
-    statistics: Mapping[str, FloatArray] = MappingProxyType({}),
-    progress: Progress | None = None,
+    participation: float = 1.0,
+    batchnorm_statistics: Mapping[str, FloatArray] = MappingProxyType({}),
+    progress: ProgressCallback | None = None,
 ) -> None:
     """Write theta + participation * merge(vectors), where theta are the weights that the hospitals started from.
 
@@ -80,40 +80,44 @@ def merge_vectors(
         method: Name of a registered merge method.
         parameters: Overrides of the method's default parameters.
         output: Replaced atomically.
-        share: Fraction of all hospitals that these vectors come from. The others count as zero vectors.
-        statistics: BatchNorm running statistics by tensor name. Those that are omitted are copied from theta.
+        participation: Fraction of all hospitals that these vectors come from. The others count as zero vectors.
+        batchnorm_statistics: BatchNorm running statistics by tensor name. Those that are omitted are copied from theta.
         progress: Called with the merged and the total number of elements.
 
     Raises:
         ArtifactError: The merged weights overflow float32.
     """
-    configured_method = choose(method, parameters)
-    layout = base.tuned_layout
+    configured_method = configure_method(method, parameters)
+    layout = base.trainable_layout
     sorted_vectors = sorted(map(_with_digest, vectors), key=lambda vector: (vector.digest, vector.samples))
-    with open_vector_set(base, sorted_vectors) as vector_set, base.open_start() as theta, atomic_write(output) as file:
+    with (
+        open_vector_set(base, sorted_vectors) as vector_set,
+        base.open_start_weights() as theta,
+        atomic_write(output) as file,
+    ):
 
         def write(values: FloatArray, tensor_name: str, start: int) -> None:
             write_at(file.fileno(), values.data.cast("B"), layout.offsets[tensor_name] + start * FLOAT.itemsize)
 
-        merge_tensors(theta, vector_set, configured_method, write, scale=share, progress=progress)
+        merge_tensors(theta, vector_set, configured_method, write, scale=participation, progress=progress)
         head_tensors = _refitted_head_tensors(base)
         if head_tensors:
-            merge_tensors(theta, replace(vector_set, tensors=head_tensors), choose("mean", {}), write)
+            merge_tensors(theta, replace(vector_set, tensors=head_tensors), configure_method("mean", {}), write)
         write_at(file.fileno(), layout.header, 0)
         for spec in layout.tensors:
-            if is_statistic(spec.name):
-                values = statistics[spec.name] if spec.name in statistics else theta.read(spec.name)
+            if is_batchnorm_statistic(spec.name):
+                values = batchnorm_statistics[spec.name] if spec.name in batchnorm_statistics else theta.read(spec.name)
                 write(values.reshape(-1), spec.name, 0)
 
 
 def merge_tensors(
     theta: TensorSource,
-    vectors: Cohort,
-    method: Chosen,
+    vectors: VectorSet,
+    method: ConfiguredMethod,
     write: SliceWriter,
     *,
     scale: float = 1.0,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
 ) -> None:
     """Compute theta + scale * merge(vectors) for `vectors.tensors`, in parallel and independent of the file format."""
     needs_whole_tensors = method.method.whole
@@ -144,7 +148,7 @@ def merge_tensors(
         tasks = _plan_tasks(vectors, whole_tensors=needs_whole_tensors)
         total_elements = sum(task.num_elements for task in tasks)
         merged_elements = 0
-        for num_elements in in_threads(run_task, tasks):
+        for num_elements in thread_map(run_task, tasks):
             merged_elements += num_elements
             if progress:
                 progress(merged_elements, total_elements)
@@ -157,14 +161,18 @@ def gram_matrix(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
 
 
 @contextmanager
-def open_vector_set(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[Cohort]:
+def open_vector_set(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[VectorSet]:
     """Open the vector files in the given order. The set excludes BatchNorm statistics and a refitted head."""
     if not vectors:
         raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has uploaded one")
     head_tensors = _refitted_head_tensors(base)
-    tensors = [spec for spec in base.tuned_layout.tensors if not is_statistic(spec.name) and spec not in head_tensors]
+    tensors = [
+        spec
+        for spec in base.trainable_layout.tensors
+        if not is_batchnorm_statistic(spec.name) and spec not in head_tensors
+    ]
     with ExitStack() as stack:
-        yield Cohort(
+        yield VectorSet(
             tensors=tuple(tensors),
             sources=tuple(stack.enter_context(open_vector(vector.path, base)) for vector in vectors),
             sample_counts=tuple(vector.samples for vector in vectors),
@@ -178,7 +186,7 @@ def _with_digest(vector: MergeInput) -> MergeInput:
     return replace(vector, digest=f"sha256:{sha256_file(vector.path)}")
 
 
-def _plan_tasks(vectors: Cohort, *, whole_tensors: bool) -> list[_Task]:
+def _plan_tasks(vectors: VectorSet, *, whole_tensors: bool) -> list[_Task]:
     """Split the tensors into tasks, longest first, so that no thread starts a long one at the end."""
     tasks = []
     for tensor in vectors.tensors:

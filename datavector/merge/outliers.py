@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.merge.vector_set import DoubleArray, cosines
+from datavector.merge.vector_set import DoubleArray, cosine_matrix
 
 MIN_VECTORS_FOR_NORMS = 3  # Of two vectors, either could be the outlier.
 MIN_VECTORS_FOR_COSINES = 4  # Of three hospitals, two with similar images would make the third look like an outlier.
@@ -77,7 +77,7 @@ def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_
     norms = np.sqrt(np.diag(gram))
     allowed_growth = np.clip((train_steps / np.median(train_steps)) ** NORM_GROWTH_EXPONENT, 1, MAX_NORM_GROWTH)
     mean_cosines = _mean_cosines(gram)
-    pairwise_cosines = cosines(gram)
+    pairwise_cosines = cosine_matrix(gram)
 
     def check_direction(index: int) -> str:
         if num_vectors < MIN_VECTORS_FOR_COSINES or norms[index] < NEGLIGIBLE_NORM_RATIO * np.median(norms):
@@ -100,7 +100,7 @@ def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_
 
 def _mean_cosines(gram: DoubleArray) -> DoubleArray:
     """Return each vector's mean cosine similarity to the other vectors."""
-    pairwise_cosines = cosines(gram)
+    pairwise_cosines = cosine_matrix(gram)
     means: DoubleArray = (pairwise_cosines.sum(axis=1) - np.diag(pairwise_cosines)) / max(len(gram) - 1, 1)
     return means
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeVar, get_type_hints
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ConfigError
-from datavector.merge.vector_set import Cohort, DoubleArray
+from datavector.merge.vector_set import DoubleArray, VectorSet
 
 MergeFunction = Callable[[Any], FloatArray | DoubleArray]
 """Maps a `Block` or a `WholeTensor` to the merged delta, which is added to the weights."""
@@ -53,7 +53,7 @@ class Method:
         function: Merges one block, or one tensor.
         prepare: Optional pass over all vectors, whose result is passed to `function`.
         whole: Whether `function` takes whole tensors instead of blocks.
-        singles: What a merged model exposes of individual vectors; see `method`.
+        exposure: What a merged model exposes of individual vectors; see `method`.
         parameters: Default value of each parameter.
         ranges: Valid values of each parameter.
     """
@@ -62,7 +62,7 @@ class Method:
     function: Callable[..., Any]
     prepare: Callable[..., Any] | None
     whole: bool
-    singles: str
+    exposure: str
     parameters: Mapping[str, float]
     ranges: Mapping[str, Range]
 
@@ -75,13 +75,13 @@ class Method:
 
 
 @dataclass(frozen=True)
-class Chosen:
+class ConfiguredMethod:
     """A merge method with a value for each of its parameters."""
 
     method: Method
     parameters: Mapping[str, float]
 
-    def bind(self, vectors: Cohort) -> MergeFunction:
+    def bind(self, vectors: VectorSet) -> MergeFunction:
         """Run the method's `prepare` pass, if it has one, and return the function that merges these vectors."""
         merge = self._with_parameters(self.method.function)
         if self.method.prepare is None:
@@ -140,7 +140,7 @@ def method_names() -> tuple[str, ...]:
     return tuple(sorted(_METHODS))
 
 
-def find(name: str) -> Method:
+def get_method(name: str) -> Method:
     """Look up a merge method.
 
     Raises:
@@ -156,13 +156,13 @@ def find(name: str) -> Method:
     return _METHODS[name]
 
 
-def choose(name: str, parameters: Mapping[str, Any]) -> Chosen:
+def configure_method(name: str, parameters: Mapping[str, Any]) -> ConfiguredMethod:
     """Look up a merge method, validate the parameters, and fill in the defaults of the others.
 
     Raises:
         ConfigError: The method or a parameter is unknown, or a value is not a number in its range.
     """
-    merge_method = find(name)
+    merge_method = get_method(name)
     values = dict(merge_method.parameters)
     for parameter, value in parameters.items():
         if parameter not in merge_method.parameters:
@@ -175,7 +175,7 @@ def choose(name: str, parameters: Mapping[str, Any]) -> Chosen:
         if not is_number or value not in valid_range:
             raise ConfigError(f"{name}.{parameter} is {value!r}", remedy=f"give {valid_range}")
         values[parameter] = float(value)
-    return Chosen(merge_method, values)
+    return ConfiguredMethod(merge_method, values)
 
 
 def _keyword_defaults(function: Callable[..., Any]) -> dict[str, float]:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
-from datavector.utils.cpu_memory import in_threads
+from datavector.utils.cpu_memory import thread_map
 
 DoubleArray = NDArray[np.float64]
 
@@ -42,7 +42,7 @@ class Block:
 
 
 @dataclass(frozen=True, eq=False)
-class Cohort:
+class VectorSet:
     """The vectors of one merge, open for reading.
 
     Attributes:
@@ -83,7 +83,7 @@ class Cohort:
     def tensor_grams(self) -> dict[str, DoubleArray]:
         """The vectors' inner products within each tensor, by its name: `(num_vectors, num_vectors)`."""
         names = [tensor.name for tensor in self.tensors]
-        return dict(zip(names, in_threads(self._compute_gram, self.tensors), strict=True))
+        return dict(zip(names, thread_map(self._compute_gram, self.tensors), strict=True))
 
     @cached_property
     def gram(self) -> DoubleArray:
@@ -106,7 +106,7 @@ class WholeTensor:
     """One tensor of every vector, for methods that operate on entire weight matrices."""
 
     spec: TensorSpec
-    vectors: Cohort
+    vectors: VectorSet
 
     def sum(self) -> DoubleArray:
         """Sum the tensor over all vectors, keeping its shape."""
@@ -127,7 +127,7 @@ def sum_rows(rows: FloatArray, weights: DoubleArray | None = None) -> DoubleArra
     return total
 
 
-def cosines(gram: DoubleArray) -> DoubleArray:
+def cosine_matrix(gram: DoubleArray) -> DoubleArray:
     """Convert a Gram matrix to pairwise cosine similarities. Those of a zero vector are 0."""
     norms = np.sqrt(np.diag(gram))
     norm_products = norms[:, None] * norms[None, :]

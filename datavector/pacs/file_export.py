@@ -10,11 +10,11 @@ from pathlib import Path
 from datavector.artifacts.base_model import Input
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result, read_study_uid
-from datavector.pacs.study_spool import Line, Results, digest, object_uids
+from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, object_uids
 from datavector.release.prediction_types import FailedPrediction, Prediction
 
 
-def write_files(folder: Path, predictions: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
+def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
     """Write a report and a page for each study, and record them in `results.jsonl`. Failed predictions are skipped.
 
     Args:
@@ -39,5 +39,5 @@ def write_files(folder: Path, predictions: Iterable[Prediction | FailedPredictio
             dataset.save_as(written[-1], enforce_file_format=True)
         files = sorted({path.name for sample in samples for path, _ in sample.images})
         objects = [object_uids(dataset) for dataset in result]
-        Results(folder).add(Line(now.isoformat(timespec="seconds"), version, study, digest(files), objects))
+        ResultLog(folder).add(ResultRecord(now.isoformat(timespec="seconds"), version, study, digest(files), objects))
     return written

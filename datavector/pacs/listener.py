@@ -27,7 +27,7 @@ from datavector.pacs.study_completeness import (
     request_digest,
     start_inventories,
 )
-from datavector.pacs.study_spool import Files, Line, StudySpool, digest, list_files, object_uids, open_spool
+from datavector.pacs.study_spool import Files, ResultRecord, StudySpool, digest, list_files, object_uids, open_spool
 from datavector.utils.console import format_count
 
 logger = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class Predictor(Protocol):
         """
 
 
-async def answer_studies(settings: ArchiveSettings, models: Predictor) -> None:
+async def run_listener(settings: ArchiveSettings, models: Predictor) -> None:
     """Run the DICOM listener until it is cancelled."""
     with open_spool(settings.folder) as studies:
         start_inventories(settings.folder, studies.results)
@@ -201,7 +201,7 @@ class _Listener:
             return
         objects = [object_uids(dataset) for dataset in result]
         study_uid = str(result.page.StudyInstanceUID)
-        record = Line(
+        record = ResultRecord(
             now.isoformat(timespec="seconds"), study_prediction.version, study_uid, request, objects, "sending"
         )
         if not resumed:
@@ -221,11 +221,11 @@ class _Listener:
         try:
             return await self._models.classify_study(study, self._settings)
         except DataError as error:
-            if error.may_pass:
+            if error.is_transient:
                 raise
             return _no_prediction(error.describe("an image"), version, images)
 
-    def _deliver(self, study: Path, result: Result, record: Line, *, retry: bool) -> Line:
+    def _deliver(self, study: Path, result: Result, record: ResultRecord, *, retry: bool) -> ResultRecord:
         """Store the page, then the report. Return the record with the objects that the PACS has, or may have.
 
         Raises:
@@ -264,7 +264,7 @@ class _Listener:
             raise TryAgain(f"the results of {version} were revoked", remedy="give `datavector serve` another release")
 
 
-def _has_page(record: Line | None) -> bool:
+def _has_page(record: ResultRecord | None) -> bool:
     """Return whether the PACS has a result's page."""
     if record is None or record.state != "sent":
         return False

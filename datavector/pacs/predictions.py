@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Picture
+from datavector.data import ImageRef
 from datavector.release.prediction_types import Prediction
 
 
@@ -27,9 +27,9 @@ class SamplePrediction(NamedTuple):
     """
 
     prediction: Prediction | NoPrediction
-    images: Sequence[Picture]
+    images: Sequence[ImageRef]
 
-    def decisive_image(self, label: str) -> Picture:
+    def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""
         if "error" in self.prediction or "pictures" not in self.prediction:
             return self.images[0]

@@ -41,7 +41,7 @@ from pydicom.sr.coding import Code
 from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
-from datavector.data import MAKER, Images, Picture, Record, file_error
+from datavector.data import DATAVECTOR_MANUFACTURER, ImageDataset, ImageRecord, ImageRef, file_error
 from datavector.errors import DataErrorCode
 from datavector.pacs.patient_identification import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
@@ -153,7 +153,9 @@ def read_study_uid(path: Path) -> str:
 
 def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset], *, is_partial: bool) -> Dataset:
     model = samples[0].prediction["version"]
-    device = DeviceObserverIdentifyingAttributes(uid=UID(), name=MAKER, manufacturer_name=MAKER, model_name=model)
+    device = DeviceObserverIdentifyingAttributes(
+        uid=UID(), name=DATAVECTOR_MANUFACTURER, manufacturer_name=DATAVECTOR_MANUFACTURER, model_name=model
+    )
     content = MeasurementReport(
         observation_context=ObservationContext(observer_device_context=ObserverContext(codes.DCM.Device, device)),
         procedure_reported=CodedConcept("363679005", "SCT", "Imaging procedure"),
@@ -185,13 +187,13 @@ def _measurement_groups(
     if is_partial:
         common_evaluations.append(QualitativeEvaluation(_private_code("partial", "Partial study"), YES))
 
-    def group(name: str, image: Picture, **content: Any) -> MeasurementsAndQualitativeEvaluations:
+    def group(name: str, image: ImageRef, **content: Any) -> MeasurementsAndQualitativeEvaluations:
         path, frame = image
         source = headers[path].SOPClassUID, headers[path].SOPInstanceUID, [frame] if frame else None
         return MeasurementsAndQualitativeEvaluations(
             tracking_identifier=TrackingIdentifier(UID(), name[:64]),
             finding_type=_private_code("answer", "Answer of a program, confirmed by nobody"),
-            algorithm_id=AlgorithmIdentification(MAKER, prediction["version"][:64]),
+            algorithm_id=AlgorithmIdentification(DATAVECTOR_MANUFACTURER, prediction["version"][:64]),
             source_images=[SourceImageForMeasurementGroup(*source)],
             **content,
         )
@@ -248,7 +250,11 @@ def _build_page(
             scores = sample.prediction["probabilities"]
             if not sample.prediction["unfamiliar"]:
                 path, frame = sample.decisive_image(max(scores, key=scores.__getitem__))
-            thumbnail = Images([Record(path, (), frame=frame)]).case(replace(input, size=THUMBNAIL_SIZE)).seen[0]
+            thumbnail = (
+                ImageDataset([ImageRecord(path, (), frame=frame)])
+                .load_case(replace(input, size=THUMBNAIL_SIZE))
+                .seen[0]
+            )
         blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame)))
     model = samples[0].prediction["version"]
     page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial_reason), model)
@@ -264,7 +270,7 @@ def common_attributes(model: str, *, series: int) -> dict[str, Any]:
         "series_number": series,
         "sop_instance_uid": UID(),
         "instance_number": 1,
-        "manufacturer": MAKER,
+        "manufacturer": DATAVECTOR_MANUFACTURER,
         "manufacturer_model_name": model[:64],
         "software_versions": version("datavector"),
     }

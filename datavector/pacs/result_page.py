@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
 from datavector.pacs.predictions import NoPrediction
-from datavector.release.formatting import shown_points
+from datavector.release.formatting import without_aliases
 from datavector.release.prediction_types import Prediction
 
 DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."
@@ -147,7 +147,7 @@ def describe_thresholds(prediction: Prediction, label: str) -> str:
 def reached_thresholds(prediction: Prediction, label: str) -> Sequence[str] | None:
     """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet."""
     names = None if prediction["above"] is None else prediction["above"].get(label, ())
-    return None if names is None else [*shown_points({name: {} for name in names})]
+    return None if names is None else [*without_aliases({name: {} for name in names})]
 
 
 def _height(lines: Sequence[Sequence[Text]]) -> int:

@@ -20,7 +20,7 @@ from datavector.pacs.result_objects import common_attributes, make_page, make_re
 from datavector.pacs.result_page import draw_note
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import Outcome
-from datavector.pacs.study_spool import Line, Results
+from datavector.pacs.study_spool import ResultLog, ResultRecord
 
 
 def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
@@ -32,17 +32,17 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
         UsageError: there are no results of that version.
         TryAgain: some results could not be marked. The next call resumes with those.
     """
-    results = Results(settings.folder)
+    results = ResultLog(settings.folder)
     failures = 0
-    if not any(record.version == version for record in results.answers()):
+    if not any(record.version == version for record in results.latest_records()):
         raise UsageError(
             f"{results.path} has no result of {version}", remedy="see `datavector results` for the versions"
         )
     if not results.is_revoked(version):
-        results.add(Line(_now(), version, "", "", [], "revoked"))
+        results.add(ResultRecord(_now(), version, "", "", [], "revoked"))
     records = [
         record
-        for record in results.answers()
+        for record in results.latest_records()
         if record.version == version and record.state not in ("revoked", "refused")
     ]
     if records:
@@ -67,7 +67,7 @@ def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
-def _mark(record: Line, settings: ArchiveSettings) -> str:
+def _mark(record: ResultRecord, settings: ArchiveSettings) -> str:
     """Send the page and the rejection note for a result. Return a remark if the PACS stores only the page.
 
     Raises:

@@ -14,7 +14,7 @@ Title = Annotated[str, Field(pattern=r"^[A-Za-z0-9_. -]{1,16}$")]
 HostPort = Annotated[str, Field(pattern=r"^([A-Za-z0-9_.-]+|\[[0-9a-fA-F:]+\]):[0-9]{1,5}$")]
 
 
-PREFIX = "DATAVECTOR_ARCHIVE_"
+PACS_ENV_PREFIX = "DATAVECTOR_ARCHIVE_"
 
 
 class Tls(Section):

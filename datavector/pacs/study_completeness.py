@@ -17,19 +17,27 @@ from pathlib import Path
 
 from pydicom import dcmread
 
-from datavector.data import CAPTURES, SCOUTS, SCREENS, VIEWS, Identity, identify, no_pictures
+from datavector.data import (
+    CAPTURE_KIND,
+    PROJECTION_MODALITIES,
+    SCOUT_KIND,
+    SCREEN_KIND,
+    DicomInfo,
+    find_non_diagnostic_files,
+    read_dicom_info,
+)
 from datavector.errors import DataError, ReleaseError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
-from datavector.pacs.study_spool import Results, digest
-from datavector.utils.fs import refuse_newer, write_json
-from datavector.utils.names import plain
+from datavector.pacs.study_spool import ResultLog, digest
+from datavector.utils.fs import reject_newer_format, write_json
+from datavector.utils.names import fold_case
 
 FORMAT = "datavector-received/1"
 LOCALIZER = re.compile(r"(?<![a-z])(locali[sz]er|scout|survey|surview|topogram|scanogram)(?![a-z])", re.IGNORECASE)
 CROSS_SECTIONAL = ("CT", "MR", "PT")
 MAX_LOCALIZER_SLICES = 15  # in each plane of a three-plane localizer
 
-Headers = Mapping[Path, Identity]
+Headers = Mapping[Path, DicomInfo]
 
 
 def read_images(files: Iterable[Path]) -> Headers:
@@ -38,14 +46,14 @@ def read_images(files: Iterable[Path]) -> Headers:
     Raises:
         UnreadableData: a file cannot be read at the moment.
     """
-    headers = dict[Path, Identity]()
+    headers = dict[Path, DicomInfo]()
     for file in files:
         try:
-            headers[file] = identify(file)
+            headers[file] = read_dicom_info(file)
         except UnreadableData as error:
-            if error.may_pass:
+            if error.is_transient:
                 raise
-    non_images = no_pictures(headers)
+    non_images = find_non_diagnostic_files(headers)
     return {file: header for file, header in headers.items() if header.frames and file not in non_images}
 
 
@@ -61,11 +69,11 @@ def primary_images(images: Headers, series: str) -> Headers:
     }
 
 
-def _is_auxiliary(file: Path, header: Identity) -> bool:
+def _is_auxiliary(file: Path, header: DicomInfo) -> bool:
     """Return whether an image is a localizer or a screen capture."""
-    if header.kind in (SCOUTS, SCREENS):
+    if header.kind in (SCOUT_KIND, SCREEN_KIND):
         return True
-    if header.kind != CAPTURES:
+    if header.kind != CAPTURE_KIND:
         return header.modality in CROSS_SECTIONAL and bool(LOCALIZER.search(header.description))
     if header.modality in CROSS_SECTIONAL and not header.normal:
         return True
@@ -84,9 +92,11 @@ def _three_plane_series(images: Headers) -> set[str]:
 
 def has_gaps(images: Headers, used: Collection[Path]) -> bool:
     """True if instance numbers are missing within a series of slices from which images were used."""
-    series = {images[file].series for file in used if file in images and images[file].modality not in VIEWS}
+    series = {
+        images[file].series for file in used if file in images and images[file].modality not in PROJECTION_MODALITIES
+    }
     for name in series:
-        texts = [header.number for header in images.values() if header.series == name]
+        texts = [header.instance_number for header in images.values() if header.series == name]
         numbers = sorted({int(text) for text in texts if text.isdecimal()})
         if len({following - previous for previous, following in pairwise(numbers)}) > 1:
             return True
@@ -99,7 +109,7 @@ def request_digest(study: Path, images: Iterable[Path]) -> str:
 
 
 def _series_name(description: str) -> str:
-    return digest([plain(description.strip())])
+    return digest([fold_case(description.strip())])
 
 
 def _series_names(series: str) -> set[str]:
@@ -126,7 +136,7 @@ class Inventory:
             return cls(path)
         try:
             content = json.loads(path.read_bytes())
-            refuse_newer(path, content, FORMAT, ReleaseError)
+            reject_newer_format(path, content, FORMAT, ReleaseError)
             return cls(path, content["images"], content["requests"])
         except (ValueError, KeyError, AttributeError) as error:
             raise DataError(f"{path} is damaged", remedy="remove it, then send the whole study again") from error
@@ -153,7 +163,7 @@ class Inventory:
         return any(request_digest(study, ordered[:count]) in self.requests for count in range(len(ordered), 0, -1))
 
 
-def start_inventories(folder: Path, results: Results) -> None:
+def start_inventories(folder: Path, results: ResultLog) -> None:
     """Create `received/` if it is absent, with an inventory for each study in the results log."""
     if (folder / "received").is_dir():
         return
@@ -161,7 +171,7 @@ def start_inventories(folder: Path, results: Results) -> None:
     shutil.rmtree(draft, ignore_errors=True)
     draft.mkdir()
     requests = defaultdict[str, list[str]](list)
-    for record in results.answers():
+    for record in results.latest_records():
         requests[digest([record.study])].append(record.asked)
     for study, digests in requests.items():
         Inventory(draft / f"{study}.json", requests=digests).write()

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pydicom import Dataset, dcmread
 
-from datavector.data import MAKER
+from datavector.data import DATAVECTOR_MANUFACTURER
 from datavector.errors import ReleaseError, UsageError
 from datavector.utils.fs import claim_folder, fsync, locked
 
@@ -96,7 +96,7 @@ class StudySpool:
     def __init__(self, folder: Path) -> None:
         self._waiting = folder / "waiting"
         self._ended = folder / "ended"
-        self.results = Results(folder)
+        self.results = ResultLog(folder)
         self._markers = folder / "transfers"
         shutil.rmtree(self._ended, ignore_errors=True)
         for subfolder in (self._waiting, self._ended, self._markers):
@@ -109,7 +109,7 @@ class StudySpool:
     def add_file(self, arrived: Path, association: Association) -> None:
         """Move a received file into its study. DataVector's own results, which a PACS may forward, are ignored."""
         header = dcmread(arrived, stop_before_pixels=True, specific_tags=list(HEADER_KEYWORDS))
-        if header.get("Manufacturer") == MAKER:
+        if header.get("Manufacturer") == DATAVECTOR_MANUFACTURER:
             return
         study, name = (digest([str(header.get(keyword, ""))]) for keyword in HEADER_KEYWORDS[:2])
         # Some scanners put other objects into a series of images, so the SOP class is a part of its name.
@@ -213,7 +213,7 @@ def list_files(study: Path) -> Files:
     return {file: file.stat().st_ino for file in sorted(study.glob("*.dcm"))}
 
 
-class Line(NamedTuple):
+class ResultRecord(NamedTuple):
     """One line of `results.jsonl`. The field names are its JSON keys. Do not rename them.
 
     Attributes:
@@ -235,16 +235,16 @@ class Line(NamedTuple):
     state: str = "written"
 
 
-class Results:
+class ResultLog:
     """The append-only log of results: `results.jsonl` in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "results.jsonl"
         self._offset = 0  # up to which the log has been read
-        self._by_request = dict[tuple[str, str], Line]()
+        self._by_request = dict[tuple[str, str], ResultRecord]()
         self._revoked = set[str]()
 
-    def _read_records(self, offset: int = 0) -> Iterator[tuple[int, Line]]:
+    def _read_records(self, offset: int = 0) -> Iterator[tuple[int, ResultRecord]]:
         """Yield each record after `offset`, with its end offset. Lines torn by a power cut are skipped."""
         if not self.path.is_file():
             return
@@ -256,11 +256,11 @@ class Results:
                     fields = json.loads(text)
                     if fields.pop("format") != FORMAT:
                         raise ReleaseError(f"{self.path} is of a newer version", remedy="upgrade DataVector")
-                    yield offset, Line(**fields)
+                    yield offset, ResultRecord(**fields)
 
-    def answers(self) -> list[Line]:
+    def latest_records(self) -> list[ResultRecord]:
         """Return the latest record of each result. Its records share an object, but may omit a refused one."""
-        latest = dict[str, Line]()
+        latest = dict[str, ResultRecord]()
         first_uid = dict[str, str]()
         for _, record in self._read_records():
             if uids := [instance for _, _, instance in record.objects]:
@@ -269,7 +269,7 @@ class Results:
                 latest[key] = record
         return [*latest.values()]
 
-    def add(self, record: Line) -> None:
+    def add(self, record: ResultRecord) -> None:
         """Append a record, and flush it to disk."""
         text = json.dumps({"format": FORMAT, **record._asdict()})
         with self.path.open("ab+") as file:
@@ -280,7 +280,7 @@ class Results:
             file.write(f"{text}\n".encode())
         fsync(self.path)
 
-    def find(self, request_digest: str, version: str) -> Line | None:
+    def find(self, request_digest: str, version: str) -> ResultRecord | None:
         """Return the latest record of a version's result for exactly these images."""
         self._read_new_records()
         return self._by_request.get((request_digest, version))

@@ -23,11 +23,11 @@ from datavector.pki.certificate import (
     READER,
     RELEASES,
     TRUST_DOMAIN_PATTERN,
-    Bearer,
-    identity_of,
+    Identity,
     load_certificates,
     load_key,
-    uris_of,
+    parse_identity,
+    san_uris,
     validate_name,
     write_key,
 )
@@ -151,11 +151,11 @@ def issue(
         validate_name(name, role)
     authority = load_certificates(folder / "ca.crt")[0]
     authority_key = load_key(folder / "ca.key")
-    identity = Bearer(_trust_domain(folder / "ca.crt", authority), role, name)
+    identity = Identity(_trust_domain(folder / "ca.crt", authority), role, name)
     stem = name or role
     path = folder / f"{stem}.crt"
     if path.exists():
-        existing = identity_of(load_certificates(path)[0])
+        existing = parse_identity(load_certificates(path)[0])
         if existing.role != role:
             raise UsageError(f"{path} is the certificate of {existing.uri}", remedy="choose another name")
     key = None
@@ -178,7 +178,7 @@ def issue(
 
 
 def _trust_domain(path: Path, authority: x509.Certificate) -> str:
-    for uri in uris_of(authority):
+    for uri in san_uris(authority):
         if uri.startswith("spiffe://"):
             return urlsplit(uri).netloc
     raise CertificateError(

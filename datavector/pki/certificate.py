@@ -41,7 +41,7 @@ READER = "reader"
 AGGREGATOR = "aggregator"
 RELEASES = "releases"
 
-HOSPITAL_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+HOSPITAL_NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 TRUST_DOMAIN_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----(?:(?!-----).)*-----END [A-Z0-9 ]+-----", re.DOTALL)
@@ -49,7 +49,7 @@ _DER_SEQUENCE = b"\x30\x82"  # the first bytes of a certificate in DER
 
 
 @dataclass(frozen=True)
-class Bearer:
+class Identity:
     """The SPIFFE identity in a certificate.
 
     Attributes:
@@ -88,7 +88,7 @@ class CertificateReport:
         thumbprint: SHA-1 of the whole certificate, 40 hexadecimal digits, as browsers and Windows show it.
     """
 
-    identity: Bearer
+    identity: Identity
     not_before: datetime
     not_after: datetime
     serial: str
@@ -116,25 +116,25 @@ class Credentials:
     key: bytes
     ca: bytes
     report: CertificateReport
-    ends: datetime
-    ending: Path
+    expires_at: datetime
+    expiring_file: Path
 
-    def warning(self) -> str:
+    def expiry_warning(self) -> str:
         """Return a warning if the chain expires within EXPIRY_WARNING_DAYS, otherwise "". The text changes daily."""
-        days = days_until(self.ends)
+        days = days_until(self.expires_at)
         if days >= EXPIRY_WARNING_DAYS:
             return ""
         if days >= 0:
-            expiry_text = f"expires in {format_count(days, 'day')}, on {minute(self.ends)}"
+            expiry_text = f"expires in {format_count(days, 'day')}, on {format_utc_minute(self.expires_at)}"
         else:
-            expiry_text = f"expired on {minute(self.ends)}"
-        return f"{self.ending} {expiry_text}; renew it: new files are loaded without a restart"
+            expiry_text = f"expired on {format_utc_minute(self.expires_at)}"
+        return f"{self.expiring_file} {expiry_text}; renew it: new files are loaded without a restart"
 
 
 # --- Validation -----------------------------------------------------------------------------------------------
 
 
-def read_report(certificate: bytes) -> CertificateReport:
+def parse_certificate(certificate: bytes) -> CertificateReport:
     """Parse a PEM certificate without validating its dates or issuer."""
     return _describe(_parse_certificates(certificate, "the file")[0])
 
@@ -162,7 +162,7 @@ def read_credentials(certificate: Path, key: Path, ca: Path, *, now: datetime | 
     valid_issuers = [issuer for issuer in issuers if issuer.not_valid_before_utc <= now < issuer.not_valid_after_utc]
     # If the bundle holds both an old and a renewed CA certificate, use the renewed one.
     authority = max(valid_issuers or issuers, key=lambda issuer: issuer.not_valid_after_utc)
-    require_current(authority, ca, now, renewal="replace it with the CA's new certificate")
+    require_valid_at(authority, ca, now, renewal="replace it with the CA's new certificate")
 
     expiries = [(link.not_valid_after_utc, certificate) for link in chain]
     expiries.append((authority.not_valid_after_utc, ca))
@@ -170,7 +170,7 @@ def read_credentials(certificate: Path, key: Path, ca: Path, *, now: datetime | 
     return Credentials(pem[certificate], pem[key], pem[ca], _describe(leaf), expires_at, expiring_file)
 
 
-def load_pair(certificate: Path, key: Path) -> tuple[list[x509.Certificate], ec.EllipticCurvePrivateKey]:
+def load_chain_and_key(certificate: Path, key: Path) -> tuple[list[x509.Certificate], ec.EllipticCurvePrivateKey]:
     """Load a certificate chain, leaf first, and the leaf's private key. The issuer is not validated.
 
     Raises:
@@ -193,12 +193,12 @@ def expiry_timestamp(certificate: Path) -> float:
 def _require_usable(
     leaf: x509.Certificate, certificate: Path, private_key: ec.EllipticCurvePrivateKey, key: Path, now: datetime
 ) -> None:
-    require_current(leaf, certificate, now, renewal="replace it with a new certificate from the aggregator's team")
+    require_valid_at(leaf, certificate, now, renewal="replace it with a new certificate from the aggregator's team")
     if private_key.public_key() != leaf.public_key():
         raise CertificateError(f"{key} is not the key of {certificate}", remedy="use the matching private key")
 
 
-def require_current(leaf: x509.Certificate, name: Path | str, now: datetime, *, renewal: str) -> None:
+def require_valid_at(leaf: x509.Certificate, name: Path | str, now: datetime, *, renewal: str) -> None:
     """Raise CertificateError unless a certificate is valid at `now`.
 
     The error shows both bounds and the current time, because the local clock may be the fault.
@@ -211,13 +211,13 @@ def require_current(leaf: x509.Certificate, name: Path | str, now: datetime, *, 
     not_after = leaf.not_valid_after_utc
     if now < not_before:
         raise CertificateError(
-            f"{name} is valid only from {minute(not_before)} until {minute(not_after)}",
-            remedy=f"set this machine's clock, if {minute(now)} is wrong, or wait",
+            f"{name} is valid only from {format_utc_minute(not_before)} until {format_utc_minute(not_after)}",
+            remedy=f"set this machine's clock, if {format_utc_minute(now)} is wrong, or wait",
         )
     if now >= not_after:
         raise CertificateError(
-            f"{name} expired on {minute(not_after)}, and was valid from {minute(not_before)}",
-            remedy=f"{renewal}; or set this machine's clock, if {minute(now)} is wrong",
+            f"{name} expired on {format_utc_minute(not_after)}, and was valid from {format_utc_minute(not_before)}",
+            remedy=f"{renewal}; or set this machine's clock, if {format_utc_minute(now)} is wrong",
         )
 
 
@@ -225,14 +225,14 @@ def days_until(time: datetime) -> int:
     return (time - datetime.now(UTC)).days
 
 
-def minute(time: datetime) -> str:
+def format_utc_minute(time: datetime) -> str:
     """Format a UTC time for messages: 2026-12-22 04:09Z."""
     return f"{time:%Y-%m-%d %H:%M}Z"
 
 
 def validate_name(name: str, role: str = HOSPITAL) -> None:
     """Raise UsageError unless `name` is a DNS label that does not collide with a file of the CA's folder."""
-    if not HOSPITAL_NAME.fullmatch(name) or name in ("ca", AGGREGATOR, RELEASES):
+    if not HOSPITAL_NAME_PATTERN.fullmatch(name) or name in ("ca", AGGREGATOR, RELEASES):
         raise UsageError(
             f"{name!r} is not a valid {role} name", remedy="use up to 63 lower-case letters, digits and inner dashes"
         )
@@ -240,7 +240,7 @@ def validate_name(name: str, role: str = HOSPITAL) -> None:
 
 def _describe(leaf: x509.Certificate) -> CertificateReport:
     return CertificateReport(
-        identity=identity_of(leaf),
+        identity=parse_identity(leaf),
         not_before=leaf.not_valid_before_utc,
         not_after=leaf.not_valid_after_utc,
         serial=f"{leaf.serial_number:x}",
@@ -249,28 +249,28 @@ def _describe(leaf: x509.Certificate) -> CertificateReport:
     )
 
 
-def identity_of(leaf: x509.Certificate) -> Bearer:
+def parse_identity(leaf: x509.Certificate) -> Identity:
     """Parse the SPIFFE ID of a certificate.
 
     Raises:
         CertificateError: the certificate does not have exactly one SPIFFE ID with a known role.
     """
-    uris = uris_of(leaf)
+    uris = san_uris(leaf)
     if len(uris) == 1:
         uri = urlsplit(uris[0])
         role, _, name = uri.path.removeprefix("/").partition("/")
         if uri.scheme == "spiffe" and TRUST_DOMAIN_PATTERN.fullmatch(uri.netloc) and not uri.query and not uri.fragment:
-            if role in (HOSPITAL, READER) and HOSPITAL_NAME.fullmatch(name):
-                return Bearer(uri.netloc, role, name)
+            if role in (HOSPITAL, READER) and HOSPITAL_NAME_PATTERN.fullmatch(name):
+                return Identity(uri.netloc, role, name)
             if uri.path in (f"/{AGGREGATOR}", f"/{RELEASES}"):
-                return Bearer(uri.netloc, role)
+                return Identity(uri.netloc, role)
     raise CertificateError(
         f"the certificate has {uris or 'no identity'} in its URI SAN",
         remedy="use a certificate with exactly one URI, spiffe://<trust-domain>/hospital/<name>",
     )
 
 
-def uris_of(certificate: x509.Certificate) -> list[str]:
+def san_uris(certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):

@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.x509.verification import Criticality, ExtensionPolicy, Policy, PolicyBuilder, Store, VerificationError
 
 
-def is_issued(chain: Sequence[x509.Certificate], authority: x509.Certificate, time: datetime) -> bool:
+def is_issued_by(chain: Sequence[x509.Certificate], authority: x509.Certificate, time: datetime) -> bool:
     """Return whether `chain[0]` was issued by `authority`, directly or through intermediate CAs, and valid at `time`.
 
     Args:

@@ -13,7 +13,7 @@ from datavector.pki.certificate import CertificateReport, Credentials, read_cred
 logger = logging.getLogger(__name__)
 
 
-class Renewable:
+class ReloadableCredentials:
     """TLS credentials that follow changes to their files. Thread-safe. The initial files must be valid.
 
     Args:
@@ -23,15 +23,15 @@ class Renewable:
         current: the most recent valid credentials.
     """
 
-    def __init__(self, certificate: Path, key: Path, ca: Path, demand: Callable[[CertificateReport], None]) -> None:
+    def __init__(self, certificate: Path, key: Path, ca: Path, validate: Callable[[CertificateReport], None]) -> None:
         self._paths = (certificate, key, ca)
-        self._validate = demand
+        self._validate = validate
         self._lock = threading.Lock()
         self._file_stamps = self._stat_files()
         self._last_error = ""  # why the files on disk are rejected; empty if they are in use
         self.current = self._load()
 
-    def renew(self) -> bool:
+    def reload(self) -> bool:
         """Reload the files if they have changed. If they are invalid, log why and keep the previous credentials.
 
         Returns:

@@ -30,15 +30,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from datavector.errors import ArtifactError, CertificateError
 from datavector.pki.certificate import (
-    Bearer,
-    identity_of,
+    Identity,
     load_certificates,
+    load_chain_and_key,
     load_key,
-    load_pair,
-    require_current,
+    parse_identity,
+    require_valid_at,
     write_key,
 )
-from datavector.pki.chain import is_issued
+from datavector.pki.chain import is_issued_by
 
 FORMAT = "datavector-letter/1"
 SUITE = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
@@ -53,17 +53,17 @@ RECOPY_REMEDY = "copy it again from where it was written"
 
 
 @dataclass(frozen=True)
-class Envelope:
+class BundleHeader:
     """The unverified header of a bundle: its claimed sender, sequence number and recipient's key digest."""
 
     path: Path
-    bearer: Bearer
-    number: int
-    sealed_for: str
+    sender: Identity
+    sequence: int
+    recipient_key_digest: str
 
 
 @dataclass(frozen=True)
-class Letter:
+class Bundle:
     """An offline bundle with a valid signature from a sender that the CA has certified.
 
     Attributes:
@@ -79,24 +79,24 @@ class Letter:
 
     path: Path
     certificate: bytes
-    bearer: Bearer
-    number: int
+    sender: Identity
+    sequence: int
     reply_to: ec.EllipticCurvePublicKey
-    answers: int = 0
-    sealed_for: str = ""
-    begin: int = 0
+    acknowledged: int = 0
+    recipient_key_digest: str = ""
+    parts_offset: int = 0
 
-    def opens_with(self, key: ec.EllipticCurvePrivateKey) -> bool:
-        return self.sealed_for == digest_of(key.public_key())
+    def is_encrypted_for(self, key: ec.EllipticCurvePrivateKey) -> bool:
+        return self.recipient_key_digest == key_digest(key.public_key())
 
-    def parts(self, key: ec.EllipticCurvePrivateKey) -> Iterator[bytes]:
+    def decrypt_parts(self, key: ec.EllipticCurvePrivateKey) -> Iterator[bytes]:
         """Decrypt and yield the parts in order.
 
         Raises:
             ArtifactError: a part was encrypted by another sender, or for another key.
         """
         with self.path.open("rb") as file:
-            file.seek(self.begin)
+            file.seek(self.parts_offset)
             for ciphertext in _read_encrypted_parts(file):
                 try:
                     yield SUITE.decrypt(ciphertext, key, info=_hpke_info(self.certificate))
@@ -107,14 +107,14 @@ class Letter:
 
 
 @contextmanager
-def write_letter(
+def write_bundle(
     file: BinaryIO,
     certificate: Path,
     key: Path,
     *,
-    number: int,
-    answers: int,
-    to: ec.EllipticCurvePublicKey | None,
+    sequence: int,
+    acknowledged: int,
+    recipient_key: ec.EllipticCurvePublicKey | None,
     reply_to: ec.EllipticCurvePublicKey,
 ) -> Iterator[Callable[[bytes], None]]:
     """Write a bundle. Yields a function that appends one part; the signature is written when the block ends.
@@ -126,7 +126,7 @@ def write_letter(
         recipient_key: the public key to encrypt for. With None, no parts may be added.
         reply_to: the public key for which the recipient must encrypt its reply.
     """
-    chain, private_key = load_pair(certificate, key)
+    chain, private_key = load_chain_and_key(certificate, key)
     pem = chain[0].public_bytes(Encoding.PEM)
     digest = hashlib.sha256()
 
@@ -135,17 +135,17 @@ def write_letter(
         file.write(data)
 
     def add_part(part: bytes) -> None:
-        assert to is not None  # noqa: S101
-        ciphertext = SUITE.encrypt(part, to, info=_hpke_info(pem))
+        assert recipient_key is not None  # noqa: S101
+        ciphertext = SUITE.encrypt(part, recipient_key, info=_hpke_info(pem))
         write(len(ciphertext).to_bytes(LENGTH_PREFIX_BYTES, "big") + ciphertext)
 
     header = {
         "format": FORMAT,
-        "number": number,
-        "answers": answers,
+        "number": sequence,
+        "answers": acknowledged,
         "from": [link.public_bytes(Encoding.PEM).decode() for link in chain],
-        "sealed_for": digest_of(to) if to else "",
-        "reply_to": pack_key(reply_to),
+        "sealed_for": key_digest(recipient_key) if recipient_key else "",
+        "reply_to": encode_public_key(reply_to),
     }
     write(json.dumps(header).encode() + b"\n")
     yield add_part
@@ -153,7 +153,7 @@ def write_letter(
     file.write(private_key.sign(digest.digest(), *_signature_arguments(private_key.public_key())))
 
 
-def read_letter(path: Path, ca: Path) -> Letter:
+def read_bundle(path: Path, ca: Path) -> Bundle:
     """Verify the signature and the sender of a bundle. The parts are not decrypted.
 
     Args:
@@ -175,12 +175,12 @@ def read_letter(path: Path, ca: Path) -> Letter:
         chain = x509.load_pem_x509_certificates("".join(header["from"]).encode())
         public_key: Any = chain[0].public_key()
         public_key.verify(signature, digest.digest(), *_signature_arguments(public_key))
-        bundle = Letter(
+        bundle = Bundle(
             path,
             chain[0].public_bytes(Encoding.PEM),
             _verify_sender(chain, ca),
             int(header["number"]),
-            unpack_key(header["reply_to"]),
+            decode_public_key(header["reply_to"]),
             int(header["answers"]),
             str(header["sealed_for"]),
             parts_offset,
@@ -190,7 +190,7 @@ def read_letter(path: Path, ca: Path) -> Letter:
     return bundle
 
 
-def read_as_letter(path: Path, ca: Path) -> Letter:
+def bundle_from_certificate(path: Path, ca: Path) -> Bundle:
     """Treat a hospital's certificate as its first, empty bundle. The reply is encrypted for the certificate's key.
 
     Raises:
@@ -204,10 +204,10 @@ def read_as_letter(path: Path, ca: Path) -> Letter:
             "no bundle can be encrypted for this certificate, because it has no P-256 key",
             remedy="have the hospital write the first bundle: `datavector agent --once` in offline mode",
         )
-    return Letter(path, chain[0].public_bytes(Encoding.PEM), sender, 0, public_key)
+    return Bundle(path, chain[0].public_bytes(Encoding.PEM), sender, 0, public_key)
 
 
-def read_envelope(path: Path) -> Envelope:
+def read_bundle_header(path: Path) -> BundleHeader:
     """Parse the header of a bundle without verifying it.
 
     Raises:
@@ -216,12 +216,12 @@ def read_envelope(path: Path) -> Envelope:
     header, _ = _read_header(path)
     try:
         certificate = x509.load_pem_x509_certificate(header["from"][0].encode())
-        return Envelope(path, identity_of(certificate), int(header["number"]), str(header["sealed_for"]))
+        return BundleHeader(path, parse_identity(certificate), int(header["number"]), str(header["sealed_for"]))
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, CertificateError) as error:
         raise ArtifactError(DAMAGED_MESSAGE, remedy=RECOPY_REMEDY) from error
 
 
-def certificates_in(path: Path) -> list[x509.Certificate]:
+def try_load_certificates(path: Path) -> list[x509.Certificate]:
     """Load the certificates of a file that may stand in for a first bundle; empty for a bundle or any other file."""
     if path.stat().st_size > MAX_CERTIFICATE_FILE_BYTES:
         return []
@@ -231,12 +231,12 @@ def certificates_in(path: Path) -> list[x509.Certificate]:
         return []
 
 
-def next_number(last: int) -> int:
+def next_sequence_number(last: int) -> int:
     """Return the next sequence number: the Unix time, so that it still increases after state is lost, or `last + 1`."""
     return max(last + 1, int(time.time()))
 
 
-def own_key(path: Path) -> ec.EllipticCurvePrivateKey:
+def load_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Load the key that decrypts incoming bundles, creating it on first use.
 
     It is separate from the TLS key, which may be renewed while bundles are in transit.
@@ -246,15 +246,15 @@ def own_key(path: Path) -> ec.EllipticCurvePrivateKey:
     return load_key(path)
 
 
-def digest_of(key: ec.EllipticCurvePublicKey) -> str:
+def key_digest(key: ec.EllipticCurvePublicKey) -> str:
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
-def pack_key(key: ec.EllipticCurvePublicKey) -> str:
+def encode_public_key(key: ec.EllipticCurvePublicKey) -> str:
     return b64encode(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).decode()
 
 
-def unpack_key(text: str) -> ec.EllipticCurvePublicKey:
+def decode_public_key(text: str) -> ec.EllipticCurvePublicKey:
     key = serialization.load_der_public_key(b64decode(text))
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ValueError("not a P-256 key")
@@ -296,18 +296,18 @@ def _read_exactly(file: BinaryIO, size: int) -> bytes:
     return data
 
 
-def _verify_sender(chain: Sequence[x509.Certificate], ca: Path) -> Bearer:
+def _verify_sender(chain: Sequence[x509.Certificate], ca: Path) -> Identity:
     """Validate a sender's certificate chain against the CAs in `ca`, and return the sender's identity."""
     now = datetime.now(UTC)
-    require_current(
+    require_valid_at(
         chain[0], "the certificate of this bundle", now, renewal="have the bundle written again with a new certificate"
     )
-    if not any(is_issued(chain, authority, now) for authority in load_certificates(ca)):
+    if not any(is_issued_by(chain, authority, now) for authority in load_certificates(ca)):
         raise CertificateError(
             f"the bundle is signed by {chain[0].issuer.rfc4514_string()!r}, which is not a CA in {ca.name}",
             remedy="do not trust it: find out who wrote it",
         )
-    return identity_of(chain[0])
+    return parse_identity(chain[0])
 
 
 def _hpke_info(certificate: bytes) -> bytes:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Case, Images
+from datavector.data import Case, ImageDataset
 from datavector.labels import Classes
 
 
@@ -21,4 +21,4 @@ def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") 
         DataError: there is no image, or there are several studies.
         UnreadableData: no image can be read.
     """
-    return Images.find(paths, Classes(pictures=most), series).case(input)
+    return ImageDataset.from_case_files(paths, Classes(pictures=most), series).load_case(input)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.errors import ReleaseError
-from datavector.release import SIGNATURE, SUMS
+from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.utils.fs import sha256_file
 
 _LINE = re.compile(rb"([0-9a-f]{64})  ([^\n]+)\n")
@@ -44,38 +44,40 @@ def hash_files(folder: Path) -> dict[str, str]:
     """SHA-256 of every file of a release but its signature, by path in the folder, sorted."""
     paths = (path for path in folder.rglob("*") if not path.is_dir() or path.is_symlink())
     names = sorted(path.relative_to(folder).as_posix() for path in paths)
-    return {name: sha256_file(folder / name) for name in names if name != SIGNATURE}
+    return {name: sha256_file(folder / name) for name in names if name != SIGNATURE_FILE}
 
 
-def write_sums(folder: Path) -> None:
+def write_checksums(folder: Path) -> None:
     """Write `SHA256SUMS` for every file under `folder`. Only the signature may be written afterwards."""
     files = hash_files(folder)
-    files.pop(SUMS, None)
-    (folder / SUMS).write_bytes(_serialize(files))
+    files.pop(CHECKSUMS_FILE, None)
+    (folder / CHECKSUMS_FILE).write_bytes(_serialize(files))
 
 
-def compare_sums(folder: Path) -> Differences:
+def compare_checksums(folder: Path) -> Differences:
     """Compare a release's files with its `SHA256SUMS`.
 
     Raises:
         ReleaseError: `SHA256SUMS` is missing or malformed.
     """
-    return Differences.between(read_sums(folder), hash_files(folder))
+    return Differences.between(read_checksums(folder), hash_files(folder))
 
 
-def read_sums(folder: Path) -> dict[str, str]:
+def read_checksums(folder: Path) -> dict[str, str]:
     """The SHA-256 of each file that `SHA256SUMS` lists, and that of `SHA256SUMS` itself."""
     try:
-        content = (folder / SUMS).read_bytes()
+        content = (folder / CHECKSUMS_FILE).read_bytes()
         listed = {name.decode(): digest.decode() for digest, name in _LINE.findall(content)}
     except (OSError, UnicodeDecodeError) as error:
         raise ReleaseError(
-            f"{folder / SUMS} cannot be read ({error})",
+            f"{folder / CHECKSUMS_FILE} cannot be read ({error})",
             remedy="give the folder of a release, or fetch the release again",
         ) from error
     if not listed or content != _serialize(listed):
-        raise ReleaseError(f"{folder / SUMS} is not a list of SHA-256 checksums", remedy="fetch the release again")
-    return {**listed, SUMS: hashlib.sha256(content).hexdigest()}
+        raise ReleaseError(
+            f"{folder / CHECKSUMS_FILE} is not a list of SHA-256 checksums", remedy="fetch the release again"
+        )
+    return {**listed, CHECKSUMS_FILE: hashlib.sha256(content).hexdigest()}
 
 
 def _serialize(listed: Mapping[str, str]) -> bytes:

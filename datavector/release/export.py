@@ -14,16 +14,22 @@ from onnxscript.ir.passes.common import ClearMetadataAndDocStringPass
 from torch import Tensor, nn
 from torch.nn import functional
 
-from datavector.artifacts.base_model import FLAT, GRAPH, WEIGHTS, BaseModel, Input
+from datavector.artifacts.base_model import (
+    BASE_GRAPH_FILE,
+    BASE_WEIGHTS_FILE,
+    CONSTANT_IMAGE_TOLERANCE,
+    BaseModel,
+    Input,
+)
 from datavector.artifacts.safetensors_io import FLOAT
-from datavector.backbones.factory import preprocess, soft_maximum
+from datavector.backbones.factory import log_mean_exp_pool, preprocess
 from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.release import PICTURE_PROBABILITIES, SHARES
+from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
 from datavector.release.onnx_graph import PIXELS, WEIGHT_PREFIX
 from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import ImageArray, Logits, compare, draw_probes
+from datavector.release.parity_probes import ImageArray, Logits, compare_logits, generate_probes
 from datavector.utils.fs import atomic_write
 
 OPSET = 20
@@ -68,7 +74,7 @@ class ServedNetwork(nn.Module):
             logits = logits[:, 1::2] - logits[:, ::2]
         if not self.classes.is_case_level:
             return logits, self._probabilities(logits), pixels
-        case = soft_maximum(logits)
+        case = log_mean_exp_pool(logits)
         shares = (SHARPNESS * logits).softmax(dim=0)
         return case, self._probabilities(case), self._probabilities(logits), shares, pixels
 
@@ -84,7 +90,7 @@ class ServedNetwork(nn.Module):
             low, high = (
                 _percentile(ordered, percentile).reshape(-1, 1, 1, 1) for percentile in self.input.percentiles or ()
             )
-            high = torch.where(high - low > FLAT * (low.abs() + high.abs()), high, low)
+            high = torch.where(high - low > CONSTANT_IMAGE_TOLERANCE * (low.abs() + high.abs()), high, low)
         clipped = torch.minimum(torch.maximum(values, low), high)
         greys: Tensor = (clipped - low) * (255 / (high - low).clamp(min=torch.finfo(torch.float32).tiny * 256))
         return greys
@@ -110,7 +116,7 @@ class ServedNetwork(nn.Module):
 
 def output_names(classes: Classes) -> list[str]:
     """Return the names of a model's outputs, followed by that of the internal tensor of resized pixels."""
-    return ["logits", "probabilities", *([PICTURE_PROBABILITIES, SHARES] if classes.is_case_level else []), PIXELS]
+    return ["logits", "probabilities", *([IMAGE_PROBABILITIES, IMAGE_WEIGHTS] if classes.is_case_level else []), PIXELS]
 
 
 def _percentile(ordered: Tensor, percentile: float) -> Tensor:
@@ -154,7 +160,7 @@ def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> P
     _inputs_to_external_weights(model, base, weights)
     ClearMetadataAndDocStringPass()(model)
     model.metadata_props["base"] = base.digest
-    path = base.path / GRAPH
+    path = base.path / BASE_GRAPH_FILE
     with atomic_write(path) as file:
         file.write(ir.to_proto(model).SerializeToString())
     try:
@@ -217,7 +223,7 @@ def _inputs_to_external_weights(model: ir.Model, base: BaseModel, weights: Seque
     del model.graph.inputs[-len(weights) :]
     for spec, value in zip(base.layout.tensors, weights, strict=True):
         value.const_value = ir.ExternalTensor(
-            WEIGHTS,
+            BASE_WEIGHTS_FILE,
             base.layout.offsets[spec.name],
             spec.elements * FLOAT.itemsize,
             ir.DataType.FLOAT,
@@ -229,9 +235,9 @@ def _inputs_to_external_weights(model: ir.Model, base: BaseModel, weights: Seque
 
 
 def _check_parity_with_torch(served: ServedNetwork, graph: Path) -> None:
-    probes = draw_probes(served.input)
+    probes = generate_probes(served.input)
     expected = torch_logits(served, probes)
-    parity = compare(expected, onnx_logits(open_model(graph), probes))
+    parity = compare_logits(expected, onnx_logits(open_model(graph), probes))
     largest = max(float(np.abs(logits).max()) for logits in expected)
     allowed = max(
         parity.allowed, FLOAT32_RELATIVE_TOLERANCE * max(1.0, largest)

@@ -13,7 +13,7 @@ REFERENCE_SET = "the aggregator's reference set"
 ALL_HOSPITALS = "all hospitals together"
 
 
-def only_runtime(release: ReleaseInfo) -> str:
+def runtime_restriction(release: ReleaseInfo) -> str:
     """Return the warning for older releases that work correctly only in ONNX Runtime; "" for all others."""
     if release.get("software", {}).get("model"):
         return ""
@@ -28,7 +28,7 @@ def unit(release: ReleaseInfo) -> str:
     return "case" if release.get("pictures", 1) > 1 else "image"
 
 
-def places(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
+def dataset_metrics(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
     """Return the name and metrics of every dataset: all hospitals pooled (if several), each hospital, the reference
     set.
     """
@@ -41,7 +41,7 @@ def places(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
     return datasets
 
 
-def shown_points(points: Mapping[str, Value]) -> dict[str, Value]:
+def without_aliases(points: Mapping[str, Value]) -> dict[str, Value]:
     """Drop the aliases from a class's thresholds, unless an older release has only those names."""
     aliases = ("screening", "confirming")
     return {name: point for name, point in points.items() if name not in aliases} or dict(points)

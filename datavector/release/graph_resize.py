@@ -60,7 +60,7 @@ Scale <side> (images, margins) => (scaled)
 }"""
 
 
-def scale_alike(model: onnx.ModelProto, input: Input) -> onnx.ModelProto:
+def replace_antialiased_resize(model: onnx.ModelProto, input: Input) -> onnx.ModelProto:
     """Return the model with every antialiased Resize replaced by matrix products.
 
     Args:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 
-from datavector.evaluation.roc import share
-from datavector.release.formatting import ALL_HOSPITALS, shown_points
+from datavector.evaluation.roc import wilson_estimate
+from datavector.release.formatting import ALL_HOSPITALS, without_aliases
 from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics
 from datavector.utils.console import format_list
 
@@ -98,10 +98,10 @@ def find_false_positive_outlier(
             continue
         for hospital, results in rows:
             negatives = results["others"]
-            for threshold, point in shown_points(pooled[label]["points"]).items():
+            for threshold, point in without_aliases(pooled[label]["points"]).items():
                 false_positives = results["points"][threshold]["alarms"]
                 pooled_rate = 1 - point["specificity"][0]
-                if negatives and share(false_positives, negatives).low > pooled_rate:
+                if negatives and wilson_estimate(false_positives, negatives).low > pooled_rate:
                     outliers.append(
                         FalsePositiveOutlier(hospital, label, threshold, false_positives, negatives, pooled_rate)
                     )

@@ -7,8 +7,8 @@ from typing import Any
 
 from datavector.artifacts.base_model import Input
 from datavector.labels import Classes
-from datavector.release import PICTURE_PROBABILITIES, SHARES, UNFAMILIAR_OUTPUT
-from datavector.release.formatting import only_runtime, unit
+from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS, OOD_OUTPUT_DECLARATION
+from datavector.release.formatting import runtime_restriction, unit
 from datavector.release.lineage import calibrations, pretrained_origin
 from datavector.release.report_summary import headline
 from datavector.release.schema import ReleaseInfo
@@ -22,7 +22,7 @@ def triton_config(classes: Classes, input: Input) -> str:
     """Render `config.pbtxt`. Dynamic batching is off for case-level models, because it would mix cases."""
     outputs = {"logits": "", "probabilities": ""}  # Triton adds the batch itself
     if classes.is_case_level:
-        outputs = {"logits": "1, ", "probabilities": "1, ", PICTURE_PROBABILITIES: "-1, ", SHARES: "-1, "}
+        outputs = {"logits": "1, ", "probabilities": "1, ", IMAGE_PROBABILITIES: "-1, ", IMAGE_WEIGHTS: "-1, "}
     return render(
         Path(__file__).with_name("config.pbtxt"),
         cases=classes.is_case_level,
@@ -43,15 +43,15 @@ def model_card(release: ReleaseInfo) -> str:
         release={"several": False, "unfamiliar": False, **release},  # defaults for older releases
         title=title,
         text=text,
-        caution=pretrained_origin(release["base"]).caution,
+        caution=pretrained_origin(release["base"]).licence_warning,
         items=checklist(release),
         input=input,
         measured=input.values == "measured",
         unit=unit(release),
-        ood_output=UNFAMILIAR_OUTPUT.hex(),
+        ood_output=OOD_OUTPUT_DECLARATION.hex(),
         calibrated=calibrated,
         uncalibrated=[label for label in release["classes"] if label not in calibrated],
-        runtime_warning=only_runtime(release),
+        runtime_warning=runtime_restriction(release),
         inputs=[{"generation": 0, **entry} for entry in release["inputs"]],
     )
 

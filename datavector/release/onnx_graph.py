@@ -18,17 +18,17 @@ import onnx
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
-from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
-from datavector.release import UNFAMILIAR
+from datavector.release import OOD_SCORE
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import Familiar
+from datavector.release.ood import OodDetector
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 
-Seen = NDArray[np.uint8] | NDArray[np.float16]
+BackboneInput = NDArray[np.uint8] | NDArray[np.float16]
 
 BATCH_SIZE = 32
 PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 255, (batch, 3, size, size)
@@ -44,7 +44,7 @@ def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
         TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed.
     """
     model = _read_graph(base)
-    with base.open() as pretrained, base.open_tuned(weights) as tuned:
+    with base.open() as pretrained, base.open_weights(weights) as tuned:
         for tensor in model.graph.initializer:
             if tensor.data_location == onnx.TensorProto.EXTERNAL:
                 name = tensor.name.removeprefix(WEIGHT_PREFIX)
@@ -73,7 +73,7 @@ def _fold_layer_scale(graph: onnx.GraphProto) -> None:
         node.input[:] = [unscaled.get(name, name) for name in node.input]
 
 
-def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
+def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
     """Run the frozen layers once, so that `extract_features` can reuse their output for any weights.
 
     Args:
@@ -81,15 +81,15 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> Seen:
     Returns:
         float16, shape (images, tokens, width); the images themselves, if the base model caches no tokens.
     """
-    if not base.caches_tokens:
+    if not base.caches_activations:
         return images
-    model = fill_graph(base, base.path / WEIGHTS)
+    model = fill_graph(base, base.path / BASE_WEIGHTS_FILE)
     return _run_subgraph(model, PIXELS, _trainable_input_name(model, base), images.transpose(0, 3, 1, 2)).astype(
         np.float16
     )
 
 
-def ask_graph(base: BaseModel, weights: Path, inputs: Seen) -> NDArray[np.float32]:
+def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput) -> NDArray[np.float32]:
     """Compute the features that the head takes as input, with the trainable weights from a file.
 
     Args:
@@ -98,28 +98,28 @@ def ask_graph(base: BaseModel, weights: Path, inputs: Seen) -> NDArray[np.float3
         float32, shape (images, features).
     """
     model = fill_graph(base, weights)
-    features = name_features(model, base)
+    features = feature_tensor_name(model, base)
     if inputs.dtype == np.uint8:
         return _run_subgraph(model, PIXELS, features, inputs.transpose(0, 3, 1, 2))
     return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
 
 
-def name_features(model: onnx.ModelProto, base: BaseModel) -> str:
+def feature_tensor_name(model: onnx.ModelProto, base: BaseModel) -> str:
     """Return the name of the head's input tensor."""
     return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
 
 
-def add_distance(model: onnx.ModelProto, features: str, familiar: Familiar) -> None:
+def add_ood_score(model: onnx.ModelProto, features: str, detector: OodDetector) -> None:
     """Add the out-of-distribution score to a graph: float32, shape (batch, 1). Its tensor names are a format.
 
     Args:
         features: the name of the head's input tensor, of shape (batch, features).
     """
-    prefix = f"{UNFAMILIAR}."
+    prefix = f"{OOD_SCORE}."
     constants: dict[str, NDArray[Any]] = {
-        "mean": familiar.mean,
-        "directions": np.ascontiguousarray(familiar.directions.T),
-        "scale": np.array(familiar.scale, dtype=FLOAT),
+        "mean": detector.mean,
+        "directions": np.ascontiguousarray(detector.components.T),
+        "scale": np.array(detector.scale, dtype=FLOAT),
         "axis": np.array([1], dtype=np.int64),
     }
     steps = (
@@ -130,7 +130,7 @@ def add_distance(model: onnx.ModelProto, features: str, familiar: Familiar) -> N
         ("ReduceSumSquare", [prefix + "along", prefix + "axis"], prefix + "usual"),
         ("Sub", [prefix + "everywhere", prefix + "usual"], prefix + "left"),
         ("Relu", [prefix + "left"], prefix + "square"),  # rounding can make the difference negative
-        ("Sqrt", [prefix + "square"], UNFAMILIAR),
+        ("Sqrt", [prefix + "square"], OOD_SCORE),
     )
     graph = model.graph
     graph.initializer.extend(numpy_helper.from_array(values, prefix + name) for name, values in constants.items())
@@ -139,7 +139,7 @@ def add_distance(model: onnx.ModelProto, features: str, familiar: Familiar) -> N
 
 def _trainable_input_name(model: onnx.ModelProto, base: BaseModel) -> str:
     """Return the name of the first trainable layer's input tensor."""
-    return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.tuned_layout.tensors})
+    return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.trainable_layout.tensors})
 
 
 def _input_of(model: onnx.ModelProto, weights: set[str]) -> str:
@@ -147,7 +147,7 @@ def _input_of(model: onnx.ModelProto, weights: set[str]) -> str:
     return str(next(node.input[0] for node in model.graph.node if weights.intersection(node.input)))
 
 
-def _run_subgraph(model: onnx.ModelProto, first: str, last: str, values: Seen) -> NDArray[np.float32]:
+def _run_subgraph(model: onnx.ModelProto, first: str, last: str, values: BackboneInput) -> NDArray[np.float32]:
     """Run the subgraph from the tensor `first` to the tensor `last`, in batches of about BATCH_SIZE."""
     _extract_subgraph(model, first, last)
     session = open_model(model.SerializeToString())
@@ -193,7 +193,7 @@ def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], 
 
 
 def _read_graph(base: BaseModel) -> onnx.ModelProto:
-    path = base.path / GRAPH
+    path = base.path / BASE_GRAPH_FILE
     if not path.is_file():
         _make_graph(base)
     remedy = f"remove it, and run `{_export_command(base)}`"
@@ -210,16 +210,17 @@ def _make_graph(base: BaseModel) -> None:
     """Export the graph that datavector-base/1 models lack, in a subprocess, to avoid importing torch here."""
     if not all(find_spec(name) for name in ("torch", "onnxscript")):
         raise TryAgain(
-            f"{base.path} has no {GRAPH}, which merges need",
+            f"{base.path} has no {BASE_GRAPH_FILE}, which merges need",
             remedy=f"run `{_export_command(base)}` where the package torch is (pip install 'datavector[base]'); "
-            "docs/upgrading-from-november.md says how in a cluster",
+            "for a cluster, see the upgrade notes of 0.1.0 in CHANGELOG.md",
         )
-    print_line(f"exporting {GRAPH} for the older base model {base.name}; this happens once and takes minutes")
+    print_line(f"exporting {BASE_GRAPH_FILE} for the older base model {base.name}; this happens once and takes minutes")
     command = [*python_module("datavector"), "base", "graph", str(base.path)]
     process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if process.returncode:
         raise ReleaseError(
-            f"{base.path / GRAPH} cannot be made: {process.stderr.strip()}", remedy=f"see `{_export_command(base)}`"
+            f"{base.path / BASE_GRAPH_FILE} cannot be made: {process.stderr.strip()}",
+            remedy=f"see `{_export_command(base)}`",
         )
 
 

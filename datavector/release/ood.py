@@ -15,7 +15,9 @@ from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
-FAR = 3.0  # the threshold, in standard deviations above the mean distance; bench/README.md compares other values
+THRESHOLD_STDS = (
+    3.0  # the threshold, in standard deviations above the mean distance; bench/README.md compares other values
+)
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but leak more:
 # membership inference has an AUROC of 0.66, against 1.00 with 2 images per component.
@@ -24,7 +26,7 @@ FOLDS = 5  # of the cross-validation that sets the threshold
 
 
 @dataclass(frozen=True, eq=False)
-class Familiar:
+class OodDetector:
     """A low-rank Gaussian model of the reference set's features.
 
     The distance of features f is sqrt(scale |f - mean|^2 - |directions (f - mean)|^2), scaled so that the threshold is
@@ -32,47 +34,47 @@ class Familiar:
 
     Attributes:
         mean: float32, shape (features,).
-        directions: the principal components, longer for larger variance; float32, shape (components, features).
+        components: the principal components, longer for larger variance; float32, shape (components, features).
     """
 
     mean: FloatArray
-    directions: FloatArray
+    components: FloatArray
     scale: float
 
     @classmethod
-    def learn(cls, features: FloatArray, far: float = FAR) -> Familiar | None:
+    def fit(cls, features: FloatArray, threshold_stds: float = THRESHOLD_STDS) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
         The images of a fit are closer to it than new images are, so the threshold is cross-validated.
 
         Args:
             features: the head's inputs for the reference set, shape (images, features).
-            far: the threshold, in standard deviations above the mean distance.
+            threshold_stds: the threshold, in standard deviations above the mean distance.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
         folds = np.arange(len(features)) % FOLDS
         distances = [_fit(features[folds != fold]).distances(features[folds == fold]) for fold in range(FOLDS)]
         held_out = np.concatenate(distances).astype(np.float64)
-        threshold = float(held_out.mean() + far * held_out.std())
+        threshold = float(held_out.mean() + threshold_stds * held_out.std())
         if not 0 < threshold < np.inf:
             return None
         detector = _fit(features)
-        return cls(detector.mean, (detector.directions / threshold).astype(FLOAT), detector.scale / threshold**2)
+        return cls(detector.mean, (detector.components / threshold).astype(FLOAT), detector.scale / threshold**2)
 
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
         centred = features - self.mean
-        squares = self.scale * (centred**2).sum(axis=1) - ((centred @ self.directions.T) ** 2).sum(axis=1)
+        squares = self.scale * (centred**2).sum(axis=1) - ((centred @ self.components.T) ** 2).sum(axis=1)
         distances: FloatArray = np.sqrt(np.maximum(squares, 0))
         return distances
 
     def pack(self) -> bytes:
         """Serialise as little-endian float32: the scale, the mean, then the components."""
-        return np.concatenate([[self.scale], self.mean, self.directions.ravel()]).astype("<f4").tobytes()
+        return np.concatenate([[self.scale], self.mean, self.components.ravel()]).astype("<f4").tobytes()
 
     @classmethod
-    def unpack(cls, packed: bytes, features: int) -> Familiar:
+    def unpack(cls, packed: bytes, features: int) -> OodDetector:
         """Deserialise the output of `pack`, for a network whose feature dimension is `features`.
 
         Raises:
@@ -87,7 +89,7 @@ class Familiar:
         return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]))
 
 
-def _fit(features: FloatArray) -> Familiar:
+def _fit(features: FloatArray) -> OodDetector:
     """Fit the mean and the shrunk covariance, without scaling distances to a threshold."""
     values = features.astype(np.float64)
     mean = values.mean(axis=0)
@@ -96,4 +98,4 @@ def _fit(features: FloatArray) -> Familiar:
     variances = (1 - SHRINKAGE) * singular_values[:rank] ** 2
     isotropic = max(SHRINKAGE * (singular_values**2).sum() / values.shape[1], float(np.finfo(FLOAT).tiny))
     lengths = np.sqrt(1 / isotropic - 1 / (isotropic + variances))
-    return Familiar(mean.astype(FLOAT), (lengths[:, None] * directions[:rank]).astype(FLOAT), float(1 / isotropic))
+    return OodDetector(mean.astype(FLOAT), (lengths[:, None] * directions[:rank]).astype(FLOAT), float(1 / isotropic))

@@ -62,7 +62,7 @@ class Parity:
         return bool(self.max_abs_difference <= self.allowed)
 
 
-def draw_probes(input: Input) -> list[ImageArray]:
+def generate_probes(input: Input) -> list[ImageArray]:
     """Generate the probes: batches of smooth random colours, and one large image with fine noise.
 
     For measured values, the grey levels span the window and slightly exceed it.
@@ -81,7 +81,7 @@ def draw_probes(input: Input) -> list[ImageArray]:
     return [(low + (high - low) * (images.mean(axis=3) / 200 - 0.1)).astype(np.float32) for images in batches]
 
 
-def compare(first: Sequence[Logits], second: Sequence[Logits]) -> Parity:
+def compare_logits(first: Sequence[Logits], second: Sequence[Logits]) -> Parity:
     """Compares logits, arrays of shape (images, classes) for each batch; the spread is that of `first`."""
     left = np.concatenate(first).astype(np.float64)
     right = np.concatenate(second).astype(np.float64)

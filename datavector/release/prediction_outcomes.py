@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from datavector.release.formatting import shown_points
+from datavector.release.formatting import without_aliases
 from datavector.release.schema import ReleaseInfo
 
 SENSITIVE_THRESHOLD_NAMES = ("sensitivity95", "screening")  # the current and the older name
@@ -72,7 +72,7 @@ def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome
     if not evaluation.get("byClass"):
         return None
     pooled = evaluation["byClass"][index]
-    name = next((name for name in shown_points(pooled["points"]) if name in SENSITIVE_THRESHOLD_NAMES), "")
+    name = next((name for name in without_aliases(pooled["points"]) if name in SENSITIVE_THRESHOLD_NAMES), "")
     if not name or pooled.get("pointsOf"):
         return None
     hospitals = [metrics["byClass"][index] for metrics in evaluation["hospitals"].values() if metrics.get("byClass")]

@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.errors import UsageError
-from datavector.evaluation.patient_counts import SMALLEST_CLASS, People
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, PatientIndex
 from datavector.labels import (
     NEGATIVE_PREFIX,
     Classes,
@@ -30,10 +30,10 @@ from datavector.labels import (
     known_labels,
     multilabel_classes,
 )
-from datavector.release import PRESENT
+from datavector.release import FINDING_THRESHOLD
 from datavector.utils.console import format_count
-from datavector.utils.fs import read_text, refuse_newer, write_json
-from datavector.utils.names import alike
+from datavector.utils.fs import read_text, reject_newer_format, write_json
+from datavector.utils.names import normalize_name
 
 FORMAT = "datavector-frequencies/1"
 MAX_PATIENTS = 10**9  # per class
@@ -45,31 +45,31 @@ _THOUSANDS = re.compile(r"[0-9]{1,3}\.[0-9]{3}")
 
 
 @dataclass(frozen=True)
-class Frequencies:
+class Prevalence:
     """The number of patients per class in one population.
 
     Attributes:
-        of: a description of the population.
+        population: a description of the population.
         patients: counts by class, including zeros; for a finding also by its negative class, such as "no effusion".
         base: the digest of the base model whose classes these are; "" for a hand-written file.
         smallest_class: the threshold of small-count suppression; 0 if none was applied.
     """
 
-    of: str
+    population: str
     patients: Mapping[str, int]
     base: str = ""
     smallest_class: int = 0
 
     @classmethod
-    def count(cls, records: Sequence[Record], classes: Classes, population: str, base: str = "") -> Frequencies:
+    def count(cls, records: Sequence[ImageRecord], classes: Classes, population: str, base: str = "") -> Prevalence:
         """Count patients per class, once per distinct label. Records with a label outside `classes` are skipped."""
         records = [record for record in records if {*classes}.issuperset(record.labels)]
         labels = encode_labels([record.labels for record in records], classes)
         groups = [record.group for record in records]
-        counts = np.bincount(People.find(labels, groups).labels, minlength=len(classes))
+        counts = np.bincount(PatientIndex.from_labels(labels, groups).labels, minlength=len(classes))
         return cls(population, dict(zip(classes, counts.tolist(), strict=True)), base)
 
-    def suppressed(self, smallest_class: int) -> Frequencies:
+    def suppressed(self, smallest_class: int) -> Prevalence:
         """These frequencies with small-count suppression: a class with fewer than `smallest_class` patients has 0.
 
         The two sides of a finding add up to a total that other findings reveal. So if one side is small, the other one
@@ -86,11 +86,11 @@ class Frequencies:
         return replace(self, patients=patients, smallest_class=max(smallest_class, self.smallest_class))
 
     @classmethod
-    def read(cls, path: Path) -> Frequencies:
+    def read(cls, path: Path) -> Prevalence:
         """Read a prevalence file, which may be hand-written JSON."""
         try:
             content = _read_json(path)
-            refuse_newer(path, content, FORMAT, UsageError)
+            reject_newer_format(path, content, FORMAT, UsageError)
             for key, expected_type in (("of", (str, int)), ("patients", dict)):
                 if not isinstance(content.get(key), expected_type):
                     raise ValueError(f'"{key}" is missing, or not as in the example')
@@ -104,11 +104,11 @@ class Frequencies:
             ) from error
 
     def write(self, path: Path, *, mode: int = 0o600) -> None:
-        content = {"format": FORMAT, "of": self.of, "patients": dict(self.patients), "base": self.base}
+        content = {"format": FORMAT, "of": self.population, "patients": dict(self.patients), "base": self.base}
         write_json(path, {**content, "smallest_class": self.smallest_class}, mode=mode)
 
     @classmethod
-    def find(cls, release: Path, explicit_path: Path | None, classes: Classes) -> Frequencies | None:
+    def find(cls, release: Path, explicit_path: Path | None, classes: Classes) -> Prevalence | None:
         """Load `explicit_path`, or else the file that `datavector release fetch` puts beside a release, if it exists.
 
         Raises:
@@ -120,24 +120,26 @@ class Frequencies:
             return None
         frequencies = cls.read(path)._matched_to(classes, path)
         if not explicit_path and frequencies.base and not frequencies.smallest_class:  # exact counts of an older fetch
-            return frequencies.suppressed(SMALLEST_CLASS)
+            return frequencies.suppressed(MIN_CLASS_PATIENTS)
         return frequencies
 
     @staticmethod
-    def beside(release: Path) -> Path:
+    def path_beside(release: Path) -> Path:
         """Return the path of a release's prevalence file. It is outside the folder, because it is not signed."""
         return release.parent / f"{release.name}.frequencies.json"
 
     @staticmethod
     def find_beside(release: Path) -> Path:
         """Locate a release's prevalence file, also if `release` is a symlink to the folder."""
-        candidates = [Frequencies.beside(folder) for folder in (release.absolute(), release.resolve())]
+        candidates = [Prevalence.path_beside(folder) for folder in (release.absolute(), release.resolve())]
         return next((path for path in candidates if path.is_file()), candidates[0])
 
-    def _matched_to(self, classes: Classes, path: Path) -> Frequencies:
+    def _matched_to(self, classes: Classes, path: Path) -> Prevalence:
         """These frequencies under the model's own spelling of each class."""
-        spellings = {alike(label, r"\s"): label for label in classes}
-        labels = [label if label in classes else spellings.get(alike(label, r"\s"), label) for label in self.patients]
+        spellings = {normalize_name(label, r"\s"): label for label in classes}
+        labels = [
+            label if label in classes else spellings.get(normalize_name(label, r"\s"), label) for label in self.patients
+        ]
         if unknown := sorted({*labels} - {*classes}):
             fault = f"name {unknown[0]!r}, which is no class of the model"
         elif repeated := [label for label in labels if labels.count(label) > 1]:
@@ -153,24 +155,24 @@ class Frequencies:
             remedy=f"say how many patients have each of {', '.join(classes)}; 0 where nobody has",
         )
 
-    def weights(self, classes: Classes, besides: Labels | None = None) -> NDArray[np.float64]:
+    def weights(self, classes: Classes, leave_out: Labels | None = None) -> NDArray[np.float64]:
         """Return the factors by which the classes' odds are multiplied.
 
         Args:
-            besides: labels of images whose patients are included in the counts. Each image's own patient is subtracted
-                (leave-one-out), so that its label does not leak into its prediction.
+            leave_out: labels of images whose patients are included in the counts. Each image's own patient is
+                subtracted (leave-one-out), so that its label does not leak into its prediction.
         Returns:
             The square roots of the counts, shape (classes,) or (images, classes). The counts themselves would be no
                 more accurate, but overconfident, and would almost never predict a rare class (bench/README.md).
         """
         counts = np.array([self.patients[label] for label in classes], dtype=np.float64)
-        if besides is not None:
-            images, truth = known_labels(besides)
-            counts = np.tile(counts, (len(besides), 1))
+        if leave_out is not None:
+            images, truth = known_labels(leave_out)
+            counts = np.tile(counts, (len(leave_out), 1))
             counts[images, truth] = np.maximum(counts[images, truth] - 1, 0)
         return np.sqrt(counts + PSEUDO_COUNT)
 
-    def tell(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
+    def adjust(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
         """Return a prediction with its prevalence-adjusted counterpart added as `here`.
 
         `here` is None for out-of-distribution input. A finding without any local patients has the probability None.
@@ -190,7 +192,7 @@ class Frequencies:
                 for label, value in zip(labels, values, strict=True)
             }
             decision: dict[str, Any] = {
-                "findings": [label for label, value in adjusted.items() if (value or 0) >= PRESENT]
+                "findings": [label for label, value in adjusted.items() if (value or 0) >= FINDING_THRESHOLD]
             }
         else:
             odds = probabilities * self.weights(classes)
@@ -198,7 +200,7 @@ class Frequencies:
             decision = {"label": labels[odds.argmax()], "probability": adjusted[labels[odds.argmax()]]}
         number = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
         patients = format_count(number, "patient") if number else "too few patients to count"
-        return {**prediction, "here": {**decision, "probabilities": adjusted, "of": f"{self.of} ({patients})"}}
+        return {**prediction, "here": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients})"}}
 
 
 def _read_json(path: Path) -> Any:

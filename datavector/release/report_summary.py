@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from datavector.evaluation.classification import in_percent
+from datavector.evaluation.classification import format_with_margin
 from datavector.release.formatting import unit
 from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import alike
+from datavector.utils.names import normalize_name
 
 MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
@@ -33,7 +33,9 @@ def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
     critical = release.get("about", {}).get("critical", "")
     by_class = outcomes(release)
-    critical = next((label for label in release["classes"] if alike(label) == alike(critical)), critical)
+    critical = next(
+        (label for label in release["classes"] if normalize_name(label) == normalize_name(critical)), critical
+    )
     present = [outcome for outcome in by_class if outcome.patients]
     if not present:
         text = f"No evaluation results have been reported. {ADVICE}"
@@ -128,7 +130,7 @@ def _majority_baseline_warning(release: ReleaseInfo) -> str:
         return ""
     relation = "below" if accuracy < baseline else "not clearly above"
     return (
-        f"Its accuracy on in-distribution patients is {in_percent(accuracy, margin)}, "
+        f"Its accuracy on in-distribution patients is {format_with_margin(accuracy, margin)}, "
         f"{relation} the {100 * baseline:.0f} % of always predicting {classes[majority_class]}. "
     )
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from datavector.evaluation.roc import EDGES, FEWEST
+from datavector.evaluation.roc import BIN_EDGES, MIN_PATIENTS
 
 MAX_THRESHOLD = 0.5  # the highest threshold probability of a decision curve
 NEGATIVE_RANGE = 0.25  # how far a decision curve's axis extends below 0, relative to its positive range
@@ -40,7 +40,9 @@ def plots(classes: Sequence[str], scores: Sequence[Any]) -> list[tuple[str, list
         scores: the score histograms of each class's negatives and positives, from `release.json`.
     """
     labelled = zip(classes, np.array(scores), strict=False)
-    return [(label, _plots(*histograms)) for label, histograms in labelled if histograms.sum(axis=1).min() >= FEWEST]
+    return [
+        (label, _plots(*histograms)) for label, histograms in labelled if histograms.sum(axis=1).min() >= MIN_PATIENTS
+    ]
 
 
 def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> list[Plot]:
@@ -65,7 +67,7 @@ def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> list[P
 
 def _net_benefit(false_positives: NDArray[np.int64], true_positives: NDArray[np.int64]) -> Plot:
     """Return the decision curve (doi 10.1177/0272989X06295361), with "treat all" as its baseline."""
-    thresholds = np.array([0, *EDGES[EDGES <= MAX_THRESHOLD]])
+    thresholds = np.array([0, *BIN_EDGES[BIN_EDGES <= MAX_THRESHOLD]])
     threshold_odds = thresholds / (1 - thresholds)
     patients = false_positives[0] + true_positives[0]
     prevalence = true_positives[0] / patients

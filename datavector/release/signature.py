@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import CertificateError, ReleaseError
-from datavector.pki.certificate import RELEASES, identity_of, load_certificates, load_pair, uris_of
-from datavector.pki.chain import is_issued
-from datavector.release import SIGNATURE
+from datavector.pki.certificate import RELEASES, load_certificates, load_chain_and_key, parse_identity, san_uris
+from datavector.pki.chain import is_issued_by
+from datavector.release import SIGNATURE_FILE
 from datavector.utils.fs import atomic_write
 
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
@@ -42,12 +42,12 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
         files: SHA-256 of every file but the signature, by path in the folder.
         certificate, key: PEM files of `spiffe://<trust-domain>/releases`.
     """
-    chain, private = load_pair(certificate, key)
+    chain, private = load_chain_and_key(certificate, key)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
         raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
-    if identity_of(chain[0]).role != RELEASES:
+    if parse_identity(chain[0]).role != RELEASES:
         raise CertificateError(
-            f"{certificate} is not for signing releases (it is for {identity_of(chain[0]).uri})",
+            f"{certificate} is not for signing releases (it is for {parse_identity(chain[0]).uri})",
             remedy="use the one that `datavector certs issue --releases` makes, with its key",
         )
     payload = json.dumps(_statement(folder.name, files)).encode()
@@ -62,7 +62,7 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
             "signatures": [{"sig": _base64(signature), "keyid": ""}],
         },
     }
-    with atomic_write(folder / SIGNATURE) as file:
+    with atomic_write(folder / SIGNATURE_FILE) as file:
         file.write(json.dumps(bundle).encode())
 
 
@@ -75,12 +75,12 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         ReleaseError: there is no valid signature by `spiffe://<trust-domain>/releases` of a trusted CA.
     """
     authorities = load_certificates(ca)
-    path = folder / SIGNATURE
+    path = folder / SIGNATURE_FILE
     try:
         chain, payload, signature = _parse(json.loads(path.read_bytes()))
     except FileNotFoundError:
         raise ReleaseError(
-            f"{folder} is not signed: it has no {SIGNATURE}",
+            f"{folder} is not signed: it has no {SIGNATURE_FILE}",
             remedy="take a release from where it was signed; --unsigned accepts it without verification",
         ) from None
     except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
@@ -108,14 +108,14 @@ def _require_signer(chain: list[x509.Certificate], authorities: list[x509.Certif
     """
     valid_from = chain[0].not_valid_before_utc
     if not any(
-        is_issued(chain, authority, max(valid_from, authority.not_valid_before_utc)) for authority in authorities
+        is_issued_by(chain, authority, max(valid_from, authority.not_valid_before_utc)) for authority in authorities
     ):
         raise _signature_error(path, f"is by another authority than that of {ca}")
     try:
-        identity = identity_of(chain[0])
+        identity = parse_identity(chain[0])
     except CertificateError as error:
         raise _signature_error(path, f"is by somebody else ({error.message})") from error
-    domains = {urlsplit(uri).netloc for authority in authorities for uri in uris_of(authority)}
+    domains = {urlsplit(uri).netloc for authority in authorities for uri in san_uris(authority)}
     if identity.role != RELEASES or (domains and identity.trust_domain not in domains):
         raise _signature_error(path, f"is by {identity.uri}, who may not sign releases")
 
@@ -129,7 +129,7 @@ def _statement(name: str, files: Mapping[str, str]) -> dict[str, Any]:
         "predicateType": PREDICATE,
         "predicate": {
             "serialization": {
-                "method": "files", "hash_type": "sha256", "allow_symlinks": False, "ignore_paths": [SIGNATURE],
+                "method": "files", "hash_type": "sha256", "allow_symlinks": False, "ignore_paths": [SIGNATURE_FILE],
             },
             "resources": [{"name": path, "algorithm": "sha256", "digest": files[path]} for path in sorted(files)],
         },

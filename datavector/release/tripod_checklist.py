@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from datavector.artifacts.base_model import Input
-from datavector.evaluation.classification import in_percent
+from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_auroc
-from datavector.release.formatting import places, shown_points, unit
+from datavector.release.formatting import dataset_metrics, unit, without_aliases
 from datavector.release.lineage import (
-    figures_by_class,
     finding_coverage,
     format_head_weights,
     pretrained_origin,
+    results_by_class,
     training_hospitals,
 )
 from datavector.release.report_summary import headline
@@ -222,29 +222,30 @@ def _format_head(head: HeadOrigin) -> str:
 def _thresholds(release: ReleaseInfo) -> str:
     entries = [
         f"{label} {name} {point['threshold']:.3g}"
-        for label, results in figures_by_class(release).items()
-        for name, point in shown_points(results["points"]).items()
+        for label, results in results_by_class(release).items()
+        for name, point in without_aliases(results["points"]).items()
     ]
     return format_list(entries, 2 * MAX_LISTED) or "none yet, as too few patients have been evaluated"
 
 
 def _patients(evaluation: Evaluation) -> str:
     return (
-        format_list([f"{name}: {metrics['images']}" for name, metrics in places(evaluation)], MAX_LISTED) or "none yet"
+        format_list([f"{name}: {metrics['images']}" for name, metrics in dataset_metrics(evaluation)], MAX_LISTED)
+        or "none yet"
     )
 
 
 def _by_class(release: ReleaseInfo) -> str:
     entries = [
         f"{label}: AUROC {format_auroc(results['auroc'])}, {results['patients']} patients"
-        for label, results in figures_by_class(release).items()
+        for label, results in results_by_class(release).items()
     ]
     return format_list(entries, MAX_LISTED) or "none yet"
 
 
 def _by_dataset(evaluation: Evaluation) -> str:
     entries = [
-        f"{name}: {in_percent(metrics['balancedAccuracy'], metrics['balancedMargin'])}"
-        for name, metrics in places(evaluation)
+        f"{name}: {format_with_margin(metrics['balancedAccuracy'], metrics['balancedMargin'])}"
+        for name, metrics in dataset_metrics(evaluation)
     ]
     return f"Balanced accuracy. {format_list(entries, MAX_LISTED)}" if entries else "none yet"

@@ -14,11 +14,19 @@ import onnxruntime
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import ReleaseError
-from datavector.release import DESCRIPTION, LABELS, MODEL, PICTURE_PROBABILITIES, PROBES, REPORT, SHARES
-from datavector.release.checksums import Differences, hash_files, read_sums
+from datavector.release import (
+    DESCRIPTION_FILE,
+    IMAGE_PROBABILITIES,
+    IMAGE_WEIGHTS,
+    LABELS_FILE,
+    MODEL_FILE,
+    PROBES_FILE,
+    REPORT_FILE,
+)
+from datavector.release.checksums import Differences, hash_files, read_checksums
 from datavector.release.lineage import RELEASE_2, model_metadata, read_description
 from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import Parity, compare, load_probes
+from datavector.release.parity_probes import Parity, compare_logits, load_probes
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import read_signature
 
@@ -54,7 +62,7 @@ def verify_release(path: Path, ca: Path | None = None) -> VerificationReport:
     Args:
         ca: a PEM file of the CA whose signature is required; None skips the signature check.
     """
-    listed = read_sums(path)
+    listed = read_checksums(path)
     actual = hash_files(path)
     differences = Differences.between(listed, actual)
     integrity = [Check("files", not differences, str(differences) or "every file has its SHA-256")]
@@ -92,13 +100,13 @@ class _Release:
 
     @cached_property
     def session(self) -> onnxruntime.InferenceSession:
-        return open_model(self.path / MODEL)
+        return open_model(self.path / MODEL_FILE)
 
     @cached_property
     def parity(self) -> Parity:
         """The comparison of the stored logits with this machine's."""
-        images, logits = load_probes(self.path / PROBES)
-        return compare(logits, onnx_logits(self.session, images))
+        images, logits = load_probes(self.path / PROBES_FILE)
+        return compare_logits(logits, onnx_logits(self.session, images))
 
 
 def _run(name: str, check: Callable[[_Release], str], release: _Release) -> Check:
@@ -111,15 +119,15 @@ def _run(name: str, check: Callable[[_Release], str], release: _Release) -> Chec
 
 
 def _check_onnx(release: _Release) -> str:
-    onnx.checker.check_model(str(release.path / MODEL), full_check=True)
+    onnx.checker.check_model(str(release.path / MODEL_FILE), full_check=True)
     return "a valid model"
 
 
 def _check_opset(release: _Release) -> str:
-    opsets = {entry.domain: entry.version for entry in onnx.load(release.path / MODEL).opset_import}
+    opsets = {entry.domain: entry.version for entry in onnx.load(release.path / MODEL_FILE).opset_import}
     expected = {"": release.description["opset"]}
     if opsets != expected:
-        raise _CheckFailed(f"the model uses {opsets}, {DESCRIPTION} says {expected}")
+        raise _CheckFailed(f"the model uses {opsets}, {DESCRIPTION_FILE} says {expected}")
     return f"opset {expected['']}, standard operators only"
 
 
@@ -131,22 +139,22 @@ def _check_metadata(release: _Release) -> str:
         actual = {key: value for key, value in actual.items() if key in expected}
     mismatched = sorted(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
     if mismatched:
-        raise _CheckFailed(f"the model and {DESCRIPTION} differ in {', '.join(mismatched)}")
+        raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {', '.join(mismatched)}")
     properties = json.loads(release.session.get_modelmeta().description or "{}")
     for key, default, meaning in (
         ("several", False, "how many labels an image has"),
         ("pictures", 1, "what has a label"),
     ):
         if properties.get(key, default) != release.description.get(key, default):
-            raise _CheckFailed(f"the model and {DESCRIPTION} differ in {meaning}")
-    return f"the model says what {DESCRIPTION} says"
+            raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {meaning}")
+    return f"the model says what {DESCRIPTION_FILE} says"
 
 
 def _check_labels(release: _Release) -> str:
     classes = release.description["classes"]
-    labels = (release.path / LABELS).read_text(encoding="utf-8").splitlines()
+    labels = (release.path / LABELS_FILE).read_text(encoding="utf-8").splitlines()
     if labels != classes:
-        raise _CheckFailed(f"{LABELS} says {labels}, {DESCRIPTION} says {classes}")
+        raise _CheckFailed(f"{LABELS_FILE} says {labels}, {DESCRIPTION_FILE} says {classes}")
     widths = {output.name: output.shape[-1] for output in release.session.get_outputs()}
     if set(widths.values()) != {len(labels)}:
         raise _CheckFailed(f"{len(labels)} labels, but the outputs have {widths} columns")
@@ -155,9 +163,9 @@ def _check_labels(release: _Release) -> str:
 
 def _check_report(release: _Release) -> str:
     version = release.description["version"]
-    if version not in html.unescape((release.path / REPORT).read_text(encoding="utf-8")):
-        raise _CheckFailed(f"{REPORT} is not of the version {version}")
-    return f"{REPORT} is of this version"
+    if version not in html.unescape((release.path / REPORT_FILE).read_text(encoding="utf-8")):
+        raise _CheckFailed(f"{REPORT_FILE} is not of the version {version}")
+    return f"{REPORT_FILE} is of this version"
 
 
 def _check_interface(release: _Release) -> str:
@@ -169,7 +177,7 @@ def _check_interface(release: _Release) -> str:
         "probabilities": not is_case_level,
     }  # True for those with a row for each image
     if is_case_level:
-        outputs |= {PICTURE_PROBABILITIES: True, SHARES: True}
+        outputs |= {IMAGE_PROBABILITIES: True, IMAGE_WEIGHTS: True}
     if set(signatures) != {"images", *outputs}:
         raise _CheckFailed(f"inputs and outputs are {', '.join(signatures)}")
     tensor_type, shape = signatures["images"]

@@ -13,7 +13,7 @@ from tritonclient.grpc import service_pb2 as messages
 from datavector.errors import DataVectorError, NotFound, NotReady, UsageError
 from datavector.serving.auth import TOKEN_REQUIRED_MESSAGE, Certificate, Tokens
 from datavector.serving.memory_budget import MEBIBYTE
-from datavector.serving.model_pool import Models
+from datavector.serving.model_pool import ModelPool
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
     describe_output,
@@ -52,7 +52,7 @@ CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}  # the fiel
 
 
 async def start_grpc(
-    models: Models, address: str, *, max_request_mib: int, tokens: Tokens | None, certificate: Certificate | None
+    models: ModelPool, address: str, *, max_request_mib: int, tokens: Tokens | None, certificate: Certificate | None
 ) -> grpc.aio.Server:
     """Start the gRPC server at `address` (HOST:PORT), with TLS if there is a certificate."""
     limit = max_request_mib * MEBIBYTE
@@ -76,7 +76,7 @@ async def start_grpc(
     return server
 
 
-def _handler(name: str, models: Models, tokens: Tokens | None) -> grpc.RpcMethodHandler:
+def _handler(name: str, models: ModelPool, tokens: Tokens | None) -> grpc.RpcMethodHandler:
     """Create the handler of one RPC. It checks the token, and maps errors to status codes."""
     response_type = getattr(messages, f"{name}Response")
 
@@ -93,7 +93,7 @@ def _handler(name: str, models: Models, tokens: Tokens | None) -> grpc.RpcMethod
     return grpc.unary_unary_rpc_method_handler(call, request.FromString, response_type.SerializeToString)
 
 
-async def _dispatch(models: Models, name: str, request: Any) -> dict[str, Any]:
+async def _dispatch(models: ModelPool, name: str, request: Any) -> dict[str, Any]:
     """Return the fields of the response to the RPC `name`."""
     match name:
         case "ServerLive":
@@ -114,7 +114,7 @@ async def _dispatch(models: Models, name: str, request: Any) -> dict[str, Any]:
     return {"ready": True} if name == "ModelReady" else model_metadata(served.name, served.model)
 
 
-async def _infer(models: Models, request: Any) -> dict[str, Any]:
+async def _infer(models: ModelPool, request: Any) -> dict[str, Any]:
     served = models.find(request.model_name, request.model_version)
     tensor = only_input(request.inputs)
     numbers = getattr(tensor.contents, CONTENT_FIELDS.get(tensor.datatype, "uint_contents"))

@@ -28,7 +28,7 @@ from datavector.release.prediction_types import Prediction
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.serving.middleware import JsonLineResponse, RequestGate
-from datavector.serving.model_pool import Models, client_errors
+from datavector.serving.model_pool import ModelPool, client_errors
 from datavector.serving.request_files import MAX_FILES_PER_REQUEST, UploadedFile, as_files, unpack
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
@@ -49,7 +49,7 @@ HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503}
 
 
 def make_app(
-    models: Models, *, max_request_mib: int, tokens: Tokens | None, pages: Sequence[BaseRoute] = ()
+    models: ModelPool, *, max_request_mib: int, tokens: Tokens | None, pages: Sequence[BaseRoute] = ()
 ) -> ASGIApp:
     """Create the ASGI application.
 
@@ -69,7 +69,7 @@ def make_app(
 class ApiHandlers:
     """The request handlers of the API."""
 
-    def __init__(self, models: Models, max_request_mib: int) -> None:
+    def __init__(self, models: ModelPool, max_request_mib: int) -> None:
         self._models = models
         self._max_request_mib = max_request_mib
 

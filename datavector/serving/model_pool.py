@@ -16,15 +16,15 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import Case, Images, Note, Record, is_dicom
+from datavector.data import Case, ImageDataset, ImageRecord, Note, is_dicom
 from datavector.data.decode import decode, stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
-from datavector.release import SHARES
+from datavector.release import IMAGE_WEIGHTS
 from datavector.release.predict import Model, adjust_for_prevalence
 from datavector.release.prediction_types import Prediction
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.serving.memory_budget import (
     DECODE_BYTES_PER_PIXEL,
     MemoryBudget,
@@ -96,7 +96,7 @@ class ServedModel:
     name: str
     folder: Path
     model: Model
-    prevalence: Frequencies | None = None
+    prevalence: Prevalence | None = None
     end_reason: str = ""
     _waiting: deque[tuple[NDArray[Any], asyncio.Future[Outputs]]] = field(default_factory=deque)
     _batch_task: asyncio.Task[None] | None = None
@@ -156,9 +156,7 @@ class ServedModel:
         images = requests[0] if len(requests) == 1 else np.concatenate(requests)
         batch_size = self._max_batch_size(images)
         with MODEL_SECONDS.labels(self.name).time():
-            parts = [
-                self.model.answer(images[start : start + batch_size]) for start in range(0, len(images), batch_size)
-            ]
+            parts = [self.model.run(images[start : start + batch_size]) for start in range(0, len(images), batch_size)]
         IMAGES.labels(self.name).inc(len(images))
         ends = np.cumsum([len(part) for part in requests])[:-1]
         split_outputs = {name: np.split(np.concatenate([part[name] for part in parts]), ends) for name in parts[0]}
@@ -171,7 +169,7 @@ class ServedModel:
         return max_batch_size(images.shape[1], images.shape[2], self.model.input)
 
 
-class Models:
+class ModelPool:
     """The models that the server offers.
 
     Attributes:
@@ -265,12 +263,12 @@ class Models:
             async with self._decoding:
                 pixels = await in_thread(_decode, path, served.model.input, frame)
             outputs = await served.infer(pixels[None])
-        return self._add_server_fields(served, served.model.tell(outputs))
+        return self._add_server_fields(served, served.model.to_prediction(outputs))
 
     async def load_thumbnail(self, served: ServedModel, image: bytes | bytearray, frame: int = 0) -> Case:
         """Decode an image file at the model's input size."""
         async with self._open_image(served, image, frame) as path, self._decoding:
-            return await in_thread(Images([Record(path, (), frame=frame)]).case, served.model.input)
+            return await in_thread(ImageDataset([ImageRecord(path, (), frame=frame)]).load_case, served.model.input)
 
     @asynccontextmanager
     async def _open_image(self, served: ServedModel, image: bytes | bytearray, frame: int) -> AsyncIterator[Path]:
@@ -302,23 +300,23 @@ class Models:
                     with client_errors(names):
                         # A single file must be readable. Several are treated as a folder, which may hold other files.
                         paths = {path.parent for path in names} if len(names) > 1 else names
-                        dataset = await in_thread(Images.find_sent, paths, model.classes, series)
-                        pixels = await in_thread(dataset.most_pixels, model.input)
+                        dataset = await in_thread(ImageDataset.from_uploaded_files, paths, model.classes, series)
+                        pixels = await in_thread(dataset.max_pixel_count, model.input)
                         dataset = replace(
-                            dataset, left_out=[*dataset.left_out, *await in_thread(_note_non_images, names)]
+                            dataset, case_notes=[*dataset.case_notes, *await in_thread(_note_non_images, names)]
                         )
-                    side = dataset.largest_side(model.input)
+                    side = dataset.max_side(model.input)
                     size = 2 * sum(len(content) for _, content in files) + DECODE_BYTES_PER_PIXEL * pixels
-                    size += estimate_bytes(len(dataset.pictures), side, side, model.input, is_case=True)
+                    size += estimate_bytes(len(dataset.image_refs), side, side, model.input, is_case=True)
                     await reservation.enter_async_context(self._memory.reserve(size))
                 with client_errors(names):
                     async with self._decoding:
-                        case = await in_thread(dataset.case, model.input)
+                        case = await in_thread(dataset.load_case, model.input)
             outputs = await served.infer(case.images)
-        prediction = model.tell(outputs, [(names[path], frame) for path, frame in case.pictures])
+        prediction = model.to_prediction(outputs, [(names[path], frame) for path, frame in case.pictures])
         client_names = {path: name or "the file" for path, name in names.items()}
         prediction["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
-        return CaseResult(self._add_server_fields(served, prediction), case, outputs[SHARES])
+        return CaseResult(self._add_server_fields(served, prediction), case, outputs[IMAGE_WEIGHTS])
 
     def version_of(self, name: str) -> str:
         """Return the version that is served under a name."""
@@ -335,40 +333,41 @@ class Models:
         file_count = len(await in_thread(lambda: [*study.iterdir()]))
         async with self._opening:
             classes = model.classes if is_case_level else Classes(model.labels, pictures=MAX_IMAGES_PER_STUDY)
-            dataset = await in_thread(Images.find_sent, [study], classes, settings.series)
+            dataset = await in_thread(ImageDataset.from_uploaded_files, [study], classes, settings.series)
         single_images = [
-            replace(dataset, records=[Record(path, (), frame=frame)], left_out=()) for path, frame in dataset.pictures
+            replace(dataset, records=[ImageRecord(path, (), frame=frame)], case_notes=())
+            for path, frame in dataset.image_refs
         ]
         predictions = list[SamplePrediction]()
         errors = list[UnreadableData]()
-        side = dataset.largest_side(model.input)
+        side = dataset.max_side(model.input)
         for sample in [dataset] if is_case_level else single_images:
             try:
-                pixels = await in_thread(sample.most_pixels, model.input)
+                pixels = await in_thread(sample.max_pixel_count, model.input)
                 size = DECODE_BYTES_PER_PIXEL * pixels + estimate_bytes(
-                    len(sample.pictures), side, side, model.input, is_case=is_case_level
+                    len(sample.image_refs), side, side, model.input, is_case=is_case_level
                 )
                 async with self._memory.reserve(size):
                     async with self._decoding:
-                        case = await in_thread(sample.case, model.input)
+                        case = await in_thread(sample.load_case, model.input)
                     outputs = await served.infer(case.images)
             except UnreadableData as error:
                 errors.append(error)
                 continue
             names = [(str(path), frame) for path, frame in case.pictures]
-            prediction = self._add_server_fields(served, model.tell(outputs, names if is_case_level else ()))
+            prediction = self._add_server_fields(served, model.to_prediction(outputs, names if is_case_level else ()))
             prediction["left_out"] = case.left_out
             predictions.append(SamplePrediction(prediction, case.pictures))
         if not predictions:
             raise errors[0]
         notes = [Note(f"{format_count(file_count, 'file')} had been received when the model ran.")]
         if not is_case_level:
-            notes += dataset.left_out
+            notes += dataset.case_notes
         if errors:
             notes.append(Note(f"{format_count(len(errors), 'unreadable image')} left out."))
         prediction["left_out"] = [*prediction["left_out"], *notes]  # of the last prediction
         decoded_count = sum(len(entry.images) for entry in predictions)
-        return StudyPrediction(predictions, model.input, unreadable=len(dataset.pictures) - decoded_count)
+        return StudyPrediction(predictions, model.input, unreadable=len(dataset.image_refs) - decoded_count)
 
     def _add_server_fields(self, served: ServedModel, prediction: Prediction) -> Prediction:
         """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""
@@ -383,9 +382,9 @@ class Models:
         image_count, height, width = images.shape[:3]
         model = served.model
         is_case_level = served.model.classes.is_case_level
-        if is_case_level and image_count > model.pictures:
+        if is_case_level and image_count > model.max_images:
             raise UsageError(
-                f"a case may have {model.pictures} images, but {image_count} were sent",
+                f"a case may have {model.max_images} images, but {image_count} were sent",
                 remedy="send fewer, sampled evenly from the first to the last",
             )
         async with self._memory.reserve(estimate_bytes(image_count, height, width, model.input, is_case=is_case_level)):

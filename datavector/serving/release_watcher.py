@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from datavector.errors import DataVectorError, UsageError
-from datavector.release import CONFIRMATION, CURRENT, DESCRIPTION, MODEL, SIGNATURE
+from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, DESCRIPTION_FILE, MODEL_FILE, SIGNATURE_FILE
 from datavector.release.predict import Model
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
-from datavector.serving.model_pool import Models, ServedModel
-from datavector.serving.status_overview import OVERVIEW, read_default_model
+from datavector.serving.model_pool import ModelPool, ServedModel
+from datavector.serving.status_overview import OVERVIEW_FILE, read_default_model
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +25,8 @@ POLL_SECONDS = 0.5
 RELOAD_RETRY_SECONDS = 30  # until a refused release is read again, unless it is signed anew
 RELEASES_OF_STORE = "releases"  # the folder in an aggregator's store
 EXPECTED_LAYOUT = (
-    f"expected there: {MODEL}, the link {CURRENT} of `datavector release fetch --watch`, or {RELEASES_OF_STORE}/ of an "
+    f"expected there: {MODEL_FILE}, the link {CURRENT_LINK} of `datavector release fetch --watch`, "
+    f"or {RELEASES_OF_STORE}/ of an "
     "aggregator's store"
 )
 
@@ -42,13 +43,13 @@ class ReleaseSnapshot(NamedTuple):
 
     @classmethod
     def read(cls, folder: Path, frequencies: Path, *, signed: bool) -> ReleaseSnapshot:
-        names = (SIGNATURE, DESCRIPTION) if signed else (DESCRIPTION,)
-        last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL)
+        names = (SIGNATURE_FILE, DESCRIPTION_FILE) if signed else (DESCRIPTION_FILE,)
+        last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
         prevalence_mtime_ns = frequencies.stat().st_mtime_ns if frequencies.is_file() else 0
         return cls(folder, last_written.stat().st_mtime_ns, prevalence_mtime_ns)
 
 
-class Folder:
+class ReleaseWatcher:
     """Keeps the served models in step with the releases in a folder.
 
     Releases are identified by the name of the symbolic link to them; that of a single release is "".
@@ -70,7 +71,7 @@ class Folder:
         self._refused: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the refusal
         self._last_messages: dict[str, str] = {}  # by link
 
-    async def look(self, models: Models) -> None:
+    async def poll(self, models: ModelPool) -> None:
         """Poll once: unload the releases that are gone, and load new or changed ones.
 
         Raises:
@@ -84,7 +85,7 @@ class Folder:
             )
             return
         for link in self._loaded.keys() - releases.keys():
-            self._unload(link, models, "was revoked" if link else f"lacks its {MODEL}")
+            self._unload(link, models, "was revoked" if link else f"lacks its {MODEL_FILE}")
         for link, release in releases.items():
             if self._needs_loading(link, release):
                 await self._load(link, release, models)
@@ -107,7 +108,7 @@ class Folder:
         refused, refused_at = self._refused.get(link, (None, 0.0))
         return refused != release or time.monotonic() > refused_at + RELOAD_RETRY_SECONDS
 
-    async def _load(self, link: str, release: ReleaseSnapshot, models: Models) -> None:
+    async def _load(self, link: str, release: ReleaseSnapshot, models: ModelPool) -> None:
         """Load a release. The previous version is served meanwhile, and stays if loading fails."""
         try:
             model = await asyncio.to_thread(Model.open, release.folder, self._ca)
@@ -118,16 +119,16 @@ class Folder:
             self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
             return
         name = link
-        if link in ("", CURRENT):
+        if link in ("", CURRENT_LINK):
             name = model.version.rpartition("-")[0] or model.version
         if link in self._loaded and self._loaded[link][1].name != name:
             self._unload(link, models, f"was replaced by {model.version}")
         prevalence = None
         note = ""
         try:
-            prevalence = Frequencies.find(self._path / link, self._frequencies, model.classes)
+            prevalence = Prevalence.find(self._path / link, self._frequencies, model.classes)
         except UsageError as error:
-            if self._frequencies and link in ("", CURRENT) and not self._last_messages:  # at startup
+            if self._frequencies and link in ("", CURRENT_LINK) and not self._last_messages:  # at startup
                 raise
             note = f", but without prevalence adjustment: {error}"
         self._loaded[link] = release, ServedModel(name, release.folder, model, prevalence)
@@ -137,7 +138,7 @@ class Folder:
         model.runtime.on_fallback = lambda description: logger.warning("%s %s", version, description)
         self._log_once(link, f"{name}: {model.version} is served{note}", logging.WARNING if note else logging.INFO)
 
-    def _unload(self, link: str, models: Models, reason: str) -> None:
+    def _unload(self, link: str, models: ModelPool, reason: str) -> None:
         _, served = self._loaded.pop(link)
         models.unload(served.name, reason)
         with suppress(KeyError):
@@ -148,14 +149,14 @@ class Folder:
 
     def _scan(self) -> dict[str, ReleaseSnapshot]:
         """Return the releases that should be served, by link name."""
-        if (self._path / MODEL).is_file():
+        if (self._path / MODEL_FILE).is_file():
             return {"": self._snapshot("")}
         if not self._is_store and (self._path / RELEASES_OF_STORE).is_dir():
             self._is_store = True
             self._path = self._path / RELEASES_OF_STORE
         releases = {}
         for link in self._path.iterdir():
-            if link.is_symlink() and link.is_dir() and (self._is_store or link.name == CURRENT):
+            if link.is_symlink() and link.is_dir() and (self._is_store or link.name == CURRENT_LINK):
                 releases[link.name] = self._snapshot(link.name)
         return releases
 
@@ -163,7 +164,7 @@ class Folder:
         path = self._path / link
         folder = self._path / path.readlink() if link else path
         return ReleaseSnapshot.read(
-            folder, self._frequencies or Frequencies.find_beside(path), signed=self._ca is not None
+            folder, self._frequencies or Prevalence.find_beside(path), signed=self._ca is not None
         )
 
     def _confirmed(self) -> datetime | None:
@@ -173,8 +174,8 @@ class Folder:
         """
         with suppress(OSError, ValueError, KeyError, TypeError):
             if self._is_store:
-                return datetime.fromtimestamp((self._path.parent / OVERVIEW).stat().st_mtime, UTC)
-            return datetime.fromisoformat(json.loads((self._path / CONFIRMATION).read_bytes())["confirmed"])
+                return datetime.fromtimestamp((self._path.parent / OVERVIEW_FILE).stat().st_mtime, UTC)
+            return datetime.fromisoformat(json.loads((self._path / CONFIRMATION_FILE).read_bytes())["confirmed"])
         return datetime.now(UTC) if self._is_store else None  # aggregators before 0.3.0 write no overview
 
     def _log_once(self, link: str, text: str, level: int) -> None:

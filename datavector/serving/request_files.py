@@ -14,7 +14,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from datavector.data import extension, is_aside, is_bare, kind_of
+from datavector.data import detect_extension, extension, is_hidden_or_system_path, lacks_extension
 from datavector.errors import DataVectorError, NotReady, UnreadableData, UsageError
 from datavector.serving.memory_budget import MEBIBYTE
 
@@ -69,7 +69,11 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
         raise _too_many_files_error(count)
     try:
         with zipfile.ZipFile(BytesIO(content)) as archive:
-            entries = [entry for entry in archive.infolist() if not (entry.is_dir() or is_aside(entry.filename))]
+            entries = [
+                entry
+                for entry in archive.infolist()
+                if not (entry.is_dir() or is_hidden_or_system_path(entry.filename))
+            ]
             size += sum(entry.file_size for entry in entries)  # zipfile never unpacks more than this
             if size > max_request_mib * MEBIBYTE:
                 raise UsageError(
@@ -87,7 +91,9 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
     except Exception as error:  # every compression method raises its own errors
         raise UnreadableData(f"the zip is damaged ({type(error).__name__})", remedy="pack it again") from error
     for name, member_content in members:
-        if extension(name) in ARCHIVE_EXTENSIONS or (is_bare(name) and member_content.startswith(ZIP_SIGNATURES)):
+        if extension(name) in ARCHIVE_EXTENSIONS or (
+            lacks_extension(name) and member_content.startswith(ZIP_SIGNATURES)
+        ):
             raise UnreadableData(f"the zip has another archive in it, {name}", remedy="unpack that one first")
     return members
 
@@ -106,7 +112,7 @@ def as_files(uploads: Sequence[UploadedFile]) -> Iterator[Mapping[Path, str]]:
             original_names = {name for name, _ in uploads}
             occurrences = Counter[str]()
             for index, (name, content) in enumerate(uploads):
-                path = folder / f"{index:05}{kind_of(name, content)}"
+                path = folder / f"{index:05}{detect_extension(name, content)}"
                 path.symlink_to(stack.enter_context(as_file(content)))
                 occurrences[name] += 1
                 unique = name

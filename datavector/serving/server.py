@@ -23,15 +23,15 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from datavector.errors import CertificateError, ReleaseError, UsageError
-from datavector.release import MODEL
-from datavector.release.prevalence import Frequencies
+from datavector.release import MODEL_FILE
+from datavector.release.prevalence import Prevalence
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
 from datavector.serving.memory_budget import release_freed_memory_early
 from datavector.serving.metrics import METRICS
 from datavector.serving.middleware import ClientConnection
-from datavector.serving.model_pool import Models
-from datavector.serving.release_watcher import POLL_SECONDS, Folder
+from datavector.serving.model_pool import ModelPool
+from datavector.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
 from datavector.serving.status_overview import MAX_HEARTBEAT_AGE
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
 from datavector.utils.prometheus import serve_metrics
@@ -45,7 +45,7 @@ REPEAT_LOG_SECONDS = 600
 
 
 @dataclass(frozen=True)
-class Options:
+class ServerOptions:
     """Options of the server.
 
     Attributes:
@@ -67,25 +67,25 @@ class Options:
     certificate: Path | None = None
     key: Path | None = None
     metrics_port: int = 0
-    at_most: float = 0
+    max_stale_days: float = 0
     frequencies: Path | None = None
     log_level: LogLevelName = "info"
     log_format: LogFormatName = "text"
 
 
-RouteFactory = Callable[[Models], Sequence[BaseRoute]]
+RouteFactory = Callable[[ModelPool], Sequence[BaseRoute]]
 """Creates the routes of the web UI."""
-Also = Callable[[Models], Coroutine[Any, Any, None]]
+BackgroundTask = Callable[[ModelPool], Coroutine[Any, Any, None]]
 """A task that runs beside the server and uses its models, such as the DICOM listener."""
 
 
 def run(
     source: Path,
-    options: Options,
+    options: ServerOptions,
     *,
     pages: RouteFactory = lambda _: (),
-    beside: Sequence[str] = (),
-    also: Sequence[Also] = (),
+    fetch_command: Sequence[str] = (),
+    background_tasks: Sequence[BackgroundTask] = (),
 ) -> None:
     """Serve the releases in a folder until SIGTERM or SIGINT.
 
@@ -96,15 +96,19 @@ def run(
         background_tasks: run for as long as the server does. If one ends, the server stops.
     """
     configure_logging(options.log_format, options.log_level)
-    if beside:
+    if fetch_command:
         source.mkdir(parents=True, exist_ok=True)
     release_freed_memory_early()
-    asyncio.run(_serve(source, options, pages, beside, also))
+    asyncio.run(_serve(source, options, pages, fetch_command, background_tasks))
     logger.info("stopped")
 
 
 async def _serve(
-    source: Path, options: Options, pages: RouteFactory, fetch_command: Sequence[str], background_tasks: Sequence[Also]
+    source: Path,
+    options: ServerOptions,
+    pages: RouteFactory,
+    fetch_command: Sequence[str],
+    background_tasks: Sequence[BackgroundTask],
 ) -> None:
     _raise_open_file_limit()
     _require_hosts(options)
@@ -112,9 +116,9 @@ async def _serve(
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _load_certificate(options)
     if options.frequencies:
-        Frequencies.read(options.frequencies)
-    watcher = Folder(source, options.ca, options.frequencies)
-    models = Models(timedelta(days=options.at_most) if options.at_most else None)
+        Prevalence.read(options.frequencies)
+    watcher = ReleaseWatcher(source, options.ca, options.frequencies)
+    models = ModelPool(timedelta(days=options.max_stale_days) if options.max_stale_days else None)
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
     server = uvicorn.Server(_uvicorn_config(app, certificate))
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -122,11 +126,11 @@ async def _serve(
     server_socket = _listen(options.listen)
     if options.metrics_port:
         serve_metrics(METRICS, options.metrics_port)
-    await watcher.look(models)
+    await watcher.poll(models)
     if server.should_exit:
         return
     if not fetch_command:
-        _check_confirmation(source, models.confirmed, options.at_most)
+        _check_confirmation(source, models.confirmed, options.max_stale_days)
     grpc_server = None
     if options.grpc:
         from datavector.serving.grpc_service import start_grpc  # its messages take a second to import
@@ -138,7 +142,7 @@ async def _serve(
     async def poll_forever() -> None:
         last_error = ""
         while True:
-            await watcher.look(models)
+            await watcher.poll(models)
             if certificate:
                 try:
                     certificate.renew()
@@ -210,7 +214,7 @@ def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Co
 
 def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float) -> None:
     """Warn if the folder seems unmaintained. With a staleness limit, refuse a release that can never be confirmed."""
-    if confirmed is None and max_stale_days and (source / MODEL).is_file():
+    if confirmed is None and max_stale_days and (source / MODEL_FILE).is_file():
         raise UsageError(
             f"nothing in {source} records when the aggregator last confirmed it, which --max-stale-days needs",
             remedy="serve the folder that `datavector release fetch --watch` keeps",
@@ -225,7 +229,7 @@ def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days
         )
 
 
-def _load_certificate(options: Options) -> Certificate | None:
+def _load_certificate(options: ServerOptions) -> Certificate | None:
     if options.certificate and options.key:
         return Certificate(options.certificate, options.key)
     if options.certificate or options.key:
@@ -233,7 +237,7 @@ def _load_certificate(options: Options) -> Certificate | None:
     return None
 
 
-def _require_hosts(options: Options) -> None:
+def _require_hosts(options: ServerOptions) -> None:
     """Refuse an address without a host, which would silently listen on all interfaces."""
     for address in (options.listen, options.grpc):
         if address and not address.rpartition(":")[0]:
@@ -252,7 +256,7 @@ def is_loopback(address: str) -> bool:
         return False
 
 
-def warn_if_exposed(options: Options) -> None:
+def warn_if_exposed(options: ServerOptions) -> None:
     """Warn if other machines can reach the server without TLS or without a token."""
     for address in (options.listen, options.grpc):
         if not address or is_loopback(address):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from datavector.utils.fs import atomic_write, write_json
 
-OVERVIEW = "overview/site.json"
+OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
 READY = "Ready"  # phase of the versions that have a release
 MODEL_ONLY_MESSAGE = (
@@ -24,13 +24,15 @@ MODEL_ONLY_MESSAGE = (
 )
 _CONSEQUENCE = "so this page cannot say why there is no newer model, and who takes part"
 NO_OVERVIEW_MESSAGE = (
-    f"The store has no {OVERVIEW}, {_CONSEQUENCE}. Aggregators write it from version 0.3.0 on, when they start."
+    f"The store has no {OVERVIEW_FILE}, {_CONSEQUENCE}. Aggregators write it from version 0.3.0 on, when they start."
 )
 FORBIDDEN_MESSAGE = (
-    f"This server may not read {OVERVIEW}, {_CONSEQUENCE}. "
+    f"This server may not read {OVERVIEW_FILE}, {_CONSEQUENCE}. "
     "Let its user read the folders overview, releases and seen of the store."
 )
-UNREADABLE_MESSAGE = f"{OVERVIEW} cannot be read, {_CONSEQUENCE}. Bring this server to the version of the aggregator."
+UNREADABLE_MESSAGE = (
+    f"{OVERVIEW_FILE} cannot be read, {_CONSEQUENCE}. Bring this server to the version of the aggregator."
+)
 MAX_HEARTBEAT_AGE = timedelta(minutes=20)  # a running aggregator's heartbeat comes at least every 10 minutes
 
 
@@ -100,22 +102,22 @@ class Overview:
     alive: datetime | None = None
 
     @property
-    def silent(self) -> bool:
+    def is_stale(self) -> bool:
         """True if the aggregator has probably stopped."""
         return self.alive is not None and _is_stale(self.alive)
 
     def write(self, store: Path) -> None:
         content = asdict(self, dict_factory=lambda fields: {name: value for name, value in fields if value is not None})
-        write_json(store / OVERVIEW, content, mode=0o600)
+        write_json(store / OVERVIEW_FILE, content, mode=0o600)
 
 
-def note_alive(store: Path) -> None:
+def record_heartbeat(store: Path) -> None:
     """Record the aggregator's heartbeat, which also confirms that the overview is current."""
     with suppress(OSError):
-        os.utime(store / OVERVIEW)
+        os.utime(store / OVERVIEW_FILE)
 
 
-def was_silent(store: Path) -> bool:
+def is_heartbeat_stale(store: Path) -> bool:
     """Return whether the last heartbeat is old: the aggregator was stopped, or the store comes from a backup."""
     with suppress(FileNotFoundError):
         return _is_stale(_last_heartbeat(store))
@@ -123,14 +125,14 @@ def was_silent(store: Path) -> bool:
 
 
 def _last_heartbeat(store: Path) -> datetime:
-    return datetime.fromtimestamp((store / OVERVIEW).stat().st_mtime, UTC)
+    return datetime.fromtimestamp((store / OVERVIEW_FILE).stat().st_mtime, UTC)
 
 
 def _is_stale(heartbeat: datetime) -> bool:
     return datetime.now(UTC) - heartbeat > MAX_HEARTBEAT_AGE
 
 
-def note_usual(store: Path, policies: Collection[str], served: Collection[str]) -> None:
+def record_default_model(store: Path, policies: Collection[str], served: Collection[str]) -> None:
     """Record the default model for requests that name none: the one that was served alone, while its policy exists.
 
     So adding a second policy changes nothing for such clients, even while the first policy has no model.
@@ -155,7 +157,7 @@ def read_overview(source: Path) -> Overview:
     if not (source / "releases").is_dir():
         return Overview(missing=MODEL_ONLY_MESSAGE)
     try:
-        content = json.loads((source / OVERVIEW).read_bytes())
+        content = json.loads((source / OVERVIEW_FILE).read_bytes())
         hospitals = {fields["name"]: Hospital(**fields) for fields in content["hospitals"]}
         last_contacts = _read_last_contacts(source)
         return Overview(
@@ -179,8 +181,8 @@ def read_overview(source: Path) -> Overview:
 def _read_last_contacts(store: Path) -> dict[str, str]:
     """Return each hospital's last contact as text, newest first. Denied hospitals have the time 0, and are omitted."""
     times = sorted(((path.stat().st_mtime, path.name) for path in (store / "seen").glob("*")), reverse=True)
-    return {name: in_words(datetime.fromtimestamp(time, UTC)) for time, name in times if time}
+    return {name: format_time(datetime.fromtimestamp(time, UTC)) for time, name in times if time}
 
 
-def in_words(time: datetime) -> str:
+def format_time(time: datetime) -> str:
     return f"{time:%Y-%m-%d %H:%M}"

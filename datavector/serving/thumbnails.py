@@ -8,11 +8,11 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.data import Case
-from datavector.release import PICTURE_PROBABILITIES
+from datavector.release import IMAGE_PROBABILITIES
 from datavector.release.prediction_types import Prediction
-from datavector.serving.model_pool import CaseResult, Models, ServedModel
+from datavector.serving.model_pool import CaseResult, ModelPool, ServedModel
 from datavector.serving.occlusion import occlude_cells, weigh_cells
-from datavector.templates import data_address
+from datavector.templates import png_data_url
 
 MAX_THUMBNAILS = 4
 MIN_RELATIVE_SHARE = 0.1  # relative to the share of the most decisive image
@@ -52,7 +52,7 @@ class Thumbnail(NamedTuple):
 
 
 async def image_thumbnails(
-    models: Models, served: ServedModel, case: Case, prediction: Prediction, *, with_occlusion: bool
+    models: ModelPool, served: ServedModel, case: Case, prediction: Prediction, *, with_occlusion: bool
 ) -> list[Thumbnail]:
     """Return the thumbnail for an image-level prediction.
 
@@ -62,11 +62,11 @@ async def image_thumbnails(
     occlusion = (
         await _compute_occlusion(models, served, case, 0, top_class_index(prediction)) if with_occlusion else None
     )
-    return [Thumbnail(data_address(case.seen[0]), "", 0, 0, 1.0, prediction["unfamiliar"], occlusion)]
+    return [Thumbnail(png_data_url(case.seen[0]), "", 0, 0, 1.0, prediction["unfamiliar"], occlusion)]
 
 
 async def case_thumbnails(
-    models: Models, served: ServedModel, study: CaseResult, *, with_occlusion: bool
+    models: ModelPool, served: ServedModel, study: CaseResult, *, with_occlusion: bool
 ) -> list[Thumbnail]:
     """Return the images that contribute most to a case's highest score. Only the first gets an occlusion map."""
     class_index = top_class_index(study.prediction)
@@ -78,7 +78,7 @@ async def case_thumbnails(
         if shares[position] >= MIN_RELATIVE_SHARE * shares[order[0]]:
             source = study.prediction["pictures"][position]
             image_occlusion = occlusion if position == order[0] else None
-            data_url = data_address(study.case.seen[position])
+            data_url = png_data_url(study.case.seen[position])
             share = float(shares[position])
             thumbnails.append(
                 Thumbnail(
@@ -89,16 +89,16 @@ async def case_thumbnails(
 
 
 async def _compute_occlusion(
-    models: Models, served: ServedModel, case: Case, position: int, class_index: int
+    models: ModelPool, served: ServedModel, case: Case, position: int, class_index: int
 ) -> OcclusionMap:
     image = case.images[position]
     is_case_level = served.model.classes.is_case_level
     images = np.concatenate([image[None], occlude_cells(image)])
-    batch_size = served.model.pictures if is_case_level else len(images)
+    batch_size = served.model.max_images if is_case_level else len(images)
     scores = []
     for start in range(0, len(images), batch_size):
         outputs = await models.infer(served, images[start : start + batch_size])
-        scores.append(outputs[PICTURE_PROBABILITIES if is_case_level else "probabilities"][:, class_index])
+        scores.append(outputs[IMAGE_PROBABILITIES if is_case_level else "probabilities"][:, class_index])
     score, *occluded_scores = np.concatenate(scores).tolist()
     return OcclusionMap(weigh_cells(score, occluded_scores).tolist(), score, min(occluded_scores))
 

@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import UsageError
-from datavector.release import UNFAMILIAR
+from datavector.release import OOD_SCORE
 from datavector.release.predict import Model
 from datavector.serving.memory_budget import MAX_BATCH_SIZE
 from datavector.serving.metrics import METRICS
-from datavector.serving.model_pool import COMMON_OUTPUTS, Models, Outputs
+from datavector.serving.model_pool import COMMON_OUTPUTS, ModelPool, Outputs
 
 INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"
@@ -85,14 +85,14 @@ def model_config(name: str, model: Model) -> dict[str, Any]:
     }
 
 
-def repository_index(models: Models) -> list[dict[str, Any]]:
+def repository_index(models: ModelPool) -> list[dict[str, Any]]:
     """List the served models, like Triton's repository index."""
     return [
         {"name": name, "version": served.version, "state": "READY"} for name, served in sorted(models.served.items())
     ]
 
 
-def statistics(models: Models, name: str = "", version: str = "") -> list[dict[str, Any]]:
+def statistics(models: ModelPool, name: str = "", version: str = "") -> list[dict[str, Any]]:
     """Return the inference statistics of one model, or of all, since the server started, across versions."""
     entries = []
     for served in [models.find(name, version)] if name else models.served.values():
@@ -119,7 +119,7 @@ def _rows(output: str, model: Model) -> int:
 
 def _columns(output: str, model: Model) -> Sequence[str]:
     """Return the labels of an output's columns. The single column of the OOD score has an empty label."""
-    return [""] if output == UNFAMILIAR else model.labels
+    return [""] if output == OOD_SCORE else model.labels
 
 
 def only_input(inputs: Sequence[Tensor]) -> Tensor:

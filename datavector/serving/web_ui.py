@@ -16,9 +16,9 @@ from starlette.routing import Route
 from datavector.errors import DataVectorError, NotFound, UnreadableData, UsageError
 from datavector.release.prediction_types import Prediction
 from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
-from datavector.serving.model_pool import Models
+from datavector.serving.model_pool import ModelPool
 from datavector.serving.request_files import UploadedFile
-from datavector.serving.server import Options, RouteFactory, is_loopback
+from datavector.serving.server import RouteFactory, ServerOptions, is_loopback
 from datavector.serving.status_overview import READY, Overview, read_overview
 from datavector.serving.thumbnails import case_thumbnails, image_thumbnails, top_class_index
 from datavector.templates import Script, render
@@ -29,7 +29,7 @@ MAX_PLOTTED_VERSIONS = 20  # per model
 HEADERS = {"Cache-Control": "no-store", "Content-Security-Policy": "frame-ancestors 'none'"}
 
 
-def make_pages(source: Path, options: Options) -> RouteFactory:
+def make_web_routes(source: Path, options: ServerOptions) -> RouteFactory:
     """Return the factory for the web UI's routes.
 
     Args:
@@ -48,7 +48,7 @@ def make_pages(source: Path, options: Options) -> RouteFactory:
 class WebHandlers:
     """The request handlers of the web UI."""
 
-    def __init__(self, models: Models, source: Path, max_request_mib: int) -> None:
+    def __init__(self, models: ModelPool, source: Path, max_request_mib: int) -> None:
         self._models = models
         self._source = source
         self._max_request_mib = max_request_mib

@@ -52,7 +52,7 @@ def render(template: Path, **values: object) -> str:
     return environment.get_template(template.name).render(values)
 
 
-def data_address(image: NDArray[np.uint8]) -> str:
+def png_data_url(image: NDArray[np.uint8]) -> str:
     """Encode an image, uint8 of shape (3, size, size), as a PNG data URL."""
     file = BytesIO()
     Image.fromarray(np.ascontiguousarray(image.transpose(1, 2, 0))).save(file, "PNG")

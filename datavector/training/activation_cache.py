@@ -12,23 +12,23 @@ import torch
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import Dinov2
-from datavector.backbones.factory import build, preprocess
+from datavector.backbones.factory import build_model, preprocess
 from datavector.errors import Interrupted
-from datavector.training.device import autocast, precision_of, translate_device_errors
-from datavector.training.disk_usage import FLOAT16_BYTES, FROZEN
-from datavector.training.inference import BATCHES
+from datavector.training.device import autocast, autocast_dtype, translate_device_errors
+from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, FLOAT16_BYTES
+from datavector.training.inference import INFERENCE_BATCH_SIZES
 from datavector.training.trainer import RESUME_REMEDY, TrainingRun, enable_determinism
-from datavector.utils.console import Progress
-from datavector.utils.fs import disk_full_at
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import translate_disk_full
 
 
 def count_batches(num_images: int, device: torch.device) -> int:
     """Return the number of inference batches for `num_images` images on this device."""
-    return math.ceil(num_images / BATCHES[device.type])
+    return math.ceil(num_images / INFERENCE_BATCH_SIZES[device.type])
 
 
 def with_cached_activations(
-    run: TrainingRun, fingerprint: str, device: torch.device, *, on_step: Progress, stop: threading.Event
+    run: TrainingRun, fingerprint: str, device: torch.device, *, on_step: ProgressCallback, stop: threading.Event
 ) -> TrainingRun:
     """Return a copy of `run` whose images are replaced by the activations of the frozen blocks.
 
@@ -37,25 +37,25 @@ def with_cached_activations(
         on_step: Called with the completed and the total number of batches.
     """
     run.folder.mkdir(parents=True, exist_ok=True)
-    cache_path = run.folder / FROZEN.format(fingerprint[:16])
-    for path in run.folder.glob(FROZEN.format("*")):
+    cache_path = run.folder / ACTIVATION_CACHE_FILE.format(fingerprint[:16])
+    for path in run.folder.glob(ACTIVATION_CACHE_FILE.format("*")):
         if path != cache_path:
             path.unlink()
     images = torch.cat([run.images, run.val_images])
-    activations = embed_images(run.base, images, cache_path, device, on_step=on_step, stop=stop)
+    activations = cache_activations(run.base, images, cache_path, device, on_step=on_step, stop=stop)
     num_train_images = len(run.images)
     return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
 
 
 @translate_device_errors()
 @torch.inference_mode()
-def embed_images(
+def cache_activations(
     base: BaseModel,
     images: torch.Tensor,
     cache_path: Path,
     device: torch.device,
     *,
-    on_step: Progress = lambda _done, _total: None,
+    on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> torch.Tensor:
     """Run the frozen blocks on the images and write their activations to a file.
@@ -68,16 +68,16 @@ def embed_images(
     Returns:
         float16 `(num_images, num_tokens, width)`, memory-mapped from `cache_path`.
     """
-    model = build(base)
+    model = build_model(base)
     assert isinstance(model, Dinov2)  # noqa: S101  Other backbones have no frozen blocks.
     enable_determinism(model, device)
     model.to(device)
     shape = model.encoder.pos_embedding.shape[1:]
-    dtype = precision_of(device)
-    batch_size = BATCHES[device.type]
+    dtype = autocast_dtype(device)
+    batch_size = INFERENCE_BATCH_SIZES[device.type]
     num_images = len(images)
 
-    with disk_full_at(cache_path), cache_path.open("ab") as output:
+    with translate_disk_full(cache_path), cache_path.open("ab") as output:
         num_cached = min(_count_intact_images(cache_path, shape), num_images)
         if num_cached < num_images:
             num_cached -= num_cached % batch_size  # Resume at a batch boundary: other batches would round differently.
@@ -93,7 +93,9 @@ def embed_images(
     return _memory_map(cache_path, num_images, shape)
 
 
-def seen_by_all(base: BaseModel, images: torch.Tensor, folder: Path, device: torch.device) -> torch.Tensor:
+def compute_shared_activations(
+    base: BaseModel, images: torch.Tensor, folder: Path, device: torch.device
+) -> torch.Tensor:
     """Compute the activations of the frozen blocks, which all models fine-tuned from `base` share.
 
     `run_inference` accepts them in place of images, which saves most of the work when comparing several models.
@@ -105,11 +107,11 @@ def seen_by_all(base: BaseModel, images: torch.Tensor, folder: Path, device: tor
     Returns:
         float16 `(num_images, num_tokens, width)`, or `images` itself if `base` does not cache activations.
     """
-    if not base.caches_tokens or not len(images):
+    if not base.caches_activations or not len(images):
         return images
     with tempfile.TemporaryDirectory(dir=folder) as temporary_folder:
         # The memory map stays valid after the file is unlinked.
-        return embed_images(base, images, Path(temporary_folder) / "frozen.bin", device)
+        return cache_activations(base, images, Path(temporary_folder) / "frozen.bin", device)
 
 
 def _count_intact_images(cache_path: Path, shape: torch.Size) -> int:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from datavector.artifacts.base_model import Mirror
+from datavector.artifacts.base_model import MirrorMode
 from datavector.artifacts.training_recipe import Augmentation
 
 # Per image: rotation, zoom, x shift, y shift, brightness, contrast, horizontal flip, vertical flip.
@@ -32,7 +32,7 @@ def sample_augmentation_params(seed: int, data_pass: int, indices: Sequence[int]
     return torch.from_numpy(np.array(rows, dtype=np.float32).reshape(-1, NUM_AUGMENTATION_PARAMS))
 
 
-def augment_batch(images: torch.Tensor, params: torch.Tensor, mirror: Mirror, ranges: Augmentation) -> torch.Tensor:
+def augment_batch(images: torch.Tensor, params: torch.Tensor, mirror: MirrorMode, ranges: Augmentation) -> torch.Tensor:
     """Apply a random affine transform, flips, and brightness and contrast jitter.
 
     Args:

@@ -7,24 +7,29 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
-from datavector.artifacts.base_model import DESCRIPTION, WRITTEN_FORMATS, BaseModel
-from datavector.backbones.factory import NetworkOptions, build, create_base
-from datavector.data import Table, means_nothing
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
+from datavector.backbones.factory import NetworkOptions, build_model, create_base
+from datavector.data import ManifestOptions, is_no_finding_label
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.release.export import OPSET, write_graph
 from datavector.training.settings import TrainSettings
-from datavector.training.warm_start import read_labelled, read_lesson, teach, teaching_settings
+from datavector.training.warm_start import (
+    read_labelled_images,
+    read_labelled_split,
+    warm_start_base,
+    warm_start_settings,
+)
 from datavector.utils.console import format_count, print_line, progress
 from datavector.utils.fs import read_text
 
 
-def create(
+def create_and_warm_start(
     output: Path,
     *,
     classes: Path | None = None,
     images: Path | None = None,
-    table: Table = Table(),  # noqa: B008  it is immutable
+    manifest_options: ManifestOptions = ManifestOptions(),  # noqa: B008  it is immutable
     seed: int = 0,
     epochs: int | None = None,
     opset: int = OPSET,
@@ -35,7 +40,7 @@ def create(
     Args:
         classes: text file with one class per line. Default: the sorted labels of the images.
         images: folder or manifest of labelled images. They become the reference set, which stays at the aggregator.
-        table: how to interpret the images' labels, including whether they are multi-label or case-level.
+        manifest_options: how to interpret the images' labels, including whether they are multi-label or case-level.
         seed: seed of the new head and of training.
         epochs: epochs of training on the images. Default: 16, but a fully fine-tuned DINOv2 only gets its head fitted.
         opset: ONNX operator set of the graph.
@@ -44,22 +49,22 @@ def create(
     output = output.resolve()
     _require_overwritable(output)
     work_folder = output.with_name(f".{output.name}.teaching")  # older versions' runs resume from this name, too
-    table = replace(table, classes=_resolve_classes(classes, images, table))
+    manifest_options = replace(manifest_options, classes=_resolve_classes(classes, images, manifest_options))
     if images is None:
-        base = create_base(output, classes=table.classes, seed=seed, **network_options)
+        base = create_base(output, classes=manifest_options.classes, seed=seed, **network_options)
     else:
-        initial = create_base(work_folder / "untaught", classes=table.classes, seed=seed, **network_options)
+        initial = create_base(work_folder / "untaught", classes=manifest_options.classes, seed=seed, **network_options)
         base = _train_on_reference_set(
-            initial, images, table, output, work_folder, teaching_settings(initial, epochs, seed)
+            initial, images, manifest_options, output, work_folder, warm_start_settings(initial, epochs, seed)
         )
-    write_graph(base, build(base), opset=opset)
+    write_graph(base, build_model(base), opset=opset)
     shutil.rmtree(work_folder, ignore_errors=True)
     return base
 
 
 def _require_overwritable(output: Path) -> None:
     """Refuse a folder with a `base.json` that an interrupted run of this command cannot have written."""
-    description = output / DESCRIPTION
+    description = output / BASE_DESCRIPTION_FILE
     if not description.is_file():
         return
     text = description.read_text(encoding="utf-8", errors="replace")
@@ -68,21 +73,28 @@ def _require_overwritable(output: Path) -> None:
 
 
 def _train_on_reference_set(
-    initial: BaseModel, images: Path, options: Table, output: Path, work_folder: Path, settings: TrainSettings | None
+    initial: BaseModel,
+    images: Path,
+    options: ManifestOptions,
+    output: Path,
+    work_folder: Path,
+    settings: TrainSettings | None,
 ) -> BaseModel:
     with progress("decoding images") as on_progress:
-        split = read_lesson(images, options, initial.input, progress=on_progress)
-    training_samples = format_count(len(split.teaching), initial.classes.unit)
+        split = read_labelled_split(images, options, initial.input, progress=on_progress)
+    training_samples = format_count(len(split.train_set), initial.classes.unit)
     print_line(f"training the base model on {training_samples}; {len(split.held_out)} are held out")
 
     with progress("training") as on_progress:
-        base = teach(initial, split, output, settings=settings, folder=work_folder / "training", on_step=on_progress)
-    metrics = base.taught["held_out"]
+        base = warm_start_base(
+            initial, split, output, settings=settings, folder=work_folder / "training", on_step=on_progress
+        )
+    metrics = base.reference_summary["held_out"]
     print_line(f"held-out accuracy {metrics['accuracy']:.1%} (balanced accuracy {metrics['balanced_accuracy']:.1%})")
     return base
 
 
-def _resolve_classes(file: Path | None, images: Path | None, options: Table) -> Classes:
+def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOptions) -> Classes:
     """Return the classes in `file`, or else the labels of the images. Both are validated before anything is written."""
     classes = Classes(
         read_classes(file) if file is not None else (),
@@ -90,7 +102,7 @@ def _resolve_classes(file: Path | None, images: Path | None, options: Table) -> 
         pictures=options.classes.pictures,
     )
     if classes and classes.is_multilabel:
-        invalid = [name for name in classes if means_nothing(name) or LABEL_SEPARATOR in name]
+        invalid = [name for name in classes if is_no_finding_label(name) or LABEL_SEPARATOR in name]
         if invalid:
             raise UsageError(
                 f"{file} names {invalid[0]!r}, which is not a single finding",
@@ -98,8 +110,8 @@ def _resolve_classes(file: Path | None, images: Path | None, options: Table) -> 
             )
         classes = multilabel_classes(classes, pictures=classes.pictures)
     if images is not None:
-        dataset = read_labelled(images, replace(options, classes=classes))
-        return classes or dataset.present
+        dataset = read_labelled_images(images, replace(options, classes=classes))
+        return classes or dataset.observed_classes
     if not classes:
         raise UsageError("no classes are given", remedy="give --images with labelled images, or --classes with a file")
     return classes

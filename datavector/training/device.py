@@ -51,7 +51,7 @@ def translate_device_errors() -> Iterator[None]:
 
 
 @cache
-def unusable() -> str:
+def detect_outdated_driver() -> str:
     """Return torch's warning that the NVIDIA driver is too old, or "" if there is no such warning.
 
     The result is cached because torch warns only once per process.
@@ -73,7 +73,7 @@ def choose_device(setting: str) -> torch.device:
     Raises:
         UsageError: The setting is "cuda", but no GPU is usable.
     """
-    driver_problem = unusable()
+    driver_problem = detect_outdated_driver()
     if setting == "cpu" or (setting == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")
     if driver_problem:
@@ -88,7 +88,7 @@ def choose_device(setting: str) -> torch.device:
 
 
 @translate_device_errors()
-def try_card() -> None:
+def probe_gpu() -> None:
     """Run a tiny kernel on the first GPU. The CUDA context that this creates holds memory until the process exits.
 
     Raises:
@@ -97,7 +97,7 @@ def try_card() -> None:
     (torch.ones(1, device="cuda") + 1).item()
 
 
-def find_cards() -> list[int]:
+def find_matching_gpus() -> list[int]:
     """Return the indices of all GPUs of the same model as GPU 0, which CUDA ranks as the fastest.
 
     A slower GPU would hold up the others. One of another generation may also use another precision, and averaging its
@@ -112,7 +112,7 @@ def count_processes(settings: TrainSettings, device: torch.device) -> int:
     if device.type == "cpu":
         return settings.processes or 1
     requested = settings.processes or max(1, settings.batch_size // MIN_BATCH_SIZE_PER_GPU)
-    return min(requested, len(find_cards()))
+    return min(requested, len(find_matching_gpus()))
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -122,13 +122,13 @@ def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     return tensor.pin_memory().to(device, non_blocking=True)
 
 
-def give_back_memory() -> None:
+def release_gpu_memory() -> None:
     """Empty torch's CUDA memory cache, so that other processes can use the GPU while this one waits."""
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.empty_cache()
 
 
-def precision_of(device: torch.device) -> torch.dtype:
+def autocast_dtype(device: torch.device) -> torch.dtype:
     """Return the floating-point type in which the device computes fastest."""
     if device.type != "cuda":
         return torch.float32

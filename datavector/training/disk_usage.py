@@ -5,8 +5,8 @@ from __future__ import annotations
 from datavector.artifacts.base_model import BaseModel
 
 # Files in a run's folder.
-RESULT = "result.json"  # Exists once training has finished.
-FROZEN = "frozen-{}.bin"  # The placeholder is a prefix of the run's fingerprint.
+RESULT_FILE = "result.json"  # Exists once training has finished.
+ACTIVATION_CACHE_FILE = "frozen-{}.bin"  # The placeholder is a prefix of the run's fingerprint.
 
 FLOAT16_BYTES = 2
 # Peak disk usage in copies of the trainable weights: the best epoch's weights, plus two checkpoints while one replaces
@@ -14,23 +14,25 @@ FLOAT16_BYTES = 2
 PEAK_TRAINABLE_COPIES = 1 + 2 * 3
 
 
-def room(model_bytes: int, num_images: int = 0, image_size: int = 0, *, tuned: int | None = None) -> int:
+def estimate_state_bytes(
+    model_bytes: int, num_images: int = 0, image_size: int = 0, *, trainable_bytes: int | None = None
+) -> int:
     """Estimate the size of an agent's state folder in bytes, excluding the activation cache.
 
     Args:
         model_bytes: Size of the base model's weights.
         num_images: Number of decoded images in the image cache.
         image_size: Their side length in pixels.
-        tuned: Size of the trainable tensors. None, if it is not known yet, assumes that all are trainable.
+        trainable_bytes: Size of the trainable tensors. None, if it is not known yet, assumes that all are trainable.
     """
-    if tuned is None:
-        tuned = model_bytes
+    if trainable_bytes is None:
+        trainable_bytes = model_bytes
     image_bytes = num_images * 3 * image_size * image_size
-    return model_bytes + PEAK_TRAINABLE_COPIES * tuned + image_bytes
+    return model_bytes + PEAK_TRAINABLE_COPIES * trainable_bytes + image_bytes
 
 
-def room_for_frozen(base: BaseModel, num_images: int) -> int:
+def activation_cache_bytes(base: BaseModel, num_images: int) -> int:
     """Return the size of the activation cache in bytes, or 0 if `base` uses none. It is deleted after training."""
-    if not base.caches_tokens:
+    if not base.caches_activations:
         return 0
     return FLOAT16_BYTES * num_images * base.layout.by_name["encoder.pos_embedding"].elements

@@ -26,8 +26,8 @@ import torch
 from torch import distributed
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.errors import DataVectorError, Interrupted, recreate
-from datavector.training.device import choose_device, find_cards
+from datavector.errors import DataVectorError, Interrupted, rebuild_error
+from datavector.training.device import choose_device, find_matching_gpus
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
     RESUME_REMEDY,
@@ -39,8 +39,8 @@ from datavector.training.trainer import (
     torch_save,
 )
 from datavector.utils.child_python import python_module
-from datavector.utils.console import Progress
-from datavector.utils.fs import TEMPORARY, disk_full_at
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import TEMPORARY_SUFFIX, translate_disk_full
 
 POLL_INTERVAL_SECONDS = 0.2
 
@@ -50,7 +50,7 @@ def fit_distributed(
     checkpoint_key: str,
     *,
     on_epoch: Callable[[EpochReport], None],
-    on_step: Progress,
+    on_step: ProgressCallback,
     stop: threading.Event,
 ) -> TrainingState:
     """Run `fit` in `run.settings.processes` worker processes, and relay their progress, result and errors."""
@@ -60,7 +60,7 @@ def fit_distributed(
         "training:epoch": lambda report: on_epoch(EpochReport(**report)),
         "training:step": lambda steps: on_step(*steps),
         "training:done": lambda state: outcomes.append(TrainingState(**state)),
-        "training:failed": lambda error: outcomes.append(recreate(**error)),
+        "training:failed": lambda error: outcomes.append(rebuild_error(**error)),
     }
     world_size = run.settings.processes
     with _shared_data_file(run) as data_path, ExitStack() as stack:
@@ -111,9 +111,9 @@ def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
         "min_steps": run.min_steps,
         "initial_head": dict(run.initial_head),
     }
-    with disk_full_at(run.folder):
+    with translate_disk_full(run.folder):
         run.folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY) as file:
+        with tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY_SUFFIX) as file:
             torch_save(data, file)
             file.flush()
             try:
@@ -174,7 +174,7 @@ def main() -> None:
     settings = TrainSettings.model_construct(**config["settings"])
     device = choose_device(settings.device)
     if device.type == "cuda":
-        device = torch.device("cuda", find_cards()[rank])
+        device = torch.device("cuda", find_matching_gpus()[rank])
         torch.cuda.set_device(device)
     context = DistributedContext(device, rank, settings.processes)
 
@@ -196,7 +196,7 @@ def main() -> None:
         data = torch.load(config["data"], mmap=True, weights_only=True)
         base = BaseModel.load(Path(config["base"]))
         if config["start"]:
-            base = base.going_on(Path(config["start"]))
+            base = base.starting_from(Path(config["start"]))
         run = TrainingRun(base=base, settings=settings, folder=Path(config["folder"]), **data)
         state = fit(
             run,

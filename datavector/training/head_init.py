@@ -12,22 +12,22 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build
+from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
-from datavector.head.linear import Layer
-from datavector.head.ridge import solvable, sum_features
+from datavector.head.linear import LinearHead
+from datavector.head.ridge import compute_feature_statistics, is_solvable
 from datavector.labels import UNKNOWN, Labels
-from datavector.training.inference import BATCHES, run_inference
+from datavector.training.inference import INFERENCE_BATCH_SIZES, run_inference
 from datavector.training.trainer import RESUME_REMEDY, enable_determinism
-from datavector.utils.console import Progress
+from datavector.utils.console import ProgressCallback
 
 RIDGE_PENALTY = 1.0  # In units of the mean feature variance.
 MAX_IMAGES_PER_CLASS = 256  # More would cost a large hospital time, and hardly change the head.
 
 
-def choose_images(labels: torch.Tensor) -> NDArray[np.int64]:
+def sample_probe_indices(labels: torch.Tensor) -> NDArray[np.int64]:
     """Sample up to `MAX_IMAGES_PER_CLASS` images of each class, with a fixed seed, and return their sorted indices."""
     order = np.random.default_rng(0).permutation(len(labels))
     shuffled_labels = labels.numpy()[order]
@@ -44,7 +44,7 @@ def fit_initial_head(
     labels: torch.Tensor,
     device: torch.device,
     *,
-    on_step: Progress,
+    on_step: ProgressCallback,
     stop: threading.Event,
 ) -> dict[str, torch.Tensor]:
     """Fit the head on a sample of a hospital's images, and return its tensors by name.
@@ -54,10 +54,10 @@ def fit_initial_head(
         labels: Class indices or `UNKNOWN`, `(num_images,)`.
         on_step: Called with the completed and the total number of batches.
     """
-    model = build(base)
+    model = build_model(base)
     enable_determinism(model, device)
-    indices = choose_images(labels)
-    batch_size = BATCHES[device.type]
+    indices = sample_probe_indices(labels)
+    batch_size = INFERENCE_BATCH_SIZES[device.type]
     batches = [indices[start : start + batch_size] for start in range(0, len(indices), batch_size)]
     features = [torch.empty((0, base.features))]
     for step, batch in enumerate(batches, start=1):
@@ -65,11 +65,11 @@ def fit_initial_head(
             raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
         features.append(run_inference(model, base, images[batch], device=device).features)
         on_step(step, len(batches))
-    head = solve_starting_head(base, torch.cat(features).numpy(), labels[indices].numpy())
+    head = solve_initial_head(base, torch.cat(features).numpy(), labels[indices].numpy())
     return {name: torch.from_numpy(tensor) for name, tensor in head.items()}
 
 
-def solve_starting_head(base: BaseModel, features: FloatArray, labels: Labels) -> dict[str, FloatArray]:
+def solve_initial_head(base: BaseModel, features: FloatArray, labels: Labels) -> dict[str, FloatArray]:
     """Solve the ridge classifier, shrunk towards the shared head, and scale it by the recipe's `head_scale`.
 
     The shared head is that of the model that training starts from. It also supplies the rows of the classes that the
@@ -79,12 +79,12 @@ def solve_starting_head(base: BaseModel, features: FloatArray, labels: Labels) -
         features: Output of that model's backbone, `(num_images, num_features)`.
         labels: Class indices or `UNKNOWN`, `(num_images,)`.
     """
-    with base.open_tuned(base.start or base.path / WEIGHTS) as file:
-        head = Layer.read(file, base)
-    is_head_random = base.start is None and not base.taught
+    with base.open_weights(base.start or base.path / BASE_WEIGHTS_FILE) as file:
+        head = LinearHead.read(file, base)
+    is_head_random = base.start is None and not base.reference_summary
     if is_head_random:
-        head = Layer(np.zeros_like(head.weight), np.zeros_like(head.bias), base.classes)
-    statistics = sum_features(features, labels, len(base.classes))
-    if solvable(statistics, base.classes.softmax_size):
-        head = head.solved(statistics, strength=RIDGE_PENALTY)
+        head = LinearHead(np.zeros_like(head.weight), np.zeros_like(head.bias), base.classes)
+    statistics = compute_feature_statistics(features, labels, len(base.classes))
+    if is_solvable(statistics, base.classes.softmax_size):
+        head = head.refit(statistics, penalty=RIDGE_PENALTY)
     return {name: base.recipe.head_scale * tensor for name, tensor in head.tensors(base).items()}

@@ -12,28 +12,28 @@ from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import batchnorm_modules, preprocess
-from datavector.case_pooling import Sizes, join_logits
+from datavector.case_pooling import CaseSizes, pool_logits
 from datavector.evaluation.classification import Confusion, confusion_matrix
-from datavector.evaluation.patient_counts import count_answers
+from datavector.evaluation.patient_counts import evaluate_logits
 from datavector.training.device import translate_device_errors
 
-BATCHES = {"cpu": 16, "cuda": 64}  # By device type. On CPUs, 16 is twice as fast as 64.
+INFERENCE_BATCH_SIZES = {"cpu": 16, "cuda": 64}  # By device type. On CPUs, 16 is twice as fast as 64.
 MAX_BATCHNORM_BATCH_SIZE = 64
 
 
 @dataclass(frozen=True, eq=False)
-class Answers:
+class ModelOutputs:
     """Outputs of a model on a set of images. All tensors are float32 and on the CPU.
 
     Attributes:
         logits: `(num_samples, num_classes)`: one row per image, or per case for a case-level model.
         features: Input of the head, `(num_images, num_features)`. Has no columns if the head is not linear.
-        of_pictures: `(num_images, num_classes)`: the logits before they are pooled over each case.
+        image_logits: `(num_images, num_classes)`: the logits before they are pooled over each case.
     """
 
     logits: torch.Tensor
     features: torch.Tensor
-    of_pictures: torch.Tensor
+    image_logits: torch.Tensor
 
     def confusion(self, labels: torch.Tensor) -> Confusion:
         """Compute the confusion matrix: int64 `(num_classes, num_classes)`, indexed by true and predicted class."""
@@ -41,7 +41,7 @@ class Answers:
         logits = self.logits.numpy()
         if targets.ndim == 1:  # Fast path: the general one also computes score histograms.
             return confusion_matrix(targets, logits.argmax(axis=1), logits.shape[1])
-        return count_answers(targets, logits).confusion
+        return evaluate_logits(targets, logits).confusion
 
 
 @translate_device_errors()
@@ -51,19 +51,19 @@ def run_inference(
     base: BaseModel,
     images: torch.Tensor,
     *,
-    sizes: Sizes = (),
+    case_sizes: CaseSizes = (),
     device: torch.device | str = "cpu",
-    batch: int = 0,
-) -> Answers:
+    batch_size: int = 0,
+) -> ModelOutputs:
     """Run a model on images. The model is left on `device` and in eval mode.
 
     Args:
         images: uint8 `(num_images, 3, size, size)`, or the cached activations of the frozen blocks.
-        sizes: Number of images in each case. Empty if every image has its own label.
-        batch: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
+        case_sizes: Number of images in each case. Empty if every image has its own label.
+        batch_size: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
     """
     model = model.to(device, memory_format=torch.channels_last).eval()  # type: ignore[call-overload]
-    batch = batch or BATCHES[torch.device(device).type]
+    batch_size = batch_size or INFERENCE_BATCH_SIZES[torch.device(device).type]
     logit_batches = [torch.empty((0, len(base.classes)))]
     feature_batches = [torch.empty((0, base.features))]
 
@@ -74,15 +74,15 @@ def run_inference(
         if base.head:
             hook = model.get_submodule(base.head).register_forward_pre_hook(record_features)
             stack.callback(hook.remove)
-        for start in range(0, len(images), batch):
-            inputs = preprocess(images[start : start + batch].to(device), base.input)
+        for start in range(0, len(images), batch_size):
+            inputs = preprocess(images[start : start + batch_size].to(device), base.input)
             logit_batches.append(model(inputs).float().cpu())
     image_logits = torch.cat(logit_batches)
-    pooled_logits = join_logits(image_logits.numpy(), sizes, several=base.classes.is_multilabel)
-    return Answers(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)
+    pooled_logits = pool_logits(image_logits.numpy(), case_sizes, is_multilabel=base.classes.is_multilabel)
+    return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)
 
 
-def renew_statistics(
+def recompute_batchnorm_statistics(
     model: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device | str = "cpu"
 ) -> None:
     """Replace the BatchNorm running averages from training with statistics over all images.

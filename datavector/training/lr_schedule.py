@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import blocks_above
+from datavector.backbones.factory import count_blocks_above
 from datavector.training.augment import derive_seed
 from datavector.training.settings import TrainSettings
 
@@ -31,7 +31,7 @@ class Batch(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Schedule:
+class BatchSchedule:
     """Assignment of samples to optimizer steps, and of steps to epochs.
 
     An epoch ends with validation and a checkpoint. It is one pass over the dataset, unless the run would then have
@@ -65,7 +65,7 @@ class Schedule:
         return max(self.steps_per_pass, math.ceil(min_steps / self.settings.epochs))
 
     @property
-    def steps(self) -> int:
+    def total_steps(self) -> int:
         return self.settings.epochs * self.steps_per_epoch
 
     def batches(self, epoch: int) -> list[Batch]:
@@ -113,7 +113,7 @@ def parameter_groups(model: nn.Module, base: BaseModel, weight_decay: float) -> 
         if name in base.head_tensors:
             lr_scale = base.recipe.head_rate_factor
         else:
-            lr_scale = base.recipe.layer_decay ** blocks_above(base.architecture, name)
+            lr_scale = base.recipe.layer_decay ** count_blocks_above(base.architecture, name)
         params_by_scale = decay_params if param.dim() > 1 else no_decay_params
         params_by_scale.setdefault(lr_scale, []).append(param)
     groups = [ParameterGroup(params, weight_decay, lr_scale) for lr_scale, params in decay_params.items()]

@@ -53,7 +53,7 @@ class TrainSettings(Section):
         """Return a copy whose `batch_size` counts cases instead of images."""
         return self.model_copy(update={"batch_size": max(2, self.batch_size // BATCH_SLOTS_PER_CASE)})
 
-    def complete(self, recipe: Recipe) -> TrainSettings:
+    def with_recipe_defaults(self, recipe: Recipe) -> TrainSettings:
         """Return a copy with the recipe's epochs and learning rate in place of 0, and the rate capped at its limit."""
         learning_rate = min(self.learning_rate or recipe.learning_rate, recipe.max_learning_rate)
         return self.model_copy(update={"epochs": self.epochs or recipe.epochs, "learning_rate": learning_rate})

@@ -18,23 +18,23 @@ import torch
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, with_cached_activations
 from datavector.training.device import (
+    autocast_dtype,
     choose_device,
     count_processes,
-    give_back_memory,
-    precision_of,
+    release_gpu_memory,
     translate_device_errors,
 )
-from datavector.training.disk_usage import FROZEN, RESULT
+from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
 from datavector.training.distributed import fit_distributed
-from datavector.training.head_init import choose_images, fit_initial_head
-from datavector.training.inference import renew_statistics, run_inference
+from datavector.training.head_init import fit_initial_head, sample_probe_indices
+from datavector.training.inference import recompute_batchnorm_statistics, run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
     BEST_WEIGHTS_FILE,
@@ -46,7 +46,7 @@ from datavector.training.trainer import (
     fit,
     write_weights,
 )
-from datavector.utils.console import Progress
+from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import sha256_file, write_json
 
 logger = logging.getLogger(__name__)
@@ -61,34 +61,34 @@ class TrainResult:
     Attributes:
         weights: safetensors file of the trainable tensors, with BatchNorm statistics over all training images.
         epoch: 1-based epoch whose weights were kept.
-        images: Number of samples (images, or cases) with at least one label that was used for training.
+        num_samples: Number of samples (images, or cases) with at least one label that was used for training.
         validation: Confusion matrix of these weights on the validation set; all zeros without one.
         history: One report per epoch.
     """
 
     weights: Path
     epoch: int
-    images: int
+    num_samples: int
     validation: Confusion
     history: tuple[EpochReport, ...]
 
     def tensors(self, base: BaseModel) -> dict[str, FloatArray]:
         """Load the fine-tuned tensors by name."""
-        with base.open_tuned(self.weights) as file:
+        with base.open_weights(self.weights) as file:
             return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
 
 
 @translate_device_errors()
 def train(
     base: BaseModel,
-    train_set: Decoded,
-    val_set: Decoded | None,
+    train_set: DecodedImages,
+    val_set: DecodedImages | None,
     settings: TrainSettings,
     folder: Path,
     *,
     min_class_size: int = MIN_TRAINING_IMAGES,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
-    on_step: Progress = lambda _done, _total: None,
+    on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> TrainResult:
     """Fine-tune `base`. If `folder` holds a checkpoint or the result of the same run, resume or return it.
@@ -117,8 +117,8 @@ def train(
         val_labels=val_set.labels if val_set else labels[:0],
         settings=_resolve_settings(settings, base, world_size),
         folder=folder,
-        case_sizes=train_set.sizes,
-        val_case_sizes=val_set.sizes if val_set else (),
+        case_sizes=train_set.case_sizes,
+        val_case_sizes=val_set.case_sizes if val_set else (),
         min_steps=settings.min_steps(base.recipe),
     )
     fingerprint = run.fingerprint()
@@ -129,9 +129,9 @@ def train(
     stop = stop or threading.Event()
     run, on_step = _precompute(run, fingerprint, device, on_step, stop)
     # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.
-    checkpoint_key = f"{fingerprint} {precision_of(device)} {world_size}"
+    checkpoint_key = f"{fingerprint} {autocast_dtype(device)} {world_size}"
     if world_size > 1:
-        give_back_memory()
+        release_gpu_memory()
         state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)
     else:
         state = fit(run, checkpoint_key, DistributedContext(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
@@ -149,22 +149,22 @@ def _resolve_settings(settings: TrainSettings, base: BaseModel, world_size: int)
             base.recipe.max_learning_rate,
             base.recipe.learning_rate,
         )
-    settings = settings.complete(base.recipe).model_copy(update={"processes": world_size})
+    settings = settings.with_recipe_defaults(base.recipe).model_copy(update={"processes": world_size})
     if base.classes.is_case_level:
         return settings.with_case_batch_size()
     return settings
 
 
 def _precompute(
-    run: TrainingRun, fingerprint: str, device: torch.device, on_step: Progress, stop: threading.Event
-) -> tuple[TrainingRun, Progress]:
+    run: TrainingRun, fingerprint: str, device: torch.device, on_step: ProgressCallback, stop: threading.Event
+) -> tuple[TrainingRun, ProgressCallback]:
     """Cache the activations of the frozen blocks, or fit the initial head, if the base model calls for either.
 
     Returns:
         The updated run, and a progress callback for the optimizer steps that counts this work as already done.
     """
     num_batches = 0
-    num_train_steps = run.schedule.steps
+    num_train_steps = run.schedule.total_steps
 
     def on_batch(done: int, _total: int) -> None:
         on_step(done, num_batches + num_train_steps)
@@ -172,11 +172,11 @@ def _precompute(
     def on_train_step(done: int, total: int) -> None:
         on_step(num_batches + done, num_batches + total)
 
-    if run.base.caches_tokens and run.images.dtype == torch.uint8:
+    if run.base.caches_activations and run.images.dtype == torch.uint8:
         num_batches = count_batches(len(run.images) + len(run.val_images), device)
         run = with_cached_activations(run, fingerprint, device, on_step=on_batch, stop=stop)
     elif run.base.recipe.refits_head:
-        num_batches = count_batches(len(choose_images(run.labels)), device)
+        num_batches = count_batches(len(sample_probe_indices(run.labels)), device)
         head = fit_initial_head(run.base, run.images, run.labels, device, on_step=on_batch, stop=stop)
         run = replace(run, initial_head=head)
     return run, on_train_step
@@ -185,13 +185,13 @@ def _precompute(
 def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device) -> TrainResult:
     """Recompute the BatchNorm statistics of the best epoch, write the result, and delete the checkpoint and cache."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
-    model = build(run.base).to(device)
-    load_file(model, run.base, run.folder / BEST_WEIGHTS_FILE)
-    renew_statistics(model, run.base, run.images, device=device)
-    (run.folder / RESULT).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
+    model = build_model(run.base).to(device)
+    load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
+    recompute_batchnorm_statistics(model, run.base, run.images, device=device)
+    (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
     write_weights(weights_path, run.base, model)
 
-    outputs = run_inference(model, run.base, run.val_images, sizes=run.val_case_sizes, device=device)
+    outputs = run_inference(model, run.base, run.val_images, case_sizes=run.val_case_sizes, device=device)
     labelled_samples, _ = known_labels(run.labels.numpy())
     record = {
         "key": fingerprint,
@@ -201,8 +201,12 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
         "history": state.history,
         "weights_sha256": sha256_file(weights_path),
     }
-    write_json(run.folder / RESULT, record)
-    for path in (run.folder / CHECKPOINT_FILE, run.folder / BEST_WEIGHTS_FILE, *run.folder.glob(FROZEN.format("*"))):
+    write_json(run.folder / RESULT_FILE, record)
+    for path in (
+        run.folder / CHECKPOINT_FILE,
+        run.folder / BEST_WEIGHTS_FILE,
+        *run.folder.glob(ACTIVATION_CACHE_FILE.format("*")),
+    ):
         path.unlink(missing_ok=True)
     return _parse_result(weights_path, record)
 
@@ -211,10 +215,10 @@ def _load_result(run: TrainingRun, fingerprint: str) -> TrainResult | None:
     """Load the result of an earlier run with this fingerprint. Return None if it is missing or corrupt."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
     try:
-        record = json.loads((run.folder / RESULT).read_bytes())
+        record = json.loads((run.folder / RESULT_FILE).read_bytes())
         if record["key"] != fingerprint:
             return None
-        run.base.open_tuned(weights_path).close()
+        run.base.open_weights(weights_path).close()
         if record.get("weights_sha256") not in (None, sha256_file(weights_path)):  # Older results have no checksum.
             raise WrongLayout(f"{weights_path} does not match its checksum", remedy="train again")
         return _parse_result(weights_path, record)
@@ -229,7 +233,7 @@ def _parse_result(weights_path: Path, record: Mapping[str, Any]) -> TrainResult:
     return TrainResult(
         weights=weights_path,
         epoch=record["epoch"],
-        images=record["images"],
+        num_samples=record["images"],
         validation=np.array(record["validation"], dtype=np.int64),
         history=tuple(EpochReport(**report) for report in record["history"]),
     )

@@ -31,17 +31,17 @@ from torchvision.models import VisionTransformer
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.backbones.factory import build, export_tensors, preprocess, soft_maximum
-from datavector.case_pooling import Sizes
+from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess
+from datavector.case_pooling import CaseSizes
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
-from datavector.training.device import autocast, precision_of, to_device, translate_device_errors
+from datavector.training.device import autocast, autocast_dtype, to_device, translate_device_errors
 from datavector.training.inference import run_inference
-from datavector.training.lr_schedule import Batch, Schedule, parameter_groups, warmup_cosine_lr
+from datavector.training.lr_schedule import Batch, BatchSchedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
-from datavector.utils.console import Progress
+from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, canonical_json, sha256_file
 
 logger = logging.getLogger(__name__)
@@ -124,14 +124,14 @@ class TrainingRun:
     val_labels: torch.Tensor
     settings: TrainSettings
     folder: Path
-    case_sizes: Sizes = ()
-    val_case_sizes: Sizes = ()
+    case_sizes: CaseSizes = ()
+    val_case_sizes: CaseSizes = ()
     min_steps: int = 0
     initial_head: Mapping[str, torch.Tensor] = field(default_factory=dict)
 
     @property
-    def schedule(self) -> Schedule:
-        return Schedule(len(self.labels), self.settings, self.min_steps)
+    def schedule(self) -> BatchSchedule:
+        return BatchSchedule(len(self.labels), self.settings, self.min_steps)
 
     @cached_property
     def case_offsets(self) -> Sequence[int]:
@@ -219,7 +219,7 @@ def fit(
     context: DistributedContext,
     *,
     on_epoch: Callable[[EpochReport], None],
-    on_step: Progress,
+    on_step: ProgressCallback,
     stop: threading.Event,
 ) -> TrainingState:
     """Train to the last epoch, resuming from the checkpoint in `run.folder` if it matches.
@@ -269,7 +269,7 @@ class _Trainer:
             fused=True,
         )
         self.trainable_params = [param for group in self.param_groups for param in group.parameters]
-        self.dtype = precision_of(self.device)
+        self.dtype = autocast_dtype(self.device)
         self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()
@@ -278,7 +278,7 @@ class _Trainer:
     def global_step(self) -> int:
         return self.state.epoch * self.schedule.steps_per_epoch + self.state.step
 
-    def train_epoch(self, on_step: Progress, stop: threading.Event) -> EpochReport:
+    def train_epoch(self, on_step: ProgressCallback, stop: threading.Event) -> EpochReport:
         """Run the remaining steps of the current epoch, then validate."""
         state = self.state
         start_time = time.monotonic()
@@ -298,7 +298,7 @@ class _Trainer:
             epoch_loss += loss
             num_images += num_step_images
             state.step += 1
-            on_step(self.global_step, self.schedule.steps)
+            on_step(self.global_step, self.schedule.total_steps)
 
         if not epoch_loss.isfinite():
             raise ArtifactError(
@@ -355,7 +355,7 @@ class _Trainer:
             "format": CHECKPOINT_FORMAT,
             "key": self.checkpoint_key,
             "progress": asdict(self.state),
-            "network": {name: tensor for name, tensor in self.model.state_dict().items() if base.is_trained(name)},
+            "network": {name: tensor for name, tensor in self.model.state_dict().items() if base.is_trainable(name)},
             "optimizer": self.optimizer.state_dict(),
             "scaler": self.grad_scaler.state_dict(),
         }
@@ -363,7 +363,7 @@ class _Trainer:
             torch_save(checkpoint, file)
 
     def _learning_rate(self, global_step: int) -> float:
-        return warmup_cosine_lr(global_step, self.schedule.steps, self.settings.learning_rate)
+        return warmup_cosine_lr(global_step, self.schedule.total_steps, self.settings.learning_rate)
 
     def _train_step(self, batch: Batch) -> tuple[torch.Tensor, int]:
         """Take one optimizer step on a global batch.
@@ -423,7 +423,7 @@ class _Trainer:
         else:
             images = run.val_images[start:end]
         with autocast(self.device, self.dtype):
-            outputs = run_inference(self.model, run.base, images, sizes=case_sizes[start:end], device=self.device)
+            outputs = run_inference(self.model, run.base, images, case_sizes=case_sizes[start:end], device=self.device)
         outputs = replace(outputs, logits=context.all_gather_rows(outputs.logits, start, num_samples))
 
         is_trained_class = count_labels(run.labels.numpy(), num_classes) > 0
@@ -451,7 +451,7 @@ def enable_determinism(model: nn.Module, device: torch.device) -> None:
 
 
 def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
-    model = build(run.base)
+    model = build_model(run.base)
     _load_partial_state(model, run.initial_head)
     enable_determinism(model, context.device)
     model.to(context.device)
@@ -470,7 +470,7 @@ def _load_partial_state(model: nn.Module, tensors: Mapping[str, torch.Tensor]) -
 
 
 def forward_logits(
-    model: nn.Module, base: BaseModel, images: torch.Tensor, case_sizes: Sizes, dtype: torch.dtype
+    model: nn.Module, base: BaseModel, images: torch.Tensor, case_sizes: CaseSizes, dtype: torch.dtype
 ) -> torch.Tensor:
     """Run a forward pass under autocast and pool the image logits of each case.
 
@@ -485,13 +485,13 @@ def forward_logits(
     if base.classes.is_multilabel:
         # Multi-label columns are (absent, present) pairs. Pool the log-odds of each pair, not the raw logits.
         logits = logits - logits[:, ::2].repeat_interleave(2, dim=1)
-    return torch.cat([soft_maximum(case_logits) for case_logits in torch.split(logits, list(case_sizes))])
+    return torch.cat([log_mean_exp_pool(case_logits) for case_logits in torch.split(logits, list(case_sizes))])
 
 
 # --- Batches -----------------------------------------------------------------------------------------------------
 
 
-def _micro_batches(indices: Sequence[int], case_sizes: Sizes, world_size: int) -> Iterator[Sequence[int]]:
+def _micro_batches(indices: Sequence[int], case_sizes: CaseSizes, world_size: int) -> Iterator[Sequence[int]]:
     """Split a batch of cases for gradient accumulation.
 
     Distributed runs never split: SyncBatchNorm requires the same number of forward passes on every rank.
@@ -506,13 +506,13 @@ def _micro_batches(indices: Sequence[int], case_sizes: Sizes, world_size: int) -
 
 def _load_batch(
     run: TrainingRun, indices: Sequence[int], data_pass: int, device: torch.device
-) -> tuple[torch.Tensor, Sizes]:
+) -> tuple[torch.Tensor, CaseSizes]:
     """Move the images of the given samples to the device and augment them.
 
     Returns:
         The images, and the number of images in each case (empty without cases).
     """
-    case_sizes: Sizes = ()
+    case_sizes: CaseSizes = ()
     if run.case_sizes:
         offsets = run.case_offsets
         case_sizes = tuple(run.case_sizes[index] for index in indices)
@@ -584,7 +584,7 @@ def is_significantly_worse(score: float, best_score: float, num_samples: int) ->
 def write_weights(path: Path, base: BaseModel, model: nn.Module) -> None:
     """Write the model's trainable tensors as a safetensors file that only its owner can read."""
     tensors = export_tensors(model)
-    layout = base.tuned_layout
+    layout = base.trainable_layout
     write_tensors(path, layout, (tensors[spec.name] for spec in layout.tensors), mode=0o600)
 
 
@@ -611,7 +611,7 @@ def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | 
         with path.open("rb") as file:
             checkpoint = torch.load(file, map_location="cpu", weights_only=True)
         if checkpoint["progress"]["best"]:
-            run.base.open_tuned(run.folder / BEST_WEIGHTS_FILE).close()
+            run.base.open_weights(run.folder / BEST_WEIGHTS_FILE).close()
     except FileNotFoundError:
         return None
     except (OSError, MemoryError):

@@ -13,23 +13,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel, Input
-from datavector.artifacts.reference_images import FEWEST_IMAGES, Reference, save_reference
+from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES, ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded, Images, Table
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
-from datavector.head.linear import Layer, apart, features_by_label, labels_apart
-from datavector.head.ridge import sum_values
+from datavector.head.linear import LinearHead, features_by_label, one_vs_rest_classes, one_vs_rest_labels
+from datavector.head.ridge import compute_row_statistics
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from datavector.utils.console import Progress
+from datavector.utils.console import ProgressCallback
 
 # Trained on 128 brain MRI slices, the base model scores 0.790 on 400 others. With half the learning rate it scores
 # 0.775, and with 32 epochs 0.792.
-EPOCHS = 16
+WARM_START_EPOCHS = 16
 RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head starts from random weights.
 RIDGE_PENALTY = 1.0  # Shrinks the first head towards zero. In units of the mean feature variance.
 CASE_HEAD_ITERATIONS = 4  # Alternations between pooling the features of each case and solving the head.
@@ -37,14 +37,14 @@ HELD_OUT_FRACTION = 0.2
 
 
 @dataclass(frozen=True)
-class Lesson:
+class LabelledSplit:
     """Labelled images, split into a training set and a held-out set that only evaluates the result."""
 
-    teaching: Decoded
-    held_out: Decoded
+    train_set: DecodedImages
+    held_out: DecodedImages
 
 
-def read_labelled(source: Path, options: Table) -> Images:
+def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset:
     """Index and check the labelled images of a folder or manifest.
 
     Args:
@@ -53,33 +53,35 @@ def read_labelled(source: Path, options: Table) -> Images:
     Raises:
         DataError: There are too few images, or they fail the data check.
     """
-    dataset = Images.read(source, options)
-    if len(dataset) < FEWEST_IMAGES:
+    dataset = ImageDataset.read(source, options)
+    if len(dataset) < MIN_REFERENCE_IMAGES:
         raise DataError(
             f"{source} has {len(dataset)} images",
-            remedy=f"give {FEWEST_IMAGES} or more, or leave --images out: the base model is then the pretrained "
+            remedy=f"give {MIN_REFERENCE_IMAGES} or more, or leave --images out: the base model is then the pretrained "
             "backbone, and only the hospitals train it",
         )
-    dataset.summary().demand()
+    dataset.summary().raise_for_faults()
     return dataset
 
 
-def read_lesson(source: Path, options: Table, input: Input, *, progress: Progress | None = None) -> Lesson:
+def read_labelled_split(
+    source: Path, options: ManifestOptions, input: Input, *, progress: ProgressCallback | None = None
+) -> LabelledSplit:
     """Read and decode the labelled images of a folder or manifest, and hold some out."""
-    dataset = read_labelled(source, options).divided(validation=HELD_OUT_FRACTION, seed=0)
-    decoded = dataset.decoded(input, progress=progress)
+    dataset = read_labelled_images(source, options).with_splits(validation=HELD_OUT_FRACTION, seed=0)
+    decoded = dataset.decode(input, progress=progress)
     is_held_out = np.array([record.split != "train" for record in decoded.records])
-    return Lesson(_select_samples(decoded, ~is_held_out), _select_samples(decoded, is_held_out))
+    return LabelledSplit(_select_samples(decoded, ~is_held_out), _select_samples(decoded, is_held_out))
 
 
-def teach(
+def warm_start_base(
     base: BaseModel,
-    split: Lesson,
+    split: LabelledSplit,
     output: Path,
     *,
     settings: TrainSettings | None,
     folder: Path,
-    on_step: Progress = lambda _done, _total: None,
+    on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> BaseModel:
     """Fine-tune `base` as a hospital would, and write the result as a new base model with its reference set.
@@ -92,23 +94,23 @@ def teach(
         folder: Working directory for checkpoints. The same call resumes from them.
     """
     if base.trained:
-        base = _with_ridge_head(base, split.teaching, folder / "begun")
+        base = _with_ridge_head(base, split.train_set, folder / "begun")
         min_class_size = MIN_TRAINING_IMAGES
     else:
         min_class_size = 1  # A random head knows no class yet, so even a single image helps.
 
-    model = build(base)
+    model = build_model(base)
     tuned_tensors: dict[str, FloatArray] = {}
     if settings is not None:
         result = train(
-            base, split.teaching, None, settings, folder, min_class_size=min_class_size, on_step=on_step, stop=stop
+            base, split.train_set, None, settings, folder, min_class_size=min_class_size, on_step=on_step, stop=stop
         )
-        load_file(model, base, result.weights)
+        load_weights(model, base, result.weights)
         tuned_tensors = result.tensors(base)
 
-    outputs = run_inference(model, base, split.held_out.images, sizes=split.held_out.sizes)
+    outputs = run_inference(model, base, split.held_out.images, case_sizes=split.held_out.case_sizes)
     confusion = outputs.confusion(split.held_out.labels)
-    _, class_indices = known_labels(split.teaching.labels)
+    _, class_indices = known_labels(split.train_set.labels)
     class_counts = Counter(class_indices.tolist())
     summary: dict[str, Any] = {
         "images": {name: class_counts[index] for index, name in enumerate(base.classes)},
@@ -118,12 +120,12 @@ def teach(
             "balanced_accuracy": balanced_accuracy(confusion),
         },
     }
-    warm_started = base.with_weights(output, tuned_tensors, taught=summary)
+    warm_started = base.with_weights(output, tuned_tensors, reference_summary=summary)
     save_reference(output, _to_reference_set(split))
     return warm_started
 
 
-def teaching_settings(base: BaseModel, epochs: int | None, seed: int) -> TrainSettings | None:
+def warm_start_settings(base: BaseModel, epochs: int | None, seed: int) -> TrainSettings | None:
     """Return the hyperparameters for warm-starting `base`, or None if only its head is to be fitted.
 
     Args:
@@ -132,42 +134,42 @@ def teaching_settings(base: BaseModel, epochs: int | None, seed: int) -> TrainSe
     if epochs is None and base.recipe.refits_head:
         return None
     learning_rate = base.recipe.learning_rate if base.trained else RANDOM_HEAD_LEARNING_RATE
-    return TrainSettings(epochs=epochs or EPOCHS, learning_rate=learning_rate, seed=seed)
+    return TrainSettings(epochs=epochs or WARM_START_EPOCHS, learning_rate=learning_rate, seed=seed)
 
 
-def _with_ridge_head(base: BaseModel, train_set: Decoded, output: Path) -> BaseModel:
+def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path) -> BaseModel:
     """Write a copy of `base` whose head is a ridge classifier on its pretrained features.
 
     A case's features are pooled with weights that depend on the head, so case-level models iterate. The first
     iteration starts from a zero head, which weights all images of a case equally.
     """
     classes = base.classes
-    head_classes = apart(classes)
-    features = run_inference(build(base), base, train_set.images).features.numpy()
-    labels = labels_apart(train_set.labels.numpy(), classes)
+    head_classes = one_vs_rest_classes(classes)
+    features = run_inference(build_model(base), base, train_set.images).features.numpy()
+    labels = one_vs_rest_labels(train_set.labels.numpy(), classes)
 
     zero_weight: FloatArray = np.zeros((len(head_classes), base.features), dtype=np.float32)
-    zero_head = Layer(zero_weight, zero_weight[:, 0], classes)
+    zero_head = LinearHead(zero_weight, zero_weight[:, 0], classes)
     head = zero_head
     num_iterations = CASE_HEAD_ITERATIONS if classes.is_case_level else 1
     for _ in range(num_iterations):
-        rows, class_indices = features_by_label(features, labels, train_set.sizes, head.logits(features), classes)
-        statistics = sum_values(rows, class_indices, len(head_classes))
-        head = zero_head.solved(statistics, strength=RIDGE_PENALTY)
+        rows, class_indices = features_by_label(features, labels, train_set.case_sizes, head.logits(features), classes)
+        statistics = compute_row_statistics(rows, class_indices, len(head_classes))
+        head = zero_head.refit(statistics, penalty=RIDGE_PENALTY)
     return base.with_weights(output, head.tensors(base))
 
 
-def _select_samples(decoded: Decoded, sample_mask: NDArray[np.bool_]) -> Decoded:
+def _select_samples(decoded: DecodedImages, sample_mask: NDArray[np.bool_]) -> DecodedImages:
     records = tuple(compress(decoded.records, sample_mask))
-    case_sizes = tuple(compress(decoded.sizes, sample_mask))
-    image_mask = np.repeat(sample_mask, decoded.sizes) if decoded.sizes else sample_mask
-    return Decoded(decoded.images[image_mask], decoded.labels[sample_mask], records, (), case_sizes)
+    case_sizes = tuple(compress(decoded.case_sizes, sample_mask))
+    image_mask = np.repeat(sample_mask, decoded.case_sizes) if decoded.case_sizes else sample_mask
+    return DecodedImages(decoded.images[image_mask], decoded.labels[sample_mask], records, (), case_sizes)
 
 
-def _to_reference_set(split: Lesson) -> Reference:
-    subsets = (split.teaching, split.held_out)
+def _to_reference_set(split: LabelledSplit) -> ReferenceImages:
+    subsets = (split.train_set, split.held_out)
     images = np.concatenate([subset.images.permute(0, 2, 3, 1).numpy() for subset in subsets])
     labels = np.concatenate([subset.labels.numpy() for subset in subsets])
-    is_held_out = np.arange(len(labels)) >= len(split.teaching.labels)
-    case_sizes = np.array([*split.teaching.sizes, *split.held_out.sizes], dtype=np.int64)
-    return Reference(images, labels, is_held_out, case_sizes)
+    is_held_out = np.arange(len(labels)) >= len(split.train_set.labels)
+    case_sizes = np.array([*split.train_set.case_sizes, *split.held_out.case_sizes], dtype=np.int64)
+    return ReferenceImages(images, labels, is_held_out, case_sizes)

@@ -7,6 +7,6 @@ from datetime import UTC, datetime, timedelta
 DAY = timedelta(days=1)
 
 
-def is_of_late(time: datetime) -> bool:
+def is_within_last_day(time: datetime) -> bool:
     """Return whether `time` is within the last 24 hours. A future time is not: a wrong clock wrote it."""
     return timedelta() <= datetime.now(UTC) - time < DAY

@@ -20,7 +20,7 @@ PROGRESS_INTERVAL_SECONDS = 10.0
 STATUS_INTERVAL_SECONDS = 30.0
 LOG_WIDTH = 2000  # columns; wider than any table
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Called with the amount done and the total, in any unit."""
 
 
@@ -56,7 +56,7 @@ def format_duration(seconds: float) -> str:
 
 
 @contextmanager
-def progress(label: str) -> Iterator[Progress]:
+def progress(label: str) -> Iterator[ProgressCallback]:
     """Show a progress bar while the block runs: `with progress("decoding") as update: update(3, 10)`."""
     if not sys.stdout.isatty():
         yield _ProgressLines(label)
@@ -71,7 +71,7 @@ def progress(label: str) -> Iterator[Progress]:
 
 
 @contextmanager
-def live(get_status: Callable[[], str]) -> Iterator[None]:
+def live_status(get_status: Callable[[], str]) -> Iterator[None]:
     """Show a status line while the block runs: with a spinner on a terminal, every 30 seconds in a log.
 
     Args:

@@ -90,7 +90,7 @@ def _read_cpu_quota(group: Path, *, is_v1: bool) -> tuple[int, int]:
     return int(quota), int(period)
 
 
-def in_threads(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+def thread_map(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
     """Apply `function` in a thread pool and yield results in order. An error or early exit cancels pending items.
 
     This only uses several cores if `function` releases the GIL, as numpy does.

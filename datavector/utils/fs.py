@@ -18,13 +18,13 @@ from typing import Any, BinaryIO
 
 from datavector.errors import DataVectorError, DiskFull, UsageError
 
-BLOCK = 1 << 20
-MEMORY = Path("/dev/shm")  # noqa: S108  RAM-backed; often small in containers
+IO_BLOCK_BYTES = 1 << 20
+SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108  RAM-backed; often small in containers
 MAX_TEXT_BYTES = 16_000_000  # for hand-written files
 
-TEMPORARY = ".tmp"
+TEMPORARY_SUFFIX = ".tmp"
 _TEMPORARY_FILE_PATTERN = re.compile(
-    rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY)}"
+    rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY_SUFFIX)}"
 )  # the temporary files of `atomic_write`
 _EMPTY_VOLUME_ENTRIES = {"lost+found"}
 NEWEST_FOLDER_FORMATS = {"aggregator": 2}  # by owner; other owners have format 1
@@ -42,15 +42,15 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
     Raises:
         DiskFull: no space is left.
     """
-    with disk_full_at(path, needed=size):
+    with translate_disk_full(path, needed=size):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.", suffix=TEMPORARY)
+            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.", suffix=TEMPORARY_SUFFIX)
         except OSError as error:
             error.filename = str(path)  # the temporary name means nothing to the user
             raise
     try:
-        with disk_full_at(path, needed=size), os.fdopen(descriptor, "wb") as file:
+        with translate_disk_full(path, needed=size), os.fdopen(descriptor, "wb") as file:
             with suppress(PermissionError):  # removable media and network shares may force another owner
                 os.fchmod(descriptor, mode)
             yield file
@@ -77,7 +77,7 @@ def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
     """
     marker = folder / f".datavector-{owner}"
     if marker.is_file():
-        require_readable(folder, owner)
+        require_supported_format(folder, owner)
         return
     ignored = {*_EMPTY_VOLUME_ENTRIES, allowed}
     foreign = sorted(path.name for path in folder.glob("*") if path.name not in ignored and not is_empty_folder(path))
@@ -94,7 +94,7 @@ def is_empty_folder(path: Path) -> bool:
     return path.is_dir() and os.access(path, os.R_OK) and not any(path.iterdir())
 
 
-def can_be_read(path: Path) -> bool:
+def is_readable_file(path: Path) -> bool:
     """Return whether `path` is a readable, non-empty file."""
     try:
         with path.open("rb") as file:
@@ -103,7 +103,7 @@ def can_be_read(path: Path) -> bool:
         return False
 
 
-def require_readable(folder: Path, owner: str) -> None:
+def require_supported_format(folder: Path, owner: str) -> None:
     """Raise UsageError if a folder's marker names a format that is newer than this version supports.
 
     An empty marker means the format datavector-<owner>/1. Later formats are named in the marker, as JSON.
@@ -114,11 +114,11 @@ def require_readable(folder: Path, owner: str) -> None:
             content = json.loads(marker.read_bytes().strip(b"\0") or "{}")  # a power failure may leave zero bytes
         except ValueError as error:
             raise UsageError(f"{marker} is damaged ({error})", remedy="restore it from a backup") from error
-        refuse_newer(folder, content, f"datavector-{owner}/{NEWEST_FOLDER_FORMATS.get(owner, 1)}", UsageError)
+        reject_newer_format(folder, content, f"datavector-{owner}/{NEWEST_FOLDER_FORMATS.get(owner, 1)}", UsageError)
 
 
 @contextmanager
-def locked(path: Path, taken: Exception | None = None) -> Iterator[None]:
+def locked(path: Path, busy_error: Exception | None = None) -> Iterator[None]:
     """Hold an exclusive `flock` on `path` while the block runs. The kernel releases it if the process dies.
 
     Args:
@@ -126,14 +126,14 @@ def locked(path: Path, taken: Exception | None = None) -> Iterator[None]:
     """
     with path.open("w", encoding="utf-8") as lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX if taken is None else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock, fcntl.LOCK_EX if busy_error is None else fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            assert taken is not None  # noqa: S101  without it, flock waits
-            raise taken from error
+            assert busy_error is not None  # noqa: S101  without it, flock waits
+            raise busy_error from error
         yield
 
 
-def remove_leftovers(folder: Path, *, recursive: bool = True) -> None:
+def remove_temporary_files(folder: Path, *, recursive: bool = True) -> None:
     """Remove the temporary files that a killed process's `atomic_write` left under a folder.
 
     No process may be writing there. Symbolic links are not followed.
@@ -146,7 +146,7 @@ def remove_leftovers(folder: Path, *, recursive: bool = True) -> None:
 
 
 @contextmanager
-def disk_full_at(path: Path, *, needed: int | None = None) -> Iterator[None]:
+def translate_disk_full(path: Path, *, needed: int | None = None) -> Iterator[None]:
     """Translate "no space left" and "quota exceeded" into DiskFull for `path`, which needs `needed` bytes."""
     try:
         yield
@@ -185,7 +185,7 @@ def fsync(path: Path) -> None:
         os.close(descriptor)
 
 
-def turn_link(link: Path, target: str) -> None:
+def replace_symlink(link: Path, target: str) -> None:
     """Atomically create or repoint a symbolic link."""
     temporary = link.with_name(f".{link.name}.new")
     temporary.unlink(missing_ok=True)
@@ -200,15 +200,15 @@ def sha256_file(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def read_text(path: Path, *, most: int = MAX_TEXT_BYTES) -> str:
+def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
     """Read text as Notepad, PowerShell or a spreadsheet may save it: UTF-8, UTF-16 with a BOM, or Windows-1252.
 
     Raises:
         ValueError: the file is larger than `max_bytes`, or binary.
     """
     size = path.stat().st_size
-    if size > most:
-        raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {most / 1e6:,.0f} MB")
+    if size > max_bytes:
+        raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {max_bytes / 1e6:,.0f} MB")
     content = path.read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16")
@@ -231,7 +231,7 @@ def canonical_json(value: Any) -> bytes:
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def refuse_newer(path: Path, content: Mapping[str, Any], supported: str, error: type[DataVectorError]) -> None:
+def reject_newer_format(path: Path, content: Mapping[str, Any], supported: str, error: type[DataVectorError]) -> None:
     """Raise `error` if `content` is in a later version of a format than this software reads.
 
     Args:

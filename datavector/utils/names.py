@@ -14,16 +14,16 @@ from difflib import SequenceMatcher
 from pathlib import Path
 from unicodedata import normalize
 
-NO_VALUE = (  # spellings of an empty cell, and spreadsheet error values
+MISSING_VALUES = (  # spellings of an empty cell, and spreadsheet error values
     "nan", "na", "n/a", "<na>", "null", "none", "-", "?",
     "#n/a", "#nv", "#ref!", "#name?", "#value!", "#div/0!", "#num!", "#null!", "#bezug!", "#wert!", "#zahl!",
 )  # fmt: skip
 
 _MASK_SUFFIXES = "mask|seg|segmentation|gt"  # suffixes that mark a segmentation mask
-MASK = re.compile(
+MASK_FILE_PATTERN = re.compile(
     rf"(.+?)[ _-]?(?:{_MASK_SUFFIXES})(?:_?\d+)?", re.IGNORECASE
 )  # group 1 is the stem of the masked image
-MASK_VOLUME = re.compile(  # matches a stem that is, or ends in, a word for a mask
+MASK_VOLUME_PATTERN = re.compile(  # matches a stem that is, or ends in, a word for a mask
     rf"(?:.*[ _.-])?(?:{_MASK_SUFFIXES}|masks|msk|dseg|labels?|labelmap|rois?|annotations?)(?:[ _-]?\d+)?",
     re.IGNORECASE,
 )
@@ -31,49 +31,49 @@ MASK_VOLUME = re.compile(  # matches a stem that is, or ends in, a word for a ma
 SIMILARITY_THRESHOLD = 0.7  # difflib ratio above which two names count as spellings of one word
 
 # Process-wide switches; see `show_file_paths` and `redact_labels`.
-_told = False
-_logged = False
+_paths_are_shown = False
+_labels_are_redacted = False
 
 
-def plain(name: str) -> str:
+def fold_case(name: str) -> str:
     """Fold case and normalise Unicode, so that composed and decomposed accents compare equal."""
     return name.lower() if name.isascii() else normalize("NFC", normalize("NFC", name).casefold())
 
 
-def alike(name: str, blanks: str = r"\s_-") -> str:
+def normalize_name(name: str, separators: str = r"\s_-") -> str:
     """Fold case and Unicode, and collapse each run of separators into one space.
 
     Args:
         separators: body of a regex character class. Omit the hyphen for labels, where it can matter: `HER2-`.
     """
-    return re.sub(f"[{blanks}]+", " ", plain(name)).strip()
+    return re.sub(f"[{separators}]+", " ", fold_case(name)).strip()
 
 
-def key(number: str) -> str:
+def normalize_patient_id(patient_id: str) -> str:
     """Normalise a patient ID or name: drop case, punctuation, thousands separators, leading zeros and ".0"."""
-    text = re.sub(r"(?<=\d)[., '](?=\d{3}(\D|$))", "", plain(number))  # thousands separators
+    text = re.sub(r"(?<=\d)[., '](?=\d{3}(\D|$))", "", fold_case(patient_id))  # thousands separators
     text = re.sub(r"[^\w.]|_", "", text)
     return re.sub(r"\.0+$", "", text).lstrip("0")
 
 
-def tell_names() -> None:
+def show_file_paths() -> None:
     """Make `display_name` return real paths from now on, for hospital staff who asked for them."""
-    global _told
-    _told = True
+    global _paths_are_shown
+    _paths_are_shown = True
 
 
-def log_no_names() -> None:
+def redact_labels() -> None:
     """Make `may_show_label` hide possible patient names from now on, because messages go to a log."""
-    global _logged
-    _logged = True
+    global _labels_are_redacted
+    _labels_are_redacted = True
 
 
-def may_tell(label: str, classes: Iterable[str]) -> bool:
+def may_show_label(label: str, classes: Iterable[str]) -> bool:
     """Return whether a message may contain `label`, which could be the name of a patient's folder.
 
     After `redact_labels`, only labels that resemble a class or are a single lower-case word are shown.
     """
-    if not _logged:
+    if not _labels_are_redacted:
         return True
     is_lower_case_word = label.isalpha() and label.islower()
     return is_lower_case_word or any(resembles(label, name) for name in classes)
@@ -81,8 +81,8 @@ def may_tell(label: str, classes: Iterable[str]) -> bool:
 
 def resembles(label: str, name: str) -> bool:
     """Return whether `label` is a variant of a class name: respelt (naevus), abbreviated (MEL) or extended."""
-    label = alike(label)
-    name = alike(name)
+    label = normalize_name(label)
+    name = normalize_name(name)
     remaining_letters = iter(name)  # `in` consumes the iterator, which makes this a subsequence test
     is_abbreviation = label[:1] == name[:1] and all(letter in remaining_letters for letter in label)
     if is_abbreviation or name in label:
@@ -92,9 +92,9 @@ def resembles(label: str, name: str) -> bool:
     return matcher.real_quick_ratio() > SIMILARITY_THRESHOLD and matcher.ratio() > SIMILARITY_THRESHOLD
 
 
-def called(path: Path) -> str:
+def display_name(path: Path) -> str:
     """Name a file in a message: by its short ID, or by its path after `show_file_paths`."""
-    return str(path) if _told else short_id(path)
+    return str(path) if _paths_are_shown else short_id(path)
 
 
 def short_id(path: Path) -> str:

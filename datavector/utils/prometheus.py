@@ -36,7 +36,7 @@ def serve_metrics(registry: CollectorRegistry, port: int, *, is_ready: Callable[
     server.set_app(application)
 
 
-def certificate_expiry(registry: CollectorRegistry) -> Gauge:
+def certificate_expiry_gauge(registry: CollectorRegistry) -> Gauge:
     """Create the gauge for certificate expiry; NaN until it is set."""
     gauge = Gauge(
         "datavector_certificate_expiry_timestamp_seconds",

@@ -19,14 +19,14 @@ from datavector.errors import (
     Refused,
     TryAgain,
     Unreachable,
-    recreate,
+    rebuild_error,
 )
 from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Refusal
 
-MOST = 1000  # each for message and remedy: gRPC limits metadata to 8 KiB
+MAX_TRAILER_CHARS = 1000  # each for message and remedy: gRPC limits metadata to 8 KiB
 KIND_TRAILER = "datavector-error"
-MESSAGE = "datavector-message-bin"
+MESSAGE_TRAILER = "datavector-message-bin"
 REMEDY_TRAILER = "datavector-remedy-bin"
 
 _ERROR_BY_STATUS_CODE: dict[grpc.StatusCode, type[DataVectorError]] = {
@@ -48,40 +48,40 @@ def status_code(error: DataVectorError) -> grpc.StatusCode:
     return grpc.StatusCode[error.status]
 
 
-def trailers(error: DataVectorError) -> tuple[tuple[str, str | bytes], ...]:
+def error_trailers(error: DataVectorError) -> tuple[tuple[str, str | bytes], ...]:
     """Encode an error's class, message and remedy as trailing metadata."""
     return (
         (KIND_TRAILER, type(error).__name__),
-        (MESSAGE, error.message[:MOST].encode()),
-        (REMEDY_TRAILER, error.remedy[:MOST].encode()),
+        (MESSAGE_TRAILER, error.message[:MAX_TRAILER_CHARS].encode()),
+        (REMEDY_TRAILER, error.remedy[:MAX_TRAILER_CHARS].encode()),
     )
 
 
-def refusal_of(metadata: Iterable[tuple[str, str | bytes]]) -> Refusal:
+def refusal_from_trailers(metadata: Iterable[tuple[str, str | bytes]]) -> Refusal:
     """Convert an error's trailers to a `Refusal` message, for an offline bundle."""
     values = {name: _printable_text(value) for name, value in metadata}
-    return Refusal(kind=values[KIND_TRAILER], message=values[MESSAGE], remedy=values[REMEDY_TRAILER])
+    return Refusal(kind=values[KIND_TRAILER], message=values[MESSAGE_TRAILER], remedy=values[REMEDY_TRAILER])
 
 
-def read_refusal(refusal: Refusal) -> DataVectorError:
+def error_from_refusal(refusal: Refusal) -> DataVectorError:
     """Rebuild the exception that a `Refusal` message describes."""
-    metadata = [(KIND_TRAILER, refusal.kind), (MESSAGE, refusal.message), (REMEDY_TRAILER, refusal.remedy)]
-    return read_error(grpc.StatusCode.UNKNOWN, "", metadata)
+    metadata = [(KIND_TRAILER, refusal.kind), (MESSAGE_TRAILER, refusal.message), (REMEDY_TRAILER, refusal.remedy)]
+    return error_from_status(grpc.StatusCode.UNKNOWN, "", metadata)
 
 
-def read_error(
+def error_from_status(
     code: grpc.StatusCode, details: str, metadata: Iterable[tuple[str, str | bytes]] | None
 ) -> DataVectorError:
     """Rebuild the exception of a failed call. Without DataVector's trailers, the status code selects the class."""
     values = dict(metadata or ())
-    message = _printable_text(values.get(MESSAGE, ""))
+    message = _printable_text(values.get(MESSAGE_TRAILER, ""))
     remedy = _printable_text(values.get(REMEDY_TRAILER, ""))
     error_class = getattr(errors, _printable_text(values.get(KIND_TRAILER, "")), None)
     if not (isinstance(error_class, type) and issubclass(error_class, DataVectorError)):
         error_class = _ERROR_BY_STATUS_CODE.get(code, Refused)
         message = f"the call ended with {code.name}: {printable(details)}"
         remedy = "see the aggregator's log"
-    return recreate(error_class.__name__, message, remedy)
+    return rebuild_error(error_class.__name__, message, remedy)
 
 
 def _printable_text(value: str | bytes) -> str:

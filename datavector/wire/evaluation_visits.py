@@ -14,10 +14,18 @@ from numpy.typing import NDArray
 from datavector import card_fields
 from datavector.errors import ProtocolError
 from datavector.evaluation import roc
-from datavector.evaluation.classification import LEVELS
-from datavector.evaluation.patient_counts import MOST_GROUPS, Counts, Flow, Rest, Trial, with_rest, without_rest
-from datavector.evaluation.roc import Scores
-from datavector.head.ridge import FeatureSums
+from datavector.evaluation.classification import CONFIDENCE_BINS
+from datavector.evaluation.patient_counts import (
+    MAX_SUBGROUPS,
+    EvaluationResults,
+    PatientEvaluation,
+    PatientFlow,
+    RareClassCounts,
+    add_rare_classes,
+    remove_rare_classes,
+)
+from datavector.evaluation.roc import ScoreHistograms
+from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import VisitReport
@@ -27,9 +35,9 @@ MAX_SUBGROUP_NAME_CHARS = 80  # each for the attribute and its value
 MAX_STATISTIC_MAGNITUDE = 1e30  # far above what real features give, yet small enough that pooled sums stay finite
 
 
-def put_trial(report: VisitReport, evaluation: Trial) -> None:
+def write_evaluation(report: VisitReport, evaluation: PatientEvaluation) -> None:
     """Write a hospital's evaluation results into a report."""
-    counts = without_rest(evaluation.counts)
+    counts = remove_rare_classes(evaluation.counts)
     labels, predictions = np.nonzero(counts.confusion)
     report.validation.MergeFrom(
         exchange_pb2.Counts(
@@ -37,11 +45,11 @@ def put_trial(report: VisitReport, evaluation: Trial) -> None:
             predictions=predictions.tolist(),
             images=counts.confusion[labels, predictions].tolist(),
             scores=_flatten_scores(counts.scores),
-            refused=[] if counts.refused is None else counts.refused.tolist(),
+            refused=[] if counts.ood_patients is None else counts.ood_patients.tolist(),
             **_reliability_fields(counts.bins),
         )
     )
-    if rest := evaluation.counts.rest:
+    if rest := evaluation.counts.rare_classes:
         report.validation.rest.MergeFrom(
             exchange_pb2.Rest(
                 answers=rest.answers.tolist(), scores=_flatten_scores(rest.scores), **_reliability_fields(rest.bins)
@@ -49,13 +57,13 @@ def put_trial(report: VisitReport, evaluation: Trial) -> None:
         )
     if evaluation.flow:
         report.patients.MergeFrom(exchange_pb2.Patients(**evaluation.flow._asdict()))
-    for (trait, value), scores in evaluation.groups.items():
+    for (trait, value), scores in evaluation.subgroups.items():
         report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
     report.about.update(evaluation.about)
     report.touched = not evaluation.untouched
 
 
-def get_trial(report: VisitReport, classes: Classes) -> Trial:
+def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation:
     """Parse and validate the evaluation results in a report, for a base model with these classes.
 
     Raises:
@@ -65,39 +73,41 @@ def get_trial(report: VisitReport, classes: Classes) -> Trial:
     class_patients = counts.confusion.sum(axis=1)
 
     subgroups = {}
-    for group in report.groups[:MOST_GROUPS]:
+    for group in report.groups[:MAX_SUBGROUPS]:
         key = (group.trait[:MAX_SUBGROUP_NAME_CHARS], group.value[:MAX_SUBGROUP_NAME_CHARS])
         subgroups[key] = _parse_score_histograms(
             group.scores, class_patients, exact=False, softmax_size=classes.softmax_size
         )
 
     card = {
-        name: text[: card_fields.LONGEST]
+        name: text[: card_fields.MAX_STATEMENT_CHARS]
         for name, text in report.about.items()
-        if name in card_fields.About.model_fields
+        if name in card_fields.CardFields.model_fields
     }
     if report.validation.HasField("rest"):
         _require_consistent(not classes.is_multilabel and counts.scores is not None)
-        counts = with_rest(counts, _parse_suppressed_classes(report.validation.rest, class_patients))
+        counts = add_rare_classes(counts, _parse_suppressed_classes(report.validation.rest, class_patients))
 
     flow = None
     if report.HasField("patients"):
-        flow = Flow(report.patients.taught, report.patients.held_out, report.patients.left_out)
+        flow = PatientFlow(report.patients.taught, report.patients.held_out, report.patients.left_out)
         _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out <= flow.held_out)
-    return Trial(counts, subgroups, card, untouched=not report.touched and counts.scores is not None, flow=flow)
+    return PatientEvaluation(
+        counts, subgroups, card, untouched=not report.touched and counts.scores is not None, flow=flow
+    )
 
 
-def _flatten_scores(scores: Scores | None) -> list[int]:
+def _flatten_scores(scores: ScoreHistograms | None) -> list[int]:
     return [] if scores is None else scores.astype(np.int64).ravel().tolist()
 
 
 def _reliability_fields(bins: NDArray[np.float64]) -> dict[str, Any]:
-    """Convert a reliability diagram, shape (bins, 3), to keyword arguments of a `Counts` or `Rest` message."""
+    """Convert a reliability diagram, shape (bins, 3), to keyword arguments of an evaluation message."""
     patients, correct = bins[:, :2].astype(np.int64).T.tolist()
     return {"bin_images": patients, "bin_recognised": correct, "bin_confidence": bins[:, 2].tolist()}
 
 
-def _parse_counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
+def _parse_counts(message: exchange_pb2.Counts, classes: Classes) -> EvaluationResults:
     """Parse and validate the sparse confusion matrix, reliability diagram, score histograms and OOD counts."""
     num_classes = len(classes)
     softmax_size = classes.softmax_size
@@ -124,34 +134,34 @@ def _parse_counts(message: exchange_pb2.Counts, classes: Classes) -> Counts:
 
     _require_consistent(len(message.refused) in (0, num_classes) and sum(message.refused) <= MAX_IMAGES)
     ood_patients = np.array(message.refused, dtype=np.int64) if message.refused else None
-    return Counts(confusion, bins, scores, classes.is_multilabel, refused=ood_patients)
+    return EvaluationResults(confusion, bins, scores, classes.is_multilabel, ood_patients=ood_patients)
 
 
 def _parse_reliability(message: exchange_pb2.Counts | exchange_pb2.Rest, patients: int) -> NDArray[np.float64]:
     """Parse the reliability diagram of `patients` predictions: per bin, count, correct count and summed confidence."""
     columns: list[Sequence[float]] = [message.bin_images, message.bin_recognised, message.bin_confidence]
-    _require_consistent({len(column) for column in columns} == {LEVELS})
+    _require_consistent({len(column) for column in columns} == {CONFIDENCE_BINS})
     bins = np.stack([np.array(column, dtype=np.float64) for column in columns], axis=1)
     _require_consistent(bins[:, 0].sum() == patients and (bins[:, 1] <= bins[:, 0]).all())
     _require_consistent(((bins[:, 2] >= 0) & (bins[:, 2] <= bins[:, 0] + 1e-6)).all())  # a NaN fails any comparison
     return bins
 
 
-def _parse_suppressed_classes(message: exchange_pb2.Rest, class_patients: NDArray[np.int64]) -> Rest:
+def _parse_suppressed_classes(message: exchange_pb2.Rest, class_patients: NDArray[np.int64]) -> RareClassCounts:
     """Parse the pooled results of the classes that the hospital suppressed for having too few patients.
 
     Args:
         class_patients: reported patients per class; 0 for suppressed classes.
     """
     num_classes = len(class_patients)
-    _require_consistent(len(message.answers) == num_classes and len(message.scores) == num_classes * roc.BINS)
+    _require_consistent(len(message.answers) == num_classes and len(message.scores) == num_classes * roc.SCORE_BINS)
     _require_consistent(max([*message.answers, *message.scores, *message.bin_images]) <= MAX_IMAGES)
     predictions = np.array(message.answers, dtype=np.int64)
     pooled_patients = sum(message.bin_images)
-    scores = np.array(message.scores, dtype=np.int64).reshape(num_classes, roc.BINS)
+    scores = np.array(message.scores, dtype=np.int64).reshape(num_classes, roc.SCORE_BINS)
     _require_consistent(predictions.sum() <= pooled_patients and not predictions[class_patients == 0].any())
     _require_consistent((scores.sum(axis=1) == np.where(class_patients > 0, pooled_patients, 0)).all())
-    return Rest(predictions, _parse_reliability(message, pooled_patients), scores)
+    return RareClassCounts(predictions, _parse_reliability(message, pooled_patients), scores)
 
 
 def _parse_score_histograms(
@@ -164,8 +174,8 @@ def _parse_score_histograms(
         exact: the positives must equal `class_patients`. Otherwise they may be fewer, as in a subgroup.
         softmax_size: number of mutually exclusive classes in each softmax group.
     """
-    _require_consistent(len(values) == len(class_patients) * 2 * roc.BINS and max(values) <= MAX_IMAGES)
-    histograms = np.array(values, dtype=np.int64).reshape(len(class_patients), 2, roc.BINS)
+    _require_consistent(len(values) == len(class_patients) * 2 * roc.SCORE_BINS and max(values) <= MAX_IMAGES)
+    histograms = np.array(values, dtype=np.int64).reshape(len(class_patients), 2, roc.SCORE_BINS)
     negatives, positives = histograms.sum(axis=2).T
     _require_consistent((positives == class_patients).all() if exact else (positives <= class_patients).all())
     group_totals = np.repeat(positives.reshape(-1, softmax_size).sum(axis=1), softmax_size)
@@ -181,7 +191,7 @@ def _require_consistent(is_consistent: bool | np.bool_) -> None:
         )
 
 
-def to_sums_message(sums: FeatureSums) -> exchange_pb2.FeatureSums:
+def to_statistics_message(sums: FeatureStatistics) -> exchange_pb2.FeatureSums:
     return exchange_pb2.FeatureSums(
         counts=sums.counts.astype(np.int64).tolist(),
         sums=sums.sums.ravel().tolist(),
@@ -189,9 +199,9 @@ def to_sums_message(sums: FeatureSums) -> exchange_pb2.FeatureSums:
     )
 
 
-def from_sums_message(
+def from_statistics_message(
     message: exchange_pb2.FeatureSums, dimensions: int, announced_counts: Sequence[int]
-) -> FeatureSums:
+) -> FeatureStatistics:
     """Parse and validate feature statistics.
 
     Args:
@@ -215,7 +225,7 @@ def from_sums_message(
         raise _invalid_statistics_error("are not finite, or implausibly large")
     if sums[counts == 0].any() or not _is_realizable(counts, sums, second_moment):
         raise _invalid_statistics_error("cannot come from any images")
-    return FeatureSums(counts, sums, (second_moment + second_moment.T) / 2)
+    return FeatureStatistics(counts, sums, (second_moment + second_moment.T) / 2)
 
 
 def _is_realizable(counts: NDArray[np.float64], sums: NDArray[np.float64], second_moment: NDArray[np.float64]) -> bool:

@@ -19,7 +19,7 @@ from datavector.wire.v1.exchange_pb2 import (
 VOLATILE_FIELDS = ("held", "only_looks", "reason")
 
 
-def subject_of(request: Message) -> str:
+def request_digest(request: Message) -> str:
     """Return the digest that identifies a request, by which its reply is looked up later."""
     normalized = type(request)()
     normalized.CopyFrom(request)
@@ -29,7 +29,7 @@ def subject_of(request: Message) -> str:
     return hashlib.sha256(normalized.SerializeToString(deterministic=True)).hexdigest()
 
 
-def files_named(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
+def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
     """Yield each file that a reply refers to, with the request that fetches it."""
     match reply:
         case DescribeReply():

@@ -4,34 +4,36 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.differential_privacy import STEPS
+from datavector.differential_privacy import FIXED_POINT_SCALE
 from datavector.errors import ProtocolError
-from datavector.head.private_statistics import Frame, GuestSums
+from datavector.head.private_statistics import ClippingFrame, NoisyStatistics
 from datavector.wire.evaluation_visits import MAX_IMAGES
 from datavector.wire.v1 import exchange_pb2
 
-MAX_MAGNITUDE = MAX_IMAGES * STEPS  # in fixed-point units; bounds every value and the noise's standard deviation
+MAX_MAGNITUDE = (
+    MAX_IMAGES * FIXED_POINT_SCALE
+)  # in fixed-point units; bounds every value and the noise's standard deviation
 
 
-def to_frame_message(frame: Frame) -> exchange_pb2.Frame:
-    return exchange_pb2.Frame(centre=frame.centre.tolist(), length=frame.length)
+def to_frame_message(frame: ClippingFrame) -> exchange_pb2.Frame:
+    return exchange_pb2.Frame(centre=frame.centre.tolist(), length=frame.radius)
 
 
-def from_frame_message(message: exchange_pb2.Frame, dimensions: int) -> Frame:
+def from_frame_message(message: exchange_pb2.Frame, dimensions: int) -> ClippingFrame:
     """Parse and validate the feature centre and clipping length for a projection with this many dimensions."""
     values = np.array([message.length, *message.centre])
     if not (0 < len(message.centre) == dimensions and np.isfinite(values).all() and message.length > 0):
         raise ProtocolError(
             "the aggregator sent no valid feature normalisation for the DP query", remedy="ask the aggregator's team"
         )
-    return Frame(values[1:], message.length)
+    return ClippingFrame(values[1:], message.length)
 
 
-def to_guest_message(sums: GuestSums) -> exchange_pb2.GuestSums:
+def to_guest_message(sums: NoisyStatistics) -> exchange_pb2.GuestSums:
     return exchange_pb2.GuestSums(counts=sums.counts.tolist(), sums=sums.sums.ravel().tolist(), noise=sums.noise)
 
 
-def from_guest_message(message: exchange_pb2.GuestSums, num_classes: int, dimensions: int) -> GuestSums:
+def from_guest_message(message: exchange_pb2.GuestSums, num_classes: int, dimensions: int) -> NoisyStatistics:
     """Parse and validate a guest's noisy class counts and feature sums."""
     has_expected_shape = len(message.counts) == num_classes and len(message.sums) == num_classes * dimensions
     magnitude = max(abs(value) for value in (*message.counts, *message.sums, message.noise))
@@ -41,4 +43,6 @@ def from_guest_message(message: exchange_pb2.GuestSums, num_classes: int, dimens
             "or implausible values",
             remedy="use a matching version",
         )
-    return GuestSums(np.array(message.counts), np.array(message.sums).reshape(num_classes, dimensions), message.noise)
+    return NoisyStatistics(
+        np.array(message.counts), np.array(message.sums).reshape(num_classes, dimensions), message.noise
+    )

@@ -10,21 +10,21 @@ from google.protobuf.message import DecodeError
 from datavector.errors import ProtocolError
 from datavector.wire.v1.exchange_pb2 import UploadRequest
 
-CHUNK = 1 << 20
-MAX_MESSAGE = CHUNK + (64 << 10)  # a chunk or an evaluation report, plus overhead
+CHUNK_BYTES = 1 << 20
+MAX_MESSAGE_BYTES = CHUNK_BYTES + (64 << 10)  # a chunk or an evaluation report, plus overhead
 
 # The field tag and length that precede the payload of every full-size chunk.
-_CHUNK_PREFIX = UploadRequest(chunk=bytes(CHUNK)).SerializeToString()[:-CHUNK]
+_CHUNK_PREFIX = UploadRequest(chunk=bytes(CHUNK_BYTES)).SerializeToString()[:-CHUNK_BYTES]
 
 
-def frame_chunk(data: bytes) -> bytes:
+def serialize_chunk(data: bytes) -> bytes:
     """Return the serialised form of `UploadRequest(chunk=data)`."""
-    return _CHUNK_PREFIX + data if len(data) == CHUNK else UploadRequest(chunk=data).SerializeToString()
+    return _CHUNK_PREFIX + data if len(data) == CHUNK_BYTES else UploadRequest(chunk=data).SerializeToString()
 
 
-def read_request(message: bytes) -> memoryview | UploadRequest:
+def parse_upload_message(message: bytes) -> memoryview | UploadRequest:
     """Parse an upload message: the payload for a chunk, otherwise the `UploadRequest`."""
-    if len(message) == len(_CHUNK_PREFIX) + CHUNK and message.startswith(_CHUNK_PREFIX):
+    if len(message) == len(_CHUNK_PREFIX) + CHUNK_BYTES and message.startswith(_CHUNK_PREFIX):
         return memoryview(message)[len(_CHUNK_PREFIX) :]
     try:
         request = UploadRequest.FromString(message)

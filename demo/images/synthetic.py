@@ -22,8 +22,8 @@ from typing import Final
 import numpy as np
 
 from datavector.errors import UsageError
-from datavector.utils.console import Progress
-from datavector.utils.fs import atomic_write, disk_full_at
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import atomic_write, translate_disk_full
 from demo.images.lesions import LABELS, Look, draw_lesion, photograph
 
 HOSPITALS: Final = ("north", "south", "east", "west")
@@ -41,7 +41,7 @@ def synthesise(
     seed: int = 0,
     size: int = 160,
     processes: int = 1,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
 ) -> Path:
     """Draws JPEG images into `output/<split>/<label>/`, and lists them in `output/manifest.csv`.
 
@@ -62,7 +62,7 @@ def synthesise(
             remedy="ask for at least one hospital, one image and 32 pixels",
         )
     plans = [*_plan(seed, "train", hospitals, images), *_plan(seed, "test", hospitals, test_images)]
-    with disk_full_at(output):
+    with translate_disk_full(output):
         for split, label in {(plan.split, plan.label) for plan in plans}:
             (output / split / label).mkdir(parents=True, exist_ok=True)
         with _mapper(processes) as mapper:

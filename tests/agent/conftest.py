@@ -13,12 +13,12 @@ from agent.settings import AgentSettings, Data, Tls
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import GRAPH, BaseModel, is_statistic
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.backbones.factory import build, export_tensors
-from datavector.data import Decoded, Record
-from datavector.training.inference import renew_statistics
+from datavector.backbones.factory import build_model, export_tensors
+from datavector.data import DecodedImages, ImageRecord
+from datavector.training.inference import recompute_batchnorm_statistics
 from datavector.utils.log import FORMATTER, PACKAGES
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
@@ -60,22 +60,22 @@ def _log_to_stdout() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
     model = colour_base(tmp_path_factory.mktemp("base"))
-    (model.path / GRAPH).touch()  # no Job runs here
+    (model.path / BASE_GRAPH_FILE).touch()  # no Job runs here
     return model
 
 
 @pytest.fixture(scope="session")
-def train_set() -> Decoded:
+def train_set() -> DecodedImages:
     return noisy_colours(26, 1)
 
 
 @pytest.fixture(scope="session")
-def vector(base: BaseModel, train_set: Decoded, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def vector(base: BaseModel, train_set: DecodedImages, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A data vector as after training: all weights have changed, and BatchNorm has the statistics of the images."""
-    network = build(base)
-    renew_statistics(network, base, train_set.images)
+    network = build_model(base)
+    recompute_batchnorm_statistics(network, base, train_set.images)
     tuned = {
-        name: tensor if is_statistic(name) else np.float32(1.01) * tensor
+        name: tensor if is_batchnorm_statistic(name) else np.float32(1.01) * tensor
         for name, tensor in export_tensors(network).items()
     }
     path = tmp_path_factory.mktemp("vector") / "vector.safetensors"
@@ -107,11 +107,11 @@ class AggregatorWithVector:
         with self.base.open() as pretrained, open_vector(self.vector, self.base) as difference:
             tensors = []
             for tensor in self.base.layout.tensors:
-                scale = np.float32(statistics if is_statistic(tensor.name) else weights)
+                scale = np.float32(statistics if is_batchnorm_statistic(tensor.name) else weights)
                 tensors.append(pretrained.read(tensor.name) + scale * difference.read(tensor.name))
         write_tensors(store.weights(VERSION), self.base.layout, tensors)
         basis = np.linalg.qr(np.random.default_rng(0).normal(size=(self.base.features, max(directions, 1))))[0].T
-        store.save_directions(BODY, basis[:directions].astype(FLOAT))
+        store.save_projection(BODY, basis[:directions].astype(FLOAT))
         return self.client.begin_visit()
 
 
@@ -126,14 +126,14 @@ def site(
 
 
 @pytest.fixture
-def records(tmp_path: Path) -> list[Record]:
+def records(tmp_path: Path) -> list[ImageRecord]:
     """Four images to train on, one of them corrupt, and two to validate with."""
     records = []
     for number in range(6):
         path = tmp_path / "data" / f"{number}.png"
         path.parent.mkdir(exist_ok=True)
         Image.new("RGB", (8, 8), (40 * number, 0, 0)).save(path)
-        records.append(Record(path, (CLASSES[number % 2],), "train" if number < 4 else "val"))
+        records.append(ImageRecord(path, (CLASSES[number % 2],), "train" if number < 4 else "val"))
     records[0].path.write_bytes(b"no image")
     return records
 

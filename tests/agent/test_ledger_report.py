@@ -7,13 +7,13 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from agent.ledger_report import print_entry, print_ledger
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.upload import upload
 from datavector.errors import UsageError
-from datavector.evaluation.roc import BINS
+from datavector.evaluation.roc import SCORE_BINS
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, VisitReport
-from tests.serving import announce, write_tau
+from tests.serving import announce, write_random_vector
 
 
 @pytest.fixture
@@ -24,10 +24,10 @@ def state(receiver, small_base, connect, tmp_path):
     kept.parent.mkdir(parents=True)
     kept.symlink_to(small_base.path)
     client = connect(receiver.address)
-    client.ledger = State(folder).ledger
-    tau = write_tau(State(folder).vector, small_base, seed=1)
+    client.ledger = StateFolder(folder).ledger
+    tau = write_random_vector(StateFolder(folder).vector, small_base, seed=1)
     upload(client, tau, announce(tau, small_base))
-    scores = np.zeros((2, 2, BINS), dtype=int)
+    scores = np.zeros((2, 2, SCORE_BINS), dtype=int)
     scores[:, 0, 5], scores[:, 1, 80] = (2, 7), (7, 2)
     counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist())
     sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
@@ -36,7 +36,7 @@ def state(receiver, small_base, connect, tmp_path):
     with client.ledger.sending(EntryKind.VISIT, to="site", base=small_base.digest, payload=MessageToDict(report)):
         pass
     client.withdraw(reason="a trial")
-    return State(folder)
+    return StateFolder(folder)
 
 
 def test_each_line_has_a_number_that_shows_what_was_sent(state, small_base, capsys):

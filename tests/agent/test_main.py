@@ -11,18 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.main import await_certificate, newest_release, poll_releases, stand_by
+from agent.main import await_certificate, poll_aggregator, poll_releases, stand_by
 from agent.metrics import Metrics
 from agent.runtime import Agent
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
-from agent.transport.withdrawal_replay import Reminder
-from datavector.data import Images
+from agent.transport.withdrawal_replay import WithdrawalReplay
+from datavector.data import ImageDataset
 from datavector.errors import AlreadyWithdrawn, CertificateError, DiskFull, Interrupted
 from datavector.pki.authority import issue_hospital
-from datavector.release import DESCRIPTION
+from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
@@ -34,8 +34,8 @@ def agent(site, records, tmp_path):
     """North's agent, which has sent its vector: its site, what its preflight found, and what it announced."""
     settings = settings_of(tmp_path / "state", tmp_path / "data")
     settings.state.mkdir()
-    State(settings.state).vector.symlink_to(site.vector)
-    ready = TrainingInputs(PolicyInfo(name=site.base.name), site.base, Images(records[1:], site.base.classes))
+    StateFolder(settings.state).vector.symlink_to(site.vector)
+    ready = TrainingInputs(PolicyInfo(name=site.base.name), site.base, ImageDataset(records[1:], site.base.classes))
     settings = settings.model_copy(update={"visits": settings.visits.model_copy(update={"smallest_class": 1})})
     return Agent(settings, site.client, Metrics()), ready, VectorInfo(sha256="0" * 64, class_counts=(9, 9, 8))
 
@@ -64,7 +64,7 @@ def test_an_agent_that_stays_looks_at_each_release_once_until_it_is_stopped(site
         poll_releases(north, ready, sent, once=False)
     assert looks(north) == {"none": 2, "done": 1}
     assert pauses == [15, 15, 15]  # as the aggregator said
-    assert "looking at colours-1: its counts on 2 patients are in the evaluation" in capsys.readouterr().out
+    assert "looking at colours-1: its results on 2 patients are in the evaluation" in capsys.readouterr().out
 
 
 def test_releases_are_counted_on_the_images_for_testing_where_there_are_some(site, agent, tmp_path, capsys):
@@ -72,8 +72,10 @@ def test_releases_are_counted_on_the_images_for_testing_where_there_are_some(sit
     records = [replace(record, split="test") if record.split == "val" else record for record in ready.images]
     records.append(replace(records[0], split="val"))
     site.release()
-    poll_releases(north, TrainingInputs(ready.policy, ready.base, Images(records, ready.base.classes)), sent, once=True)
-    assert "its counts on 2 patients are in the evaluation" in capsys.readouterr().out
+    poll_releases(
+        north, TrainingInputs(ready.policy, ready.base, ImageDataset(records, ready.base.classes)), sent, once=True
+    )
+    assert "its results on 2 patients are in the evaluation" in capsys.readouterr().out
 
 
 def test_an_agent_that_comes_by_leaves_also_where_nobody_answers(agent, connect, capsys):
@@ -86,10 +88,10 @@ def test_an_agent_that_comes_by_leaves_also_where_nobody_answers(agent, connect,
 
 def test_after_a_withdrawal_nothing_is_told_of_a_release(site, agent):
     site.release()
-    State(agent[0].settings.state).ledger.decide("withdrawal")
+    StateFolder(agent[0].settings.state).ledger.decide("withdrawal")
     with pytest.raises(AlreadyWithdrawn):
         poll_releases(*agent, once=True)
-    assert site.receiver.store.trials("colours-1") == {}
+    assert site.receiver.store.load_evaluations("colours-1") == {}
 
 
 def test_an_agent_that_stays_notices_another_base_model(site, agent, monkeypatch, capsys):
@@ -108,8 +110,8 @@ def test_a_hospital_that_withdrew_still_hears_what_is_revoked(site, agent, monke
     north, _, _ = agent
     site.release()
     fetched = north.settings.state / "model"
-    write_json(fetched / DESCRIPTION, {"version": "colours-1"})
-    write_json(State(north.settings.state).releases, [str(fetched)])
+    write_json(fetched / DESCRIPTION_FILE, {"version": "colours-1"})
+    write_json(StateFolder(north.settings.state).releases, [str(fetched)])
     site.client.withdraw()
     pauses = iter((False, False, True))
     monkeypatch.setattr(north.stop, "wait", lambda _: next(pauses))
@@ -146,7 +148,7 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
     site, agent, start_receiver, connect, tmp_path, capsys
 ):
     north, ready, sent = agent
-    State(north.settings.state).ledger.path.symlink_to(site.client.ledger.path)
+    StateFolder(north.settings.state).ledger.path.symlink_to(site.client.ledger.path)
     site.receiver.reconcile()
     (vector,) = site.receiver.registry.vectors()
     shutil.copytree(site.receiver.store.root, tmp_path / "backup")
@@ -160,7 +162,9 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
     assert [each.granted for each in restored.records.vectors()] == [True]
     with pytest.raises(AlreadyWithdrawn):
         poll_releases(
-            Agent(north.settings, connect(restored.address), north.metrics, reminder=Reminder(due=inf)),
+            Agent(
+                north.settings, connect(restored.address), north.metrics, withdrawal_replay=WithdrawalReplay(due=inf)
+            ),
             ready,
             sent,
             once=True,
@@ -171,10 +175,10 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
 def test_each_restored_site_hears_of_a_withdrawal_at_once_and_a_forgetful_one_ever_less():
     told = []
     client = SimpleNamespace(withdraw_again=lambda: told.append("again") or True)
-    reminder = Reminder()
+    reminder = WithdrawalReplay()
     for lacks in (True, False, True, False, True, True, True):
         reminder.update(is_missing=lacks)
-        reminder.remind(client)
+        reminder.replay_if_due(client)
     assert len(told) == 3, "the last two came within the same minute"
 
 
@@ -187,8 +191,8 @@ def test_an_agent_says_that_its_certificate_ends_and_goes_on_with_the_next_one(
     files = CertificateFiles(folder / "north.crt", folder / "north.key", folder / "ca.crt")
     with Client(site.receiver.address, files, ledger=site.client.ledger, patience_seconds=0) as client:
         north = replace(agent[0], client=client)
-        newest_release(north, "")
-        assert "north.crt ends in 0 days, on 20" in capsys.readouterr().out
+        poll_aggregator(north, "")
+        assert "north.crt expires in 0 days, on 20" in capsys.readouterr().out
         while time.time() <= client.expiry():
             time.sleep(0.05)
         with pytest.raises(CertificateError, match="certificate expired on"):
@@ -196,7 +200,7 @@ def test_an_agent_says_that_its_certificate_ends_and_goes_on_with_the_next_one(
         waits = iter((lambda: None, lambda: issue_hospital(folder, "north")))
         monkeypatch.setattr(north.stop, "wait", lambda _: next(waits)() and False)
         await_certificate(north)
-        newest_release(north, "")
+        poll_aggregator(north, "")
         assert "ends" not in capsys.readouterr().out
 
 
@@ -208,19 +212,19 @@ def test_a_hospital_that_looks_at_nothing_says_so(site, agent, capsys):
     poll_releases(Agent(settings, site.client, north.metrics), ready, sent, once=True)
     assert "releases are not evaluated: visits.enabled is false" in capsys.readouterr().out
     assert looks(north) == {"none": 1}, "it asks, to hear what is revoked"
-    assert site.receiver.store.trials("colours-1") == {}
+    assert site.receiver.store.load_evaluations("colours-1") == {}
 
 
 def test_stop_using_is_critical_in_a_json_log_and_survives_the_highest_log_level(site, agent, capsys):
     north, _, _ = agent
     site.release()
     fetched = north.settings.state / "model"
-    write_json(fetched / DESCRIPTION, {"version": "colours-1"})
+    write_json(fetched / DESCRIPTION_FILE, {"version": "colours-1"})
     write_json(north.state.releases, [str(fetched)])
     site.client.withdraw()
     configure_logging("json", "error")
     capsys.readouterr()
-    newest_release(north, site.base.name)
+    poll_aggregator(north, site.base.name)
     (record,) = map(json.loads, capsys.readouterr().out.splitlines())
     assert record["severity"] == "critical"
     assert record["message"].startswith(f"STOP USING {fetched}: colours-1")

@@ -25,7 +25,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, DataVectorError, DiskFull, NotReady, Unreachable
 from datavector.pki.certificate import load_certificates
 from tests.agent.transport.test_offline_client import South, granted, withdrawn
-from tests.serving import Serving, announce, write_tau
+from tests.serving import Serving, announce, write_random_vector
 
 SECOND_NAMES = [
     "{way}-south (1).letter", "Copy of {way}-south.letter", "{way}-south.letter.bin", "{WAY}-SO~1.LET", "attachment",
@@ -90,7 +90,7 @@ def delivered(south: South, small_base: BaseModel, tmp_path: Path) -> None:
     """The aggregator has the hospital's vector, and the hospital knows that."""
     south.work()
     south.journey()
-    south.send(write_tau(tmp_path / "tau", small_base), small_base)
+    south.send(write_random_vector(tmp_path / "tau", small_base), small_base)
     south.journey()
 
 
@@ -138,7 +138,7 @@ def test_the_newest_answer_is_read_whatever_its_name(south: South, delivered, pa
 def test_an_older_copy_does_not_deliver_a_withdrawn_vector(south: South, carry, receiver, small_base, tmp_path):
     south.work()
     south.journey()
-    south.send(write_tau(tmp_path / "tau", small_base), small_base)
+    south.send(write_random_vector(tmp_path / "tau", small_base), small_base)
     shutil.copy(south.letter, south.stick / "from-south (1).letter")
     withdrawn(south)
     complete = south.letter.read_bytes()
@@ -274,7 +274,7 @@ def test_a_withdrawal_is_recorded_though_its_bundle_cannot_be_written(south: Sou
 def test_a_release_is_fetched_from_a_write_protected_medium(
     south: South, offline, medium, delivered, receiver, connect, small_base, tmp_path, capsys
 ):
-    vector = write_tau(tmp_path / "north", small_base, seed=2)
+    vector = write_random_vector(tmp_path / "north", small_base, seed=2)
     upload(connect(receiver.address), vector, announce(vector, small_base))
     version = receiver.release()
     south.carry()
@@ -303,7 +303,7 @@ def test_a_bundle_takes_the_room_of_the_one_that_it_replaces(
 ):
     south.work()
     south.journey()
-    south.send(write_tau(tmp_path / "tau", small_base), small_base)
+    south.send(write_random_vector(tmp_path / "tau", small_base), small_base)
     fill(medium)
     withdrawn(south)
     (medium / "holiday.jpg").unlink()

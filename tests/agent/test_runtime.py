@@ -11,7 +11,7 @@ import pytest
 from agent import runtime
 from agent import withdrawal as consent
 from agent.settings import AgentSettings, Tls
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training import preflight
 from datavector.errors import AlreadyWithdrawn, CertificateError, Interrupted, TryAgain, Unreachable, UsageError
 from tests.agent.conftest import DAMAGED, settings_of
@@ -35,7 +35,7 @@ def settings_for(authority, tmp_path):
 
 
 def decisions(settings):
-    entries = State(settings.state).ledger.entries()
+    entries = StateFolder(settings.state).ledger.entries()
     return [(entry.what, entry.base) for entry in entries if entry.state == "decided"]
 
 
@@ -45,7 +45,7 @@ def test_what_is_no_digest_of_a_base_is_refused_before_anything_is_decided(setti
     with pytest.raises(UsageError, match=f"--base {re.escape(base)} is no digest"):
         consent.withdraw(settings, base_digest=base, reason="")
     with pytest.raises(UsageError, match="leave --base out"):
-        consent.rejoin(State(settings.state), base_digest=base)
+        consent.rejoin(StateFolder(settings.state), base_digest=base)
     assert decisions(settings) == []
 
 
@@ -53,7 +53,7 @@ def test_a_withdrawal_names_the_base_that_it_is_about(receiver, settings_for, ca
     settings = settings_for(receiver.address)
     consent.withdraw(settings, base_digest=DIGEST, reason="")
     assert f"nothing for {DIGEST} leaves from here any more" in capsys.readouterr().out
-    consent.rejoin(State(settings.state), base_digest=DIGEST)
+    consent.rejoin(StateFolder(settings.state), base_digest=DIGEST)
     assert f"takes part again for {DIGEST};" in capsys.readouterr().out
     consent.withdraw(settings, base_digest="", reason="")
     assert "nothing leaves from here any more" in capsys.readouterr().out
@@ -65,7 +65,7 @@ def test_a_withdrawal_is_asked_about_with_what_it_does_and_no_leaves_everything(
     consent.withdraw(settings, base_digest="", reason="", confirm=lambda what: bool(asked.append(what)))
     assert asked == ["this permanently withdraws: nothing is there\nand revokes: no model"]
     assert "nothing was withdrawn" in capsys.readouterr().out
-    State(settings.state).ledger.require_consent(DIGEST)
+    StateFolder(settings.state).ledger.require_consent(DIGEST)
 
 
 def test_a_withdrawal_from_a_folder_with_other_files_is_refused(settings_for):
@@ -98,7 +98,7 @@ def test_a_withdrawal_that_nobody_answers_gives_up_and_says_what_holds_and_what_
     assert caught.value.remedy.startswith("check the address")
     assert "run `datavector withdraw` again" in caught.value.remedy
     with pytest.raises(AlreadyWithdrawn):
-        State(settings.state).ledger.require_consent(DIGEST)
+        StateFolder(settings.state).ledger.require_consent(DIGEST)
 
 
 def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, cut_link, authority, monkeypatch):
@@ -112,18 +112,18 @@ def test_a_withdrawal_that_is_interrupted_or_refused_says_so_too(settings_for, c
 
 
 def test_a_second_agent_on_a_state_folder_is_to_try_again_for_the_first_may_be_ending(tmp_path):
-    with runtime.lock_state_folder(State(tmp_path)):
+    with runtime.lock_state_folder(StateFolder(tmp_path)):
         with (
             pytest.raises(TryAgain, match="another agent uses the state folder") as refusal,
-            runtime.lock_state_folder(State(tmp_path)),
+            runtime.lock_state_folder(StateFolder(tmp_path)),
         ):
             pytest.fail("two agents work in one folder")
         assert refusal.value.exit_code == 1  # 2 would fail a Job for good
-    with runtime.lock_state_folder(State(tmp_path)):
+    with runtime.lock_state_folder(StateFolder(tmp_path)):
         pass
 
 
 @pytest.mark.parametrize("content", DAMAGED)
 def test_a_damaged_policy_is_as_good_as_none(tmp_path, content):
-    State(tmp_path).policy.write_bytes(content)
+    StateFolder(tmp_path).policy.write_bytes(content)
     assert runtime.last_policy(settings_of(tmp_path)) is None

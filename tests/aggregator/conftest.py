@@ -14,7 +14,7 @@ import pytest
 from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModel, is_statistic
+from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.vector import write_vector
 from tests.cluster.aggregation import Namespace, RunningOperator, record
 from tests.cluster.client import Cluster
@@ -35,7 +35,7 @@ def deliver(tmp_path: Path) -> Deliver:
         rng = np.random.default_rng([sequence, *hospital.encode()])
         with base.open() as weights:
             tuned = {spec.name: _perturb(weights.read(spec.name), rng) for spec in base.layout.tensors}
-        tuned |= {name: values + np.float32(far) for name, values in tuned.items() if is_statistic(name)}
+        tuned |= {name: values + np.float32(far) for name, values in tuned.items() if is_batchnorm_statistic(name)}
         path = tmp_path / "vector"
         sha256 = write_vector(path, base, tuned)
         blob = store.blob(hospital, sha256)

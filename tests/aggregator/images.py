@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.reference_images import Reference
+from datavector.artifacts.reference_images import ReferenceImages
 from datavector.artifacts.safetensors_io import FloatArray, TensorFile
-from datavector.evaluation.patient_counts import Counts, Trial, count_answers
-from datavector.head.ridge import FeatureSums, sum_features
-from datavector.release.onnx_graph import ask_graph
+from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits
+from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
+from datavector.release.onnx_graph import extract_features
 
 COLOURS = np.array([[110, 120, 160], [150, 120, 110]])  # of the classes a and b
 
@@ -22,7 +22,7 @@ Images = NDArray[np.uint8]
 Labels = NDArray[np.int64]
 
 
-def draw(count: int, seed: int, *, shift: float = 0) -> tuple[Images, Labels]:
+def synthetic_images(count: int, seed: int, *, shift: float = 0) -> tuple[Images, Labels]:
     """Generate `count` images per class. `shift` is added to their brightness."""
     rng = np.random.default_rng(seed)
     labels = np.arange(2 * count) % 2
@@ -31,23 +31,23 @@ def draw(count: int, seed: int, *, shift: float = 0) -> tuple[Images, Labels]:
     return (colours[:, None, None] + noise).clip(0, 255).astype(np.uint8), labels
 
 
-def reference(count: int = 40, *, shift: float = 0) -> Reference:
+def reference(count: int = 40, *, shift: float = 0) -> ReferenceImages:
     """Return a reference set in which every fifth image is held out."""
-    images, labels = draw(count, 1, shift=shift)
-    return Reference(images, labels, np.arange(len(labels)) % 5 == 0)
+    images, labels = synthetic_images(count, 1, shift=shift)
+    return ReferenceImages(images, labels, np.arange(len(labels)) % 5 == 0)
 
 
-def look(
+def evaluate_locally(
     base: BaseModel, weights: Path, projection: FloatArray, images: Images, labels: Labels
-) -> tuple[Counts, FeatureSums]:
+) -> tuple[EvaluationResults, FeatureStatistics]:
     """Return a hospital's evaluation results and projected feature statistics for merged weights."""
-    features = ask_graph(base, weights, images)
+    features = extract_features(base, weights, images)
     with TensorFile(weights, base.layout) as file:
         logits = features @ file.read("head.weight").T + file.read("head.bias")
-    return count_answers(labels, logits), sum_features(features @ projection.T, labels, 2)
+    return evaluate_logits(labels, logits), compute_feature_statistics(features @ projection.T, labels, 2)
 
 
-def come_by(
+def simulate_visits(
     store: Store, base: BaseModel, version: ModelVersion, *hospitals: str, liar: str = "", classes: int = 2
 ) -> None:
     """Store the evaluation results and feature statistics of hospitals, each with its own synthetic images.
@@ -56,12 +56,14 @@ def come_by(
         liar: A hospital whose labels are swapped.
         classes: The number of classes that the hospitals have images of.
     """
-    projection = store.directions(version.spec.body)
+    projection = store.load_projection(version.spec.body)
     assert projection is not None
     for seed, name in enumerate(hospitals, start=10):
-        images, labels = draw(50, seed)
+        images, labels = synthetic_images(50, seed)
         mask = labels < classes
         reported_labels = 1 - labels if name == liar else labels
-        results, statistics = look(base, store.weights(version.name), projection, images[mask], reported_labels[mask])
-        store.save_trial(version.name, name, Trial(results))
-        store.save_sums(version.spec.body, name, statistics)
+        results, statistics = evaluate_locally(
+            base, store.weights(version.name), projection, images[mask], reported_labels[mask]
+        )
+        store.save_evaluation(version.name, name, PatientEvaluation(results))
+        store.save_feature_statistics(version.spec.body, name, statistics)

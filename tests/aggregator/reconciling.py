@@ -9,19 +9,19 @@ from collections.abc import AsyncIterator, Callable
 
 from aggregator.control.reconciler import Reconciler
 from aggregator.control.snapshot import Snapshot
-from aggregator.embedded.jobs import ChildJobs
+from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 
 
-class Running:
+class RunningReconciler:
     """A running reconciler. `until` waits for a condition; `waiting` has each policy's `status.waitingFor`."""
 
     def __init__(self, store: Store, registry: SqliteRegistry) -> None:
         self.waiting: dict[str, str] = {}
         self.registry = registry
-        self.jobs = ChildJobs(store.root)
+        self.jobs = SubprocessJobRunner(store.root)
         self.reconciler = Reconciler(store, registry, self.jobs, self._on_settled)
         self.jobs.wake = self.reconciler.wake
         self._settled = asyncio.Event()
@@ -41,8 +41,8 @@ class Running:
 
 
 @contextlib.asynccontextmanager
-async def reconciling(store: Store, registry: SqliteRegistry) -> AsyncIterator[Running]:
-    running = Running(store, registry)
+async def reconciling(store: Store, registry: SqliteRegistry) -> AsyncIterator[RunningReconciler]:
+    running = RunningReconciler(store, registry)
     task = asyncio.create_task(running.reconciler.run())
     task.add_done_callback(lambda _: running._settled.set())
     try:

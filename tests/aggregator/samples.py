@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.policy_state import World
-from aggregator.control.revocation import revocations, taken_back
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.resources.common import Artifact, Metadata
 from aggregator.resources.policy import (
     GenerationSettings,
@@ -37,11 +37,11 @@ BASE = BaseModel(
     origin=Origin(),
     trained=(),
     recipe=Recipe(),
-    taught={},
+    reference_summary={},
     layout=Layout((TensorSpec("weight", (200,)),)),  # so that a vector has 1000 bytes
     digest="sha256:" + "b" * 64,
 )
-SITE_HEAD = HeadReport(kind="site", images=80)
+PROVISIONAL_HEAD = HeadReport(kind="site", images=80)
 SCORE = {"images": 50, "accuracy": 0.9, "margin": 0.08, "balancedAccuracy": 0.85, "balancedMargin": 0.1}
 
 
@@ -136,10 +136,10 @@ def version(
     """
     trigger = merge_policy.spec.trigger.model_copy(update={"together": 1})
     merge_policy = merge_policy.model_copy(update={"spec": merge_policy.spec.model_copy(update={"trigger": trigger})})
-    desired = World(merge_policy, BASE, vectors).wanted
+    desired = PolicyState(merge_policy, BASE, vectors).desired_version
     time = START + timedelta(seconds=at)
     if visits:
-        desired = World(merge_policy, BASE, vectors, visits={desired.spec.body: visits}).wanted
+        desired = PolicyState(merge_policy, BASE, vectors, visits={desired.spec.body: visits}).desired_version
     if phase is Phase.READY:
         changes.setdefault("ready_at", time)
     return desired.with_phase(phase, now=time, **changes)
@@ -155,5 +155,5 @@ def withdraw(
     vectors: Iterable[DataVector], versions: Iterable[ModelVersion], hospital: str, now: datetime
 ) -> tuple[list[DataVector], list[ModelVersion]]:
     """Return a hospital's vectors as withdrawn, and the versions that this revokes."""
-    withdrawn = [taken_back(vector, now) for vector in vectors if vector.spec.hospital == hospital]
-    return withdrawn, revocations({vector.spec.artifact.digest for vector in withdrawn}, versions, now)
+    withdrawn = [mark_withdrawn(vector, now) for vector in vectors if vector.spec.hospital == hospital]
+    return withdrawn, revoke_affected({vector.spec.artifact.digest for vector in withdrawn}, versions, now)

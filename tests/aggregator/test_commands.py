@@ -17,7 +17,7 @@ def test_serve_takes_the_staleness_limit_under_both_names(flag: str, monkeypatch
     monkeypatch.setattr("datavector.serving.server.run", lambda _, options, **__: server_options.append(options))
     result = CliRunner().invoke(command_line(), ["serve", "models", "--unsigned", flag, "2.5"])
     assert result.exit_code == 0, result.output
-    assert server_options[0].at_most == 2.5
+    assert server_options[0].max_stale_days == 2.5
 
 
 @pytest.mark.parametrize("flag", ["--pacs", "--archive"])

@@ -4,7 +4,7 @@
 |---|---|
 | agent/settings.py, aggregator/settings.py | tables in docs/, and charts' values that are settings, with their schema |
 | values.yaml | the table in the chart's README.md |
-| datavector/errors.py | the list in docs/errors.md |
+| datavector/errors.py | the list in docs/troubleshooting.md |
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ def expected_contents() -> dict[Path, str]:
     """Return the expected text of each generated file."""
     pages = {ROOT / "docs" / name: kind for name, kind in PAGES.items()}
     contents = {page: page_with_table(page, ("setting", "default"), setting_rows(kind)) for page, kind in pages.items()}
-    page = ROOT / "docs" / "errors.md"
+    page = ROOT / "docs" / "troubleshooting.md"
     contents[page] = replace_generated_part(page, "".join(reason_lines()))
     for chart, groups in WITH_VALUES.items():
         text = (CHARTS / chart / "values.yaml").read_text()

@@ -13,7 +13,7 @@ from agent.settings import PREFIX, AgentSettings
 from aggregator.settings import ClusterReceiverSettings, Limits, OperatorSettings
 from datavector.commands.main import command_line
 from datavector.config import Section, load_settings
-from datavector.data import Table
+from datavector.data import ManifestOptions
 from tests.charts.rendering import (
     AGENT,
     AGENTS,
@@ -181,7 +181,7 @@ def test_what_is_set_reaches_the_agent(helm: Path):
     settings = load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(pod))
     assert settings.data is not None
     assert str(settings.data.path) == "/data/b/manifest.csv"
-    assert settings.data.table(()) == Table(
+    assert settings.data.manifest_options(()) == ManifestOptions(
         columns={"label": "dx"}, labels={'no "x" & <y>': "naïve", "1": ""}, root=Path("/data/images")
     )
     assert (settings.policy, settings.base, settings.about) == ("p", DIGEST, Path("/data/b/about.toml"))

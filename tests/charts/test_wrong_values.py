@@ -24,8 +24,8 @@ def test_every_value_that_a_failed_check_names_is_the_charts(tmp_path: Path):
         {"aggregator": "localhost:1", "tls": tls, "state": tmp_path, "training": {"device": "cuda"}}
     )
     with pytest.raises(UsageError, match="no GPU is visible") as refusal:
-        preflight.device(settings)
-    remedies = [*preflight.SETTINGS.values(), refusal.value.remedy]
+        preflight.check_device(settings)
+    remedies = [*preflight.SETTINGS_BY_CHECK.values(), refusal.value.remedy]
     named = {value for text in remedies for value in re.findall(r"[a-z]+\.[a-zA-Z]+", text.partition("with Helm")[2])}
     assert {"tls.secret", "state.existingClaim", "data.hostPath", "gpu.count"} <= named
     values = yaml.safe_load((CHARTS / "agent" / "values.yaml").read_text())

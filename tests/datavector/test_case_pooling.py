@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.backbones.factory import soft_maximum
-from datavector.case_pooling import SHARPNESS, decisive, join_logits, pool_without_images, shares
+from datavector.backbones.factory import log_mean_exp_pool
+from datavector.case_pooling import SHARPNESS, find_decisive_images, pool_logits, pool_without_images, pooling_weights
 
 SIZES = (1, 3, 2)
 
@@ -19,42 +19,45 @@ def draw(classes: int) -> np.ndarray:
 def test_few_pictures_decide_about_a_case() -> None:
     one_of_forty = np.zeros((40, 2), np.float32)
     one_of_forty[17, 1] = 3
-    found = join_logits(one_of_forty, (40,), several=False)
+    found = pool_logits(one_of_forty, (40,), is_multilabel=False)
     assert found[0, 0] == 0
     assert found[0, 1] == pytest.approx(3 - np.log(40) / SHARPNESS, abs=0.01), "the mean would be 0.075"
-    assert decisive(one_of_forty, (40,), several=False)[0, 1] == 17
-    assert shares(one_of_forty, (40,), several=False)[17, 1] > 0.99
+    assert find_decisive_images(one_of_forty, (40,), is_multilabel=False)[0, 1] == 17
+    assert pooling_weights(one_of_forty, (40,), is_multilabel=False)[17, 1] > 0.99
 
 
 def test_a_case_of_one_picture_has_its_logits() -> None:
     logits = draw(3)
-    np.testing.assert_allclose(join_logits(logits, SIZES, several=False)[0], logits[0], rtol=1e-6)
+    np.testing.assert_allclose(pool_logits(logits, SIZES, is_multilabel=False)[0], logits[0], rtol=1e-6)
 
 
 def test_training_and_merging_join_pictures_alike() -> None:
     logits = draw(3)
-    expected = torch.cat([soft_maximum(part) for part in torch.from_numpy(logits).split(SIZES)])
-    np.testing.assert_allclose(join_logits(logits, SIZES, several=False), expected, rtol=1e-5)
+    expected = torch.cat([log_mean_exp_pool(part) for part in torch.from_numpy(logits).split(SIZES)])
+    np.testing.assert_allclose(pool_logits(logits, SIZES, is_multilabel=False), expected, rtol=1e-5)
 
 
 def test_of_findings_the_difference_between_there_and_not_there_counts() -> None:
     logits = draw(4)
-    found = join_logits(logits, SIZES, several=True)
-    differences = join_logits(logits[:, 1::2] - logits[:, ::2], SIZES, several=False)
+    found = pool_logits(logits, SIZES, is_multilabel=True)
+    differences = pool_logits(logits[:, 1::2] - logits[:, ::2], SIZES, is_multilabel=False)
     np.testing.assert_allclose(found[:, 1::2] - found[:, ::2], differences, rtol=1e-5)
     shifted = logits + np.repeat(np.arange(sum(SIZES)), 4).reshape(-1, 4).astype(np.float32)
-    np.testing.assert_allclose(join_logits(shifted, SIZES, several=True), found, atol=1e-5)
-    assert decisive(logits, SIZES, several=True)[:, 0].tolist() == decisive(logits, SIZES, several=True)[:, 1].tolist()
+    np.testing.assert_allclose(pool_logits(shifted, SIZES, is_multilabel=True), found, atol=1e-5)
+    assert (
+        find_decisive_images(logits, SIZES, is_multilabel=True)[:, 0].tolist()
+        == find_decisive_images(logits, SIZES, is_multilabel=True)[:, 1].tolist()
+    )
 
 
 def test_the_shares_of_a_case_add_up_to_one() -> None:
-    found = shares(draw(3), SIZES, several=False)
+    found = pooling_weights(draw(3), SIZES, is_multilabel=False)
     np.testing.assert_allclose(np.add.reduceat(found, np.cumsum((0, *SIZES[:-1]))), 1, rtol=1e-5)
 
 
 def test_a_case_can_be_judged_without_some_of_its_pictures() -> None:
     logits, left_out = draw(3), np.array([False, True, False, False, True, False])
     found = pool_without_images(
-        join_logits(logits, (6,), several=False)[0], shares(logits, (6,), several=False), left_out
+        pool_logits(logits, (6,), is_multilabel=False)[0], pooling_weights(logits, (6,), is_multilabel=False), left_out
     )
-    np.testing.assert_allclose(found, join_logits(logits[~left_out], (4,), several=False)[0], rtol=1e-4)
+    np.testing.assert_allclose(found, pool_logits(logits[~left_out], (4,), is_multilabel=False)[0], rtol=1e-4)

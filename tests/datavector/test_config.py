@@ -10,7 +10,7 @@ from pydantic import Field
 from agent.settings import PREFIX, AgentSettings
 from aggregator.settings import AggregatorSettings, ClusterReceiverSettings
 from datavector.config import Section, load_settings
-from datavector.data import Table
+from datavector.data import ManifestOptions
 from datavector.errors import ConfigError
 
 
@@ -141,7 +141,9 @@ def test_an_agents_file_says_what_its_table_calls_otherwise(tmp_path):
     file.write_text(f"{AGENT}[data]\n{data}")
     settings = load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={})
     labels = {"1": "melanoma", "no 1": ""}
-    assert settings.data.table(("melanoma",)) == Table({"label": "dx"}, labels, tmp_path / "images", ("melanoma",))
+    assert settings.data.manifest_options(("melanoma",)) == ManifestOptions(
+        {"label": "dx"}, labels, tmp_path / "images", ("melanoma",)
+    )
     with pytest.raises(ConfigError, match=r"data\.labels: input should be a valid dictionary"):
         load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={f"{PREFIX}DATA__LABELS": "1=melanoma"})
 

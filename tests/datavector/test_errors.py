@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from datavector import errors
-from datavector.errors import ConfigError, DataVectorError, DiskFull, Refused, UsageError, WrongHospital, recreate
+from datavector.errors import ConfigError, DataVectorError, DiskFull, Refused, UsageError, WrongHospital, rebuild_error
 
 
 def tree(root: type[DataVectorError] = DataVectorError) -> Iterator[type[DataVectorError]]:
@@ -45,7 +45,7 @@ def test_a_full_disk_says_where():
 
 def test_an_error_that_another_process_told_of_is_the_same_again():
     for kind in tree():
-        again = recreate(kind.__name__, "the cat is out", "call it")
+        again = rebuild_error(kind.__name__, "the cat is out", "call it")
         assert (type(again), again.message, again.remedy) == (kind, "the cat is out", "call it")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from datavector.evaluation.patient_counts import count_answers, count_groups
+from datavector.evaluation.patient_counts import evaluate_logits, evaluate_subgroups
 from datavector.labels import (
     UNKNOWN,
     Classes,
@@ -39,16 +39,19 @@ def study() -> tuple[np.ndarray, np.ndarray, list[str], list[dict[str, str]]]:
 
 def test_each_finding_is_counted_as_by_a_model_of_its_own(study) -> None:
     labels, logits, patients, traits = study
-    together, groups = count_answers(labels, logits, patients), count_groups(labels, logits, patients, traits, 1)
+    together, groups = (
+        evaluate_logits(labels, logits, patients),
+        evaluate_subgroups(labels, logits, patients, traits, 1),
+    )
     for finding in range(2):
         there, own = labels[:, finding] != UNKNOWN, slice(2 * finding, 2 * finding + 2)
         names = [name for name, one in zip(patients, there, strict=True) if one]
         alone = labels[there, finding], logits[there, own], names
-        counts = count_answers(*alone)
+        counts = evaluate_logits(*alone)
         assert together.confusion[own, own].tolist() == counts.confusion.tolist()
         assert together.scores[own].tolist() == counts.scores.tolist()
         of_those = [trait for trait, one in zip(traits, there, strict=True) if one]
-        for group, scores in count_groups(*alone, of_those, 1).items():
+        for group, scores in evaluate_subgroups(*alone, of_those, 1).items():
             assert groups[group][own].tolist() == scores.tolist()
     assert together.confusion.sum() == together.confusion[:2, :2].sum() + together.confusion[2:, 2:].sum()
     assert together.patients == 30
@@ -58,7 +61,7 @@ def test_a_finding_that_few_patients_have_is_not_told_at_all(study) -> None:
     labels, logits, patients, _ = study
     labels[:, 0] = 0
     labels[:4, 0] = 1
-    counts = count_answers(labels, logits, patients, fewest=3)
+    counts = evaluate_logits(labels, logits, patients, min_patients=3)
     assert not counts.confusion[:2].any()
     assert not counts.scores[:2].any()
     assert counts.confusion[2:].any()

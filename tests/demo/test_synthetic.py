@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Images
+from datavector.data import ImageDataset
 from datavector.data.decode import decode
 from datavector.data.index.loader import read_records
 from datavector.errors import UsageError
@@ -50,7 +50,7 @@ def test_the_manifest_assigns_images_to_hospitals(small: Path) -> None:
 def test_folder_and_manifest_are_data_that_an_agent_reads(small: Path) -> None:
     records = read_records(small)
     assert read_records(small.parent) == records
-    counts = Images(records, Classes(LABELS)).summary().demand().counts
+    counts = ImageDataset(records, Classes(LABELS)).summary().raise_for_faults().counts
     assert min(counts["train"].values()) >= 3
     assert all(decode(record.path, INPUT).shape == (48, 48, 3) for record in records)
 

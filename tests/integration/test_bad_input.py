@@ -137,7 +137,7 @@ CASES: dict[str, Bad] = {
     "no such folder": Bad(1, ("does not exist",), lambda at: at.agent(data={"path": at.folder / "absent"})),
     "a manifest that names absent files": Bad(
         1,
-        ("manifest.csv, line 2: the file is not there",),
+        ("manifest.csv, row 2: the file does not exist",),
         lambda at: at.with_manifest("file,label\nabsent.png,nevus\n"),
     ),
     "a manifest without labels": Bad(
@@ -170,10 +170,10 @@ CASES: dict[str, Bad] = {
         ),
     ),
     # certificates
-    "an expired certificate": Bad(1, ("FAIL certificate", "expired on", "put a new certificate there"), expired),
+    "an expired certificate": Bad(1, ("FAIL certificate", "expired on", "replace it with a new certificate"), expired),
     "a foreign certificate": Bad(
         1,
-        ("which is not the authority in",),
+        ("which is not the CA in",),
         lambda at: at.with_certificate(at.foreign()[0], at.site.certificates / "ca.crt"),
     ),
     "a foreign certificate that only the aggregator can tell": Bad(
@@ -200,21 +200,21 @@ CASES: dict[str, Bad] = {
         1, ("'west' or its certificate is on the deny list",), lambda at: at.agent(hospital="west")
     ),
     "an authority twice": Bad(
-        2, ("has an authority already",), lambda at: ["certs", "init", "--output", at.site.certificates]
+        2, ("already contains a CA",), lambda at: ["certs", "init", "--output", at.site.certificates]
     ),
     "a server name that is none": Bad(
         2,
-        ("'bücher.example' is neither a DNS name nor an address", "give e.g. --server-name"),
+        ("'bücher.example' is neither a DNS name nor an IP address", "such as --server-name"),
         lambda at: ["certs", "init", "--output", at.folder / "certs", "--server-name", "bücher.example"],
     ),
     "a certificate for nobody": Bad(
         2,
-        ("a certificate is for one bearer",),
+        ("a certificate has exactly one identity",),
         lambda at: ["certs", "issue", "--authority", at.site.certificates],
     ),
     "a certificate for two": Bad(
         2,
-        ("a certificate is for one bearer",),
+        ("a certificate has exactly one identity",),
         lambda at: ["certs", "issue", "--hospital", "north", "--aggregator", "--authority", at.site.certificates],
     ),
     "a hospital with a server name": Bad(
@@ -233,7 +233,7 @@ CASES: dict[str, Bad] = {
     ),
     "a name that is none": Bad(
         2,
-        ("'North_1' is no hospital's name",),
+        ("'North_1' is not a valid hospital name",),
         lambda at: ["certs", "issue", "--hospital", "North_1", "--authority", at.site.certificates],
     ),
     # settings and flags
@@ -262,7 +262,7 @@ CASES: dict[str, Bad] = {
     ),
     "an unknown field in a policy": Bad(
         2,
-        ("spec.trigger.minHospital is no field here; did you mean minHospitals?",),
+        ("spec.trigger.minHospital is not a known field; did you mean minHospitals?",),
         lambda at: at.aggregator(policy_file(POLICY | {"trigger": {"minHospital": 2}})),
     ),
     "a wrong value in a policy": Bad(
@@ -298,7 +298,7 @@ CASES: dict[str, Bad] = {
         ("is the certificate of spiffe://datavector.local/hospital/south",),
         lambda at: at.aggregator(owner="south"),
     ),
-    "a port that is taken": Bad(2, ("cannot be listened on",), lambda at: at.aggregator(listen=at.address)),
+    "a port that is taken": Bad(2, ("cannot listen on",), lambda at: at.aggregator(listen=at.address)),
     "a port of metrics that is taken": Bad(
         2,
         ("metrics cannot be served on port", "Address already in use"),

@@ -36,7 +36,7 @@ def test_a_guest_leaves_a_kilobyte_which_counts_and_can_be_taken_back(site_with_
     printed = site.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE).succeed()
     assert "ok    guarantee    AUROC 0.7, 4 of 4 looks left" in printed
     assert "86 images of 18 patients" in printed
-    assert "the guarantee suffices for 3 of 4 looks more" in printed
+    assert "privacy budget: 3 of 4 DP queries left" in printed
 
     def with_guest() -> str | None:
         versions = aggregator.versions().values()
@@ -46,7 +46,7 @@ def test_a_guest_leaves_a_kilobyte_which_counts_and_can_be_taken_back(site_with_
     head = aggregator.versions()[better].status.head
     assert head
     assert head.hospitals.keys() == {"north", "south"}
-    assert head.guests.keys() == {"east"} or "the sums of east are left out" in head.note
+    assert head.guests.keys() == {"east"} or "the feature statistics of east are excluded" in head.note
     assert aggregator.versions()[better].hospitals == HOSPITALS
     status = site.start("status", "--store", aggregator.store.root, log="status").succeed()
     assert "north, south, west, guest east" in status
@@ -58,11 +58,11 @@ def test_a_guest_leaves_a_kilobyte_which_counts_and_can_be_taken_back(site_with_
     assert entries[1]["said"].keys() == {"version", "guest"}
     assert entries[1]["bytes"] < 1000
     site.run("east", "agent", "ledger")
-    assert "The guarantee of 0.7 suffices for 3 of 4 looks more." in (site.folder / "east-agent.log").read_text()
+    assert "Privacy budget (AUROC 0.7): 3 of 4 DP queries left." in (site.folder / "east-agent.log").read_text()
     shown = site.start(
         "agent", "ledger", "--config", site.folder / "east/agent.toml", "--show", "2", log="show"
     ).succeed()
-    assert "with an AUROC above 0.61, whatever else he knows (epsilon 1.43, delta 0.00001, by patient)" in shown
+    assert "with an AUROC above 0.61, whatever else they know (epsilon 1.43, delta 0.00001, by patient)" in shown
 
     printed = site.run("east", "withdraw", "--yes").succeed()
     assert better in printed
@@ -85,7 +85,10 @@ def test_a_guest_without_a_connection_needs_one_letter_for_a_look(site_with_gues
     aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))  # nothing more is made while letters travel
     site.run("north", "carry", stick).succeed()
     printed = site.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE, post=stick).succeed()
-    assert "that is in the letter; the guarantee suffices for 3 of 4 looks more" in printed
+    assert "the report is in the bundle; privacy budget: 3 of 4 DP queries left" in printed
     site.run("north", "carry", stick).succeed()
     printed = site.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE, post=stick).succeed()
-    assert "the aggregation site on a look: its sums count in the next version's last layer" in printed
+    assert (
+        "the aggregator's reply to an evaluation report: its feature statistics go into the next version's head"
+        in printed
+    )

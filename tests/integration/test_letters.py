@@ -22,16 +22,16 @@ def test_a_hospital_without_a_connection_takes_part(new_site: Site):
         return site.agent("west", "nobody.invalid:1", "--once", post=stick).succeed()
 
     carry()
-    assert "written into the letter (sequence 1" in west()
+    assert "written into the bundle (sequence 1" in west()
     carry()
     model = aggregator.wait_for("Ready", "north", "west")
     carry()
-    assert f"looking at {model.name}: that is in the letter" in west()
+    assert f"looking at {model.name}: the report is in the bundle" in west()
     fetched = site.run("west", "release", "fetch", "--output", site.folder / "model").succeed()
     assert f"{site.folder / 'model'}: {model.name}" in fetched
     carry()
     aggregator.told_of(model.name, "west")
-    assert "there is no new release to look at" in west()
+    assert "there is no new release to evaluate" in west()
     site.run("west", "release", "fetch", "--output", site.folder / "model").succeed()  # its pages have changed
 
     withdrawal = site.run("west", "withdraw", "--yes")
@@ -47,11 +47,11 @@ def test_a_hospital_without_a_connection_takes_part(new_site: Site):
 def test_what_cannot_wait_for_letters_is_refused(new_site: Site):
     process = new_site.agent("west", "nobody.invalid:1", post=new_site.folder)
     assert process.wait() == 2
-    assert "letters do not come by themselves, so with `post` the agent needs --once" in process.output
+    assert "offline bundles are exchanged by hand, so with `offline_dir` the agent needs --once" in process.output
     watching = new_site.run("west", "release", "fetch", "--watch", "--output", new_site.folder / "model")
-    assert "with `post` there is no --watch" in watching.output
+    assert "with `offline_dir` there is no --watch" in watching.output
     carried = new_site.run("west", "carry", new_site.folder)
     assert "error: these are the settings of a hospital without a connection" in carried.output
     new_site.config("north", "127.0.0.1:1")
-    for folder, said in ((new_site.folder, "has no letter"), (new_site.folder / "away", "is no folder; plug in")):
+    for folder, said in ((new_site.folder, "has no bundle"), (new_site.folder / "away", "is no folder; plug in")):
         assert f"{folder} {said}" in new_site.run("north", "carry", folder).output.replace("\n       ", "; ")

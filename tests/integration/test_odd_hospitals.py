@@ -15,7 +15,7 @@ from google.protobuf.json_format import Parse
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
-from datavector.artifacts.base_model import GRAPH, BaseModel, save_base
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, save_base
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.wire.v1.exchange_pb2 import VectorInfo, VisitReport
 from tests.aggregator.images import reference
@@ -43,10 +43,10 @@ def test_a_class_that_one_hospital_has_and_a_hospital_with_12_images_are_welcome
         assert "delivered: " in site.agent(hospital, aggregator.address, "--once").succeed()
     aggregator.wait_for("Ready", *HOSPITALS)
     said = {name: site.agent(name, aggregator.address, "--once").succeed() for name in HOSPITALS}
-    assert "its sums make the next version's last layer" in said["north"]
-    assert "its sums make the next version's last layer" in said["south"]
+    assert "its sums make the next version's head" in said["north"]
+    assert "its sums make the next version's head" in said["south"]
     assert "its sums" not in said["west"]
-    assert "its counts on 2 patients are in the evaluation" in said["west"]
+    assert "its results on 2 patients are in the evaluation" in said["west"]
     better = aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))
     assert better.status.head
     assert tuple(better.status.head.hospitals) == ("north", "south")
@@ -99,7 +99,7 @@ def test_sums_that_cannot_be_are_refused_and_those_that_lie_are_left_out(
     better = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
     assert better.status.head
     assert tuple(better.status.head.hospitals) == ("south", "west"), better.status.head
-    assert better.status.head.note.startswith("the sums of north are left out: its images of ")
+    assert better.status.head.note.startswith("the feature statistics of north are excluded: its images of ")
     assert "Traceback" not in aggregator.process.output
 
 
@@ -154,10 +154,10 @@ def another_direction(report: VisitReport) -> None:
 
 
 IMPOSSIBLE = {
-    "are of more images than its vector was announced with": more_images,
+    "cover more images than were announced with its vector": more_images,
     "are not finite": not_a_number,
-    "cannot be those of any images": no_spread,
-    "are of other classes or directions": another_direction,
+    "cannot come from any images": no_spread,
+    "have other classes or projection dimensions": another_direction,
 }
 
 
@@ -177,5 +177,5 @@ def with_another_class(source: Path, target: Path) -> BaseModel:
         target, name="newer", architecture=base.architecture, classes=(*base.classes[:-1], "wart"), input=base.input,
         head_seed=base.head_seed, pretrained=base.pretrained, tensors=tensors,
     )  # fmt: skip
-    shutil.copy(source / GRAPH, target)
+    shutil.copy(source / BASE_GRAPH_FILE, target)
     return newer

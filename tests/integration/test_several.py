@@ -47,7 +47,7 @@ def test_each_hospital_teaches_what_it_knows_and_the_model_says_who_did(new_site
     aggregator = site.aggregator(POLICY)
     for hospital in ("north", "south"):
         said = site.agent(hospital, aggregator.address, "--once").succeed()
-        assert f"The table does not know {'spot' if hospital == 'north' else 'red'}" in said
+        assert f"The manifest does not annotate {'spot' if hospital == 'north' else 'red'}" in said
     aggregator.wait_for("Ready", "north", "south")
     for hospital in ("north", "south"):
         assert "are in the evaluation" in site.agent(hospital, aggregator.address, "--once").succeed()

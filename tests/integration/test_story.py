@@ -28,7 +28,7 @@ def test_there_is_always_a_model_and_it_gets_better_with_every_contact(site: Sit
     # two come by, one after the other, and leave; the third stays, and looks at whatever is new
     for hospital in ("north", "south"):
         printed = site.agent(hospital, aggregator.address, "--once").succeed()
-        assert f"looking at {first.name}: its sums make the next version's last layer" in printed
+        assert f"looking at {first.name}: its sums make the next version's head" in printed
     told = aggregator.told_of(first.name, "north", "south")
     assert told.all
     assert told.all.images == sum(score.images for score in told.hospitals.values())
@@ -55,17 +55,17 @@ def test_there_is_always_a_model_and_it_gets_better_with_every_contact(site: Sit
     (of_south,) = [vector for vector in aggregator.vectors() if vector.spec.hospital == "south"]
     known = aggregator.versions()
     printed = site.run("south", "uses").succeed()
-    assert f"this hospital's images have taught: {of_south.name}" in printed
+    assert f"this hospital's images have contributed to: {of_south.name}" in printed
     assert set(re.findall(r"trial-\w+", printed)) == set(known)
     printed = site.run("south", "withdraw", "--yes", "--reason", "a trial").succeed()
     assert f"withdrawn: {of_south.name}" in printed
     assert set(re.findall(r"trial-\w+", printed)) == set(known) >= {first.name, better.name}
-    assert "training anew from the base model" in site.agent("north", aggregator.address, "--once").succeed()
+    assert "retraining from the base model" in site.agent("north", aggregator.address, "--once").succeed()
     rest = aggregator.wait_for("Ready", "north", "west")
     assert {aggregator.versions()[name].status.phase.value for name in known} == {"Revoked"}
     assert not aggregator.store.blob("south", of_south.spec.artifact.digest).exists()
     assert not aggregator.store.versions() & set(known)
-    assert aggregator.store.visited() == {rest.spec.body}
+    assert aggregator.store.visited_backbones() == {rest.spec.body}
     aggregator.told_of(rest.name, "west")
     assert west.terminate() == 0
     assert "Traceback" not in west.output
@@ -125,10 +125,10 @@ def assert_all_that_left_is_in_the_ledger(site: Site, aggregator: Aggregator, ho
     blob = aggregator.store.blob(hospital, vector.spec.artifact.digest)
     assert (sent["vector"]["bytes"], sent["vector"]["sha256"]) == (blob.stat().st_size, sha256_file(blob))
     said, version = sent["visit"]["said"], aggregator.versions()[sent["visit"]["version"]]
-    sums = aggregator.store.sums(version.spec.body, hospital)
+    sums = aggregator.store.load_feature_statistics(version.spec.body, hospital)
     assert [int(count) for count in said["sums"]["counts"]] == sums.counts.tolist()
     assert said["sums"]["sums"] == sums.sums.ravel().tolist()
-    counts = aggregator.store.trials(version.name)[hospital].counts
+    counts = aggregator.store.load_evaluations(version.name)[hospital].counts
     assert sum(int(images) for images in said["validation"]["images"]) == counts.patients
 
 

@@ -114,7 +114,7 @@ def test_each_of_two_sites_has_its_own_alerts(helm: Path, tool: Callable[[str], 
 def test_the_operators_metrics_are_named_as_prometheus_asks(tool: Callable[[str], str]):
     metrics = OperatorMetrics()
     metrics.jobs.labels("Complete", "Complete").inc()
-    with metrics.round():
+    with metrics.measure_round():
         pass
     lint(tool("promtool"), generate_latest(metrics.registry))
 

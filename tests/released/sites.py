@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from aggregator.embedded.registry import REGISTRY
+from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from demo.sites import write_toml
 from tests.forking import start
@@ -118,5 +118,5 @@ class Place:
 
 def stored(place: Place) -> list[dict[str, Any]]:
     """The objects that the site has stored, as JSON data: readable whichever release wrote them."""
-    with closing(sqlite3.connect(place.folder / "site/store" / REGISTRY)) as registry:
+    with closing(sqlite3.connect(place.folder / "site/store" / REGISTRY_FILE)) as registry:
         return [json.loads(body) for (body,) in registry.execute("SELECT body FROM objects")]

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from datavector.backbones.factory import build
+from datavector.backbones.factory import build_model
 from datavector.release.export import write_graph
-from tests.datavector.training.dinov2 import small_base, small_dinov2
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
 from tests.released.conftest import COLOURS, Release, includes
 from tests.released.sites import Place, stored
@@ -78,13 +78,13 @@ def test_todays_agent_takes_part_at_a_released_site(commit: str, release: Releas
 def test_a_released_agent_names_the_format_of_a_base_model_that_it_cannot_train(
     code: Path, release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
     shared = tmp_path / "shared"
     shared.mkdir()
     for name in ("certs", "data"):
         (shared / name).symlink_to(release.place.shared / name)
     base = small_base(shared / "base", tuple(COLOURS), blocks=None)
-    write_graph(base, build(base))
+    write_graph(base, build_model(base))
     place = replace(release.place, shared=shared, folder=tmp_path)
     site = place.site(ROOT, baseModelRef=base.name)
     agent = place.hospital(code, "centre", site.address, "agent", "--once")

@@ -41,7 +41,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     schema:
       openAPIV3Schema:
-        description: A pretrained classifier that hospitals start from; its files are in the aggregator's store.
+        description: A pretrained classifier that hospitals fine-tune. Its files are in the aggregator's store.
         type: object
         required:
         - spec
@@ -49,7 +49,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is asked for.
+            description: Desired state.
             type: object
             required:
             - architecture
@@ -58,11 +58,11 @@ spec:
             - artifactDigest
             properties:
               architecture:
-                description: Name of the network, such as efficientnet_lite0.
+                description: Name of the backbone, such as efficientnet_lite0.
                 type: string
                 minLength: 1
               classes:
-                description: Label of each output, in order.
+                description: Class label of each output, in order.
                 type: array
                 minItems: 2
                 items:
@@ -79,11 +79,11 @@ spec:
             - rule: self == oldSelf
               message: the spec of a BaseModel cannot change; create one under another name
           status:
-            description: What came of it; the aggregator writes it.
+            description: Observed state, written by the aggregator.
             type: object
             properties:
               conditions:
-                description: 'Available: whether the store has it.'
+                description: 'Available: whether the base model''s files are in the store.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,
@@ -96,23 +96,23 @@ spec:
                   - lastTransitionTime
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Type of the condition, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Whether the condition holds.
                       type: string
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
-                      description: Why, as one word for programs.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     message:
-                      description: Why, as a sentence for people, with what to do next.
+                      description: Human-readable explanation, including what to do next.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that this was said of.
+                      description: The metadata.generation that the condition is based on.
                       type: integer
                     lastTransitionTime:
                       description: When the status last changed.

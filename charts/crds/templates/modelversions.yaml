@@ -42,17 +42,17 @@ spec:
     - name: Generation
       type: integer
       jsonPath: .spec.generation
-      description: '0: of the base model''s vectors.'
+      description: '0: trained from the base model.'
       priority: 1
     - name: Head
       type: string
       jsonPath: .status.head.kind
-      description: Where the last layer comes from.
+      description: How the head was obtained.
       priority: 1
     - name: Balanced-Accuracy
       type: number
       jsonPath: .status.evaluation.all.balancedAccuracy
-      description: On the images of all hospitals that came by.
+      description: Pooled over all hospitals that evaluated the version.
       priority: 1
     - name: Message
       type: string
@@ -63,7 +63,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     schema:
       openAPIV3Schema:
-        description: 'One merged model: which vectors are in it, and how far it has come.'
+        description: One merged model, its inputs and its lifecycle.
         type: object
         required:
         - spec
@@ -71,7 +71,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is asked for.
+            description: Desired state.
             type: object
             required:
             - policyRef
@@ -81,7 +81,7 @@ spec:
             - inputsHash
             properties:
               policyRef:
-                description: Name of the MergePolicy that asked for it.
+                description: Name of the MergePolicy that created the version.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
               baseModelRef:
@@ -89,12 +89,12 @@ spec:
                 type: string
                 pattern: ^sha256:[0-9a-f]{64}$
               method:
-                description: How the vectors become one.
+                description: How the vectors are merged.
                 type: object
                 properties:
                   name:
-                    description: Merge method; `datavector merge --methods` lists them. auto is the one that the
-                      base model says.
+                    description: Merge method; `datavector merge --methods` lists them. auto selects the base model's
+                      default.
                     type: string
                     default: auto
                     enum:
@@ -113,23 +113,23 @@ spec:
                     - weighted-mean
                     - auto
                   parameters:
-                    description: The method's numbers by name, such as scale.
+                    description: Numeric parameters of the method, such as scale.
                     type: object
                     default: {}
                     additionalProperties:
                       type: number
                   candidates:
-                    description: 'Ignored: policies had it before.'
+                    description: Deprecated and ignored.
                     type: array
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
               generation:
-                description: Of the newest vectors in it.
+                description: Generation of the newest vectors in the version.
                 type: integer
                 default: 0
               start:
-                description: ModelVersion to whose network the vectors are added; absent for the base model.
+                description: ModelVersion to whose weights the vectors are added; absent for the base model.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
               inputs:
@@ -149,18 +149,18 @@ spec:
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
                     hospital:
-                      description: Who sent it.
+                      description: Hospital that uploaded the vector.
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                     digest:
-                      description: Digest of its file.
+                      description: Digest of the vector's file.
                       type: string
                       pattern: ^sha256:[0-9a-f]{64}$
                     sampleCount:
-                      description: Training images.
+                      description: Number of training images.
                       type: integer
                     toldCount:
-                      description: Those of them in classes that the hospital tells of.
+                      description: Training images in the classes whose counts are not suppressed.
                       type: integer
                       default: 0
                     generation:
@@ -168,18 +168,19 @@ spec:
                       type: integer
                       default: 0
                     held:
-                      description: 'true: it is in the network that the version starts from.'
+                      description: True if the vector is inherited from a model that this version builds on.
                       type: boolean
                       default: false
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - dataVector
               body:
-                description: Digest of the above, which fixes the network but for its last layer.
+                description: Digest that identifies the merged backbone. Versions with the same body differ only
+                  in the head.
                 type: string
                 default: ''
               visits:
-                description: Whose sums of that network's features make the last layer; sorted by hospital.
+                description: Feature statistics from which the head is fitted, sorted by hospital.
                 type: array
                 default: []
                 items:
@@ -189,18 +190,18 @@ spec:
                   - digest
                   properties:
                     hospital:
-                      description: Who came by.
+                      description: Hospital that uploaded the feature statistics.
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                     digest:
-                      description: Digest of the sums that it left.
+                      description: Digest of the feature statistics.
                       type: string
                       pattern: ^sha256:[0-9a-f]{64}$
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - hospital
               guests:
-                description: Guests whose sums count there, too.
+                description: Differentially private feature statistics of guests (DP-only participants).
                 type: array
                 default: []
                 items:
@@ -210,26 +211,26 @@ spec:
                   - digest
                   properties:
                     hospital:
-                      description: Who came by.
+                      description: Hospital that uploaded the feature statistics.
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                     digest:
-                      description: Digest of the sums that it left.
+                      description: Digest of the feature statistics.
                       type: string
                       pattern: ^sha256:[0-9a-f]{64}$
                     held:
-                      description: 'true: its sums are in a network that the version goes on from.'
+                      description: True if the statistics are inherited from a model that this version builds on.
                       type: boolean
                       default: false
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - digest
               inputsHash:
-                description: SHA-256 of all that goes into the version.
+                description: SHA-256 of all inputs of the version.
                 type: string
               classCounts:
-                description: Training images of each class by hospital, as in their vectors; only where images have
-                  several labels.
+                description: Training images per class, by hospital, as reported with the vectors. Multi-label models
+                  only.
                 type: object
                 additionalProperties:
                   type: array
@@ -239,11 +240,11 @@ spec:
             - rule: self == oldSelf
               message: the spec of a ModelVersion cannot change; change its MergePolicy, which makes a new version
           status:
-            description: What came of it; the aggregator writes it.
+            description: Observed state, written by the aggregator.
             type: object
             properties:
               phase:
-                description: Where the version stands.
+                description: Lifecycle phase of the version.
                 type: string
                 enum:
                 - Pending
@@ -252,51 +253,52 @@ spec:
                 - Failed
                 - Revoked
               attempts:
-                description: Tries of the Job that failed for a reason of its inputs.
+                description: Failed attempts of the merge Job, not counting transient failures.
                 type: integer
               retryAt:
-                description: When the Job is tried again.
+                description: When the merge Job is retried.
                 type: string
                 format: date-time
               message:
-                description: Why it stands there, as a sentence.
+                description: Human-readable details about the phase.
                 type: string
               head:
-                description: Where the last layer comes from.
+                description: How the classification head was obtained.
                 type: object
                 required:
                 - kind
                 properties:
                   kind:
-                    description: merged of the hospitals' own, solved from the site's images, or from hospitals'
-                      sums.
+                    description: 'merged: merged from the hospitals'' heads. site: fitted on the aggregator''s reference
+                      set. hospitals: fitted on the hospitals'' feature statistics.'
                     type: string
                     enum:
                     - merged
                     - site
                     - hospitals
                   hospitals:
-                    description: The share of each hospital in the sums; the rest are the site's images.
+                    description: Each hospital's share of the pooled feature statistics. The reference set has the
+                      share that hospitals and guests leave.
                     type: object
                     additionalProperties:
                       type: number
                   guests:
-                    description: The share of each guest, likewise.
+                    description: Each guest's share of the pooled feature statistics.
                     type: object
                     additionalProperties:
                       type: number
                   images:
-                    description: Images of hospitals that were summed, without those of guests.
+                    description: Images behind the hospitals' feature statistics, excluding guests.
                     type: integer
                   note:
-                    description: What else there is to know, as a sentence.
+                    description: Human-readable remarks, such as which statistics were excluded.
                     type: string
               evaluation:
-                description: What it reaches, by place.
+                description: Scores on held-out images.
                 type: object
                 properties:
                   site:
-                    description: On the aggregation site's own images.
+                    description: Score on the aggregator's reference set.
                     type: object
                     required:
                     - images
@@ -306,26 +308,26 @@ spec:
                     - balancedMargin
                     properties:
                       images:
-                        description: Held-out images.
+                        description: Number of held-out images.
                         type: integer
                       accuracy:
-                        description: Share of them that was recognised.
+                        description: Fraction of them that is classified correctly.
                         type: number
                       margin:
-                        description: Half the width of its 95 % interval.
+                        description: Half-width of the 95% confidence interval of the accuracy.
                         type: number
                       balancedAccuracy:
-                        description: Mean over the classes of the share that was recognised; of fewer than two classes,
-                          the accuracy.
+                        description: Mean of the per-class recalls. Equals the accuracy if fewer than two classes
+                          occur.
                         type: number
                       balancedMargin:
-                        description: Half the width of its 95 % interval.
+                        description: Half-width of the 95% confidence interval of the balanced accuracy.
                         type: number
                       classes:
-                        description: Classes of which there are patients; absent if unknown.
+                        description: Number of classes that have patients; absent if unknown.
                         type: integer
                   hospitals:
-                    description: On the images of hospitals that came by.
+                    description: Score at each hospital that evaluated the version.
                     type: object
                     additionalProperties:
                       type: object
@@ -338,29 +340,29 @@ spec:
                       - external
                       properties:
                         images:
-                          description: Held-out images.
+                          description: Number of held-out images.
                           type: integer
                         accuracy:
-                          description: Share of them that was recognised.
+                          description: Fraction of them that is classified correctly.
                           type: number
                         margin:
-                          description: Half the width of its 95 % interval.
+                          description: Half-width of the 95% confidence interval of the accuracy.
                           type: number
                         balancedAccuracy:
-                          description: Mean over the classes of the share that was recognised; of fewer than two
-                            classes, the accuracy.
+                          description: Mean of the per-class recalls. Equals the accuracy if fewer than two classes
+                            occur.
                           type: number
                         balancedMargin:
-                          description: Half the width of its 95 % interval.
+                          description: Half-width of the 95% confidence interval of the balanced accuracy.
                           type: number
                         classes:
-                          description: Classes of which there are patients; absent if unknown.
+                          description: Number of classes that have patients; absent if unknown.
                           type: integer
                         external:
-                          description: 'Whether it was the first contact: nothing of this hospital is in the model.'
+                          description: 'True for external validation: the hospital contributed nothing to the model.'
                           type: boolean
                   all:
-                    description: On those of all these hospitals together.
+                    description: Score pooled over these hospitals.
                     type: object
                     required:
                     - images
@@ -370,36 +372,38 @@ spec:
                     - balancedMargin
                     properties:
                       images:
-                        description: Held-out images.
+                        description: Number of held-out images.
                         type: integer
                       accuracy:
-                        description: Share of them that was recognised.
+                        description: Fraction of them that is classified correctly.
                         type: number
                       margin:
-                        description: Half the width of its 95 % interval.
+                        description: Half-width of the 95% confidence interval of the accuracy.
                         type: number
                       balancedAccuracy:
-                        description: Mean over the classes of the share that was recognised; of fewer than two classes,
-                          the accuracy.
+                        description: Mean of the per-class recalls. Equals the accuracy if fewer than two classes
+                          occur.
                         type: number
                       balancedMargin:
-                        description: Half the width of its 95 % interval.
+                        description: Half-width of the 95% confidence interval of the balanced accuracy.
                         type: number
                       classes:
-                        description: Classes of which there are patients; absent if unknown.
+                        description: Number of classes that have patients; absent if unknown.
                         type: integer
               weightsSha256:
                 description: SHA-256 of the merged weights.
                 type: string
               releaseDigest:
-                description: Digest of the release's model and labels, which never change.
+                description: 'Digest of the release''s immutable files: model and labels.'
                 type: string
               readyAt:
-                description: When it became Ready.
+                description: When the version became Ready.
                 type: string
                 format: date-time
               conditions:
-                description: Ready; Served, if anything kept it from clients; Revoked; Stalled once it has ended.
+                description: 'Ready: the release is built. Served: it has passed the release gate; absent if it
+                  was never held back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed
+                  or Revoked.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,
@@ -412,23 +416,23 @@ spec:
                   - lastTransitionTime
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Type of the condition, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Whether the condition holds.
                       type: string
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
-                      description: Why, as one word for programs.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     message:
-                      description: Why, as a sentence for people, with what to do next.
+                      description: Human-readable explanation, including what to do next.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that this was said of.
+                      description: The metadata.generation that the condition is based on.
                       type: integer
                     lastTransitionTime:
                       description: When the status last changed.

@@ -11,7 +11,13 @@ from datavector.data.checks.confounding import require_no_series_confounding
 from datavector.data.checks.files import check_files
 from datavector.data.checks.patient_leakage import check_patients
 from datavector.data.checks.remarks import Remark
-from datavector.data.records import Record, classes_of, count_classes, count_record_images, require_known_labels
+from datavector.data.records import (
+    ImageRecord,
+    collect_classes,
+    count_classes,
+    count_record_images,
+    require_known_labels,
+)
 from datavector.errors import DataError
 from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
@@ -31,8 +37,8 @@ class DataSummary:
         counts: samples per split ("train", "val", "test") and class. Unassigned samples count as "train".
         patients: the number of distinct patients.
         splits: samples per split.
-        patients_of: multi-label only: the number of patients per class.
-        pictures: the number of images in all samples.
+        patients_per_class: multi-label only: the number of patients per class.
+        image_count: the number of images in all samples.
         faults: the errors that prevent training.
     """
 
@@ -41,21 +47,21 @@ class DataSummary:
     patients: int
     remarks: tuple[Remark, ...]
     splits: Mapping[str, int]
-    patients_of: Mapping[str, int] = field(default_factory=dict)
-    pictures: int = 0
+    patients_per_class: Mapping[str, int] = field(default_factory=dict)
+    image_count: int = 0
     faults: Sequence[DataError] = ()
 
-    def demand(self) -> DataSummary:
+    def raise_for_faults(self) -> DataSummary:
         """Raise the first fault, such as no training images, a single class or an unknown label. Else return self."""
         for fault in self.faults:
             raise fault
         return self
 
     @property
-    def images(self) -> int:
+    def sample_count(self) -> int:
         return sum(self.splits.values())
 
-    def known(self, finding: str) -> dict[str, tuple[int, int, int]]:
+    def finding_counts(self, finding: str) -> dict[str, tuple[int, int, int]]:
         """Count per split the samples in which a finding is present, absent and unknown."""
         counts_by_split = {}
         for split, counts in self.counts.items():
@@ -71,8 +77,8 @@ class DataSummary:
         if self.classes.is_multilabel:
             classes = format_count(len(self.classes.output_names), "finding")
         if self.classes.is_case_level:
-            patients += f", {format_count(self.pictures, 'image')}"
-        return f"{format_count(self.images, self.unit)}{patients}, {classes} ({', '.join(splits)})"
+            patients += f", {format_count(self.image_count, 'image')}"
+        return f"{format_count(self.sample_count, self.unit)}{patients}, {classes} ({', '.join(splits)})"
 
     @property
     def unit(self) -> str:
@@ -80,15 +86,17 @@ class DataSummary:
         return self.classes.unit
 
 
-def summarise(records: Sequence[Record], classes: Classes = UNNAMED_CLASSES, source: Path | None = None) -> DataSummary:
+def summarise(
+    records: Sequence[ImageRecord], classes: Classes = UNNAMED_CLASSES, source: Path | None = None
+) -> DataSummary:
     """Count the samples, and run the checks that need no decoding.
 
     Args:
         classes: the base model's classes; empty if unknown.
         source: the image folder or manifest. If given, its files are checked too.
     """
-    effective_classes = classes or classes_of(records, classes)
-    records_by_split: dict[str, list[Record]] = {split: [] for split in ("train", "val", "test")}
+    effective_classes = classes or collect_classes(records, classes)
+    records_by_split: dict[str, list[ImageRecord]] = {split: [] for split in ("train", "val", "test")}
     for record in records:
         records_by_split[record.split or "train"].append(record)
     counts = {
@@ -129,7 +137,7 @@ def summarise(records: Sequence[Record], classes: Classes = UNNAMED_CLASSES, sou
 # --- Faults ---------------------------------------------------------------------------------------------------
 
 
-def _require_training_samples(records: Sequence[Record], classes: Classes) -> None:
+def _require_training_samples(records: Sequence[ImageRecord], classes: Classes) -> None:
     if not _training_counts(records):
         raise DataError(
             f"there is no {classes.unit} to train on",
@@ -137,7 +145,7 @@ def _require_training_samples(records: Sequence[Record], classes: Classes) -> No
         )
 
 
-def _require_two_classes(records: Sequence[Record], classes: Classes) -> None:
+def _require_two_classes(records: Sequence[ImageRecord], classes: Classes) -> None:
     training = _training_counts(records)
     if classes.is_multilabel:
         if training and not any(
@@ -157,14 +165,14 @@ def _require_two_classes(records: Sequence[Record], classes: Classes) -> None:
         )
 
 
-def _training_counts(records: Iterable[Record]) -> Counter[str]:
+def _training_counts(records: Iterable[ImageRecord]) -> Counter[str]:
     return count_classes(record for record in records if record.split in ("", "train"))
 
 
 REQUIREMENTS = (require_known_labels, _require_training_samples, _require_two_classes, require_no_series_confounding)
 
 
-def _collect_faults(records: Sequence[Record], classes: Classes) -> list[DataError]:
+def _collect_faults(records: Sequence[ImageRecord], classes: Classes) -> list[DataError]:
     faults = []
     for requirement in REQUIREMENTS:
         try:
@@ -259,7 +267,7 @@ def _warnings(unit: str, *candidates: tuple[str, Sequence[str], str]) -> list[Re
     ]
 
 
-def _patients_by_class(records: Iterable[Record]) -> dict[str, set[str]]:
+def _patients_by_class(records: Iterable[ImageRecord]) -> dict[str, set[str]]:
     """Collect the patients of each class of a multi-label dataset."""
     patients: defaultdict[str, set[str]] = defaultdict(set)
     for group, labels in {(record.group, record.labels) for record in records if record.group}:
@@ -269,7 +277,7 @@ def _patients_by_class(records: Iterable[Record]) -> dict[str, set[str]]:
 
 
 def _check_patient_contradictions(
-    records: Iterable[Record], patients: Mapping[str, set[str]], unit: str
+    records: Iterable[ImageRecord], patients: Mapping[str, set[str]], unit: str
 ) -> list[Remark]:
     """Find patients with a finding that is present in one sample and absent in another."""
     contradicting = {
@@ -281,7 +289,7 @@ def _check_patient_contradictions(
     counts = [
         f"{finding} ({len(names)})" for finding, names in sorted(contradicting.items(), key=lambda item: -len(item[1]))
     ]
-    examples: dict[str, list[Record]] = {name: [] for names in contradicting.values() for name in names}
+    examples: dict[str, list[ImageRecord]] = {name: [] for names in contradicting.values() for name in names}
     for record in records:
         if record.group in examples:
             examples[record.group].append(record)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.data.records import SERIES_FILTER_KEY, Record
+from datavector.data.records import SERIES_FILTER_KEY, ImageRecord
 from datavector.errors import DataError
 from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, Classes
 from datavector.utils.console import format_list
@@ -20,10 +20,10 @@ MIN_TOTAL_VARIATION = 0.3  # distance between the distributions of series kinds 
 PERMUTATION_COUNT = 500  # the observed distance must exceed that of every label permutation
 
 
-def require_no_series_confounding(records: Sequence[Record], classes: Classes) -> None:
+def require_no_series_confounding(records: Sequence[ImageRecord], classes: Classes) -> None:
     """Raise DataError if the automatically selected kinds of series predict a class."""
-    auto_selected = [record for record in records if record.shows]
-    if len({record.shows for record in auto_selected}) < 2:
+    auto_selected = [record for record in records if record.series_kind]
+    if len({record.series_kind for record in auto_selected}) < 2:
         return
     for label in classes.output_names:
         annotated = [
@@ -32,7 +32,7 @@ def require_no_series_confounding(records: Sequence[Record], classes: Classes) -
             if not classes.is_multilabel or {label, NEGATIVE_PREFIX + label} & {*record.labels}
         ]
         has_label = np.array([label in record.labels for record in annotated], dtype=bool)
-        if _kinds_predict_label([record.shows for record in annotated], has_label):
+        if _kinds_predict_label([record.series_kind for record in annotated], has_label):
             if classes.is_multilabel:
                 labels = [label if is_present else NEGATIVE_PREFIX + label for is_present in has_label]
             else:
@@ -64,10 +64,10 @@ def _kinds_predict_label(kinds: Sequence[str], has_label: NDArray[np.bool_]) -> 
     )
 
 
-def _format_kinds_by_label(records: Sequence[Record], labels: Sequence[str]) -> str:
+def _format_kinds_by_label(records: Sequence[ImageRecord], labels: Sequence[str]) -> str:
     kinds_by_label: Mapping[str, Counter[str]] = defaultdict(Counter)
     for record, label in zip(records, labels, strict=True):
-        kinds_by_label[label][record.shows] += 1
+        kinds_by_label[label][record.series_kind] += 1
     return "; ".join(
         f"{label} {format_list([f'{kind} ({count})' for kind, count in kinds.most_common()], 3)}"
         for label, kinds in list(kinds_by_label.items())[:4]

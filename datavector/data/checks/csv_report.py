@@ -14,15 +14,15 @@ from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
 
 from datavector.data.checks.patient_leakage import find_reused_patient_numbers
-from datavector.data.checks.result import Checked
+from datavector.data.checks.result import CheckResult
 from datavector.data.decode import count_images
 from datavector.data.index.case_grouping import group_into_cases
-from datavector.data.index.dicom_headers import list_usable_images, no_pictures, read_headers
+from datavector.data.index.dicom_headers import find_non_diagnostic_files, list_usable_images, read_headers
 from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.patient_ids import find_owners
-from datavector.data.io.dicom import Identity
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
-from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, Picture, Record
+from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, ImageRecord, ImageRef
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.fs import atomic_write
@@ -33,7 +33,7 @@ REPORT_COLUMNS = (
 )  # fmt: skip
 
 
-def require_free(path: Path) -> None:
+def require_writable_report_path(path: Path) -> None:
     """Raise UsageError if `path` has a spreadsheet extension, or is an existing file that `--list` did not write."""
     if path.suffix.lower() in MANIFEST_EXTENSIONS and path.suffix.lower() not in (".csv", ".txt"):
         raise UsageError(
@@ -50,7 +50,7 @@ def require_free(path: Path) -> None:
             )
 
 
-def write_table(path: Path, result: Checked, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
+def write_csv_report(path: Path, result: CheckResult, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
     """Write the manifest as CSV. Only its owner may read it, because it contains file names.
 
     For case-level labels, a column `study` says which images belong together.
@@ -73,7 +73,7 @@ def write_table(path: Path, result: Checked, source: Path, classes: Classes = UN
         file.write(text.getvalue().encode("utf-8-sig", errors="backslashreplace"))
 
 
-def _case_rows(result: Checked, source: Path, classes: Classes) -> Iterator[dict[str, object]]:
+def _case_rows(result: CheckResult, source: Path, classes: Classes) -> Iterator[dict[str, object]]:
     """Yield one row per case, or one per image of the case.
 
     Images are listed singly if a manifest grouped them, or if their folder also holds other cases that only the file
@@ -85,11 +85,11 @@ def _case_rows(result: Checked, source: Path, classes: Classes) -> Iterator[dict
     headers = read_headers(record.path for record in records)
     in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
     cases_per_folder = Counter(
-        folder for record in records for folder in {parent for path, _ in record.pictures for parent in path.parents}
+        folder for record in records for folder in {parent for path, _ in record.image_refs for parent in path.parents}
     )
     for record in records:
-        image_refs = record.pictures
-        files = {path for path, _ in record.pictures}
+        image_refs = record.image_refs
+        files = {path for path, _ in record.image_refs}
         common_path = record.path if len(files) == 1 else Path(os.path.commonpath(files))
         has_dicom_study = record.path in headers and headers[record.path].study == record.study
         if in_folders and (len(files) == 1 or has_dicom_study or cases_per_folder[common_path] == 1):
@@ -102,7 +102,7 @@ def _case_rows(result: Checked, source: Path, classes: Classes) -> Iterator[dict
                 "split": record.split,
                 "frame": frame or "",
                 "found": "; ".join(
-                    dict.fromkeys(text for image_ref in record.pictures for text in remarks_by_image[image_ref])
+                    dict.fromkeys(text for image_ref in record.image_refs for text in remarks_by_image[image_ref])
                 ),
                 **_file_cells(record.path, headers),
                 "file": path.absolute(),
@@ -110,7 +110,7 @@ def _case_rows(result: Checked, source: Path, classes: Classes) -> Iterator[dict
             }
 
 
-def _unlabelled_cases(source: Path, classes: Classes) -> list[Record]:
+def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
     """Group the files of an unlabelled folder into cases."""
     files = list_candidate_files(source, classes)
     headers = read_headers(files)
@@ -120,7 +120,7 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[Record]:
         studies.clear()
     return group_into_cases(
         [
-            Record(
+            ImageRecord(
                 path,
                 (),
                 group=owners[path].name if path in owners else "",
@@ -135,14 +135,14 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[Record]:
     )
 
 
-def _patient_cell(record: Record, ambiguous_patients: Set[str]) -> str:
+def _patient_cell(record: ImageRecord, ambiguous_patients: Set[str]) -> str:
     """Return the patient ID, with a question mark if it may be several people. DP-only participants must resolve it."""
     return f"{record.group}{AMBIGUOUS_PATIENT_SUFFIX}" if record.group in ambiguous_patients else record.group
 
 
-def _collect_remarks(result: Checked) -> Mapping[Picture, list[str]]:
+def _collect_remarks(result: CheckResult) -> Mapping[ImageRef, list[str]]:
     """Collect the remark texts for each image. Those about a case are attached to its first image."""
-    remarks_by_image: defaultdict[Picture, list[str]] = defaultdict(list)
+    remarks_by_image: defaultdict[ImageRef, list[str]] = defaultdict(list)
     for remark in result.remarks:
         for number, example in enumerate(remark.examples, start=1):
             text = f"{remark.kind} {number}" if len(example) > 1 else f"{remark.kind}: {remark.text}"
@@ -151,10 +151,10 @@ def _collect_remarks(result: Checked) -> Mapping[Picture, list[str]]:
     return remarks_by_image
 
 
-def _labelled_rows(result: Checked) -> Iterator[dict[str, object]]:
+def _labelled_rows(result: CheckResult) -> Iterator[dict[str, object]]:
     remarks_by_image = _collect_remarks(result)
     headers = read_headers(record.path for record in result.records)
-    unreadable = {failure.path for failure in result.opened.corrupt} if result.opened else set()
+    unreadable = {failure.path for failure in result.decode_report.corrupt} if result.decode_report else set()
     ambiguous_patients = find_reused_patient_numbers(result.records)
     for record in result.records:
         list_all_frames = not record.frame and record.path in unreadable
@@ -173,7 +173,7 @@ def _unlabelled_rows(source: Path) -> Iterator[dict[str, object]]:
     files = list_candidate_files(source)
     headers = read_headers(files)
     owners = find_owners(headers)
-    excluded = no_pictures(headers)
+    excluded = find_non_diagnostic_files(headers)
     is_single_study = len({header.study for header in headers.values()}) == 1  # and so one patient
     for path in files:
         if path not in excluded and (path in headers or extension(path.name) in RASTER_EXTENSIONS):
@@ -184,7 +184,7 @@ def _unlabelled_rows(source: Path) -> Iterator[dict[str, object]]:
                 yield {"patient": patient, "frame": frame or "", **_file_cells(path, headers)}
 
 
-def _file_cells(path: Path, headers: Mapping[Path, Identity]) -> dict[str, object]:
+def _file_cells(path: Path, headers: Mapping[Path, DicomInfo]) -> dict[str, object]:
     """Return the cells for a file: its path, the ID that messages use for it, and its DICOM fields."""
     cells: dict[str, object] = {"file": path.absolute(), "image": short_id(path)}
     if header := headers.get(path):
@@ -192,12 +192,12 @@ def _file_cells(path: Path, headers: Mapping[Path, Identity]) -> dict[str, objec
         cells |= {
             "header_patient": header.patient,
             "series": formula_guard + header.description,
-            "slice": header.number,
+            "slice": header.instance_number,
         }
     return cells
 
 
-def _frame_numbers(path: Path, headers: Mapping[Path, Identity]) -> list[int]:
+def _frame_numbers(path: Path, headers: Mapping[Path, DicomInfo]) -> list[int]:
     """Return a file's frame numbers, starting at 1; [0] for a single-frame file."""
     count = headers[path].frames if path in headers else count_images(path)
     return list(range(1, count + 1)) if count > 1 else [0]

@@ -11,19 +11,19 @@ from datavector.data.checks.remarks import Remark, Severity
 from datavector.data.index.dicom_headers import format_kind_counts, read_headers
 from datavector.data.index.image_folder import count_ignored_files
 from datavector.data.index.patient_ids import Owner, find_owners, find_patient_ids
-from datavector.data.io.dicom import Identity
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
-from datavector.data.records import MANIFEST_FILE, Record, count_record_images
+from datavector.data.records import MANIFEST_FILE, ImageRecord, count_record_images
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MASK
+from datavector.utils.names import MASK_FILE_PATTERN
 
 FEW_PATIENTS_PER_CLASS = 10
 MANY_FOLDERS_PER_PATIENT = 3
 MAX_IGNORED_FILES_PER_IMAGE = 0.1  # more are reported as a warning instead of a note
 
 
-def check_files(source: Path, records: Sequence[Record], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
+def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
     """Report ignored files, suspicious folder levels, masks, and raster images that may be previews of DICOM files.
 
     Args:
@@ -52,7 +52,7 @@ def check_files(source: Path, records: Sequence[Record], classes: Classes = UNNA
     return remarks
 
 
-def _check_folder_levels(records: Sequence[Record]) -> list[Remark]:
+def _check_folder_levels(records: Sequence[ImageRecord]) -> list[Remark]:
     """Find classes with few patients that have many subfolders: the "patients" may really be subtypes."""
     folders: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for record in records:
@@ -76,13 +76,13 @@ def _check_folder_levels(records: Sequence[Record]) -> list[Remark]:
     return [Remark("warning", "patients", f"{text}. {remedy}")] if suspicious else []
 
 
-def _check_masks(records: Sequence[Record]) -> list[Remark]:
+def _check_masks(records: Sequence[ImageRecord]) -> list[Remark]:
     """Find images whose names mark them as the segmentation mask of another image."""
     stems = {(record.path.parent, record.path.stem) for record in records}
     masks = [
         (record,)
         for record in records
-        if (match := MASK.fullmatch(record.path.stem)) and (record.path.parent, match[1]) in stems
+        if (match := MASK_FILE_PATTERN.fullmatch(record.path.stem)) and (record.path.parent, match[1]) in stems
     ]
     if not masks:
         return []
@@ -90,7 +90,7 @@ def _check_masks(records: Sequence[Record]) -> list[Remark]:
     return [Remark("warning", "masks", text, tuple(masks))]
 
 
-def check_dicom_headers(records: Sequence[Record]) -> list[Remark]:
+def check_dicom_headers(records: Sequence[ImageRecord]) -> list[Remark]:
     """Count the patients, studies and series of the DICOM files, and check the records' patients against them.
 
     This reads every header that is not cached, which takes a while for many files.
@@ -116,9 +116,9 @@ def check_dicom_headers(records: Sequence[Record]) -> list[Remark]:
     ]
 
 
-def _check_header_patients(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Remark]:
+def _check_header_patients(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[Remark]:
     """Find header patients that are in several splits, and groups that contain several header patients."""
-    records_by_owner = defaultdict[Owner, list[Record]](list)
+    records_by_owner = defaultdict[Owner, list[ImageRecord]](list)
     ids_by_group = defaultdict[str, set[str]](set)
     for record in records:
         if owner := owners.get(record.path):
@@ -157,12 +157,12 @@ def _check_header_patients(records: Sequence[Record], owners: Mapping[Path, Owne
     return remarks
 
 
-def _check_id_spellings(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
+def _check_id_spellings(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[Remark]:
     """Find people who are in several splits because their PatientID has several spellings, such as 0012 and 12."""
-    people = defaultdict[tuple[str, str], list[Record]](list)
+    people = defaultdict[tuple[str, str], list[ImageRecord]](list)
     for record in records:
-        if (header := headers.get(record.path)) and header.spelled:
-            people[header.spelled, header.person].append(record)
+        if (header := headers.get(record.path)) and header.normalized_patient:
+            people[header.normalized_patient, header.birth_sex_hash].append(record)
     leaks = find_split_leaks(
         person_records
         for person_records in people.values()
@@ -178,7 +178,7 @@ def _check_id_spellings(records: Sequence[Record], headers: Mapping[Path, Identi
     return [Remark("warning", "torn patients", text, tuple(leaks))]
 
 
-def _check_non_diagnostic(records: Sequence[Record], headers: Mapping[Path, Identity]) -> list[Remark]:
+def _check_non_diagnostic(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[Remark]:
     """Find scouts and similar files that are in use, because a manifest lists them or their study has nothing else."""
     non_diagnostic = [record for record in records if record.path in headers and headers[record.path].kind]
     if not non_diagnostic:
@@ -188,6 +188,6 @@ def _check_non_diagnostic(records: Sequence[Record], headers: Mapping[Path, Iden
     return [Remark("warning", "scouts", text, tuple((record,) for record in non_diagnostic))]
 
 
-def _distinct_files(records: Sequence[Record]) -> set[Path]:
+def _distinct_files(records: Sequence[ImageRecord]) -> set[Path]:
     """Return the records' files. Several records may be frames of one file."""
-    return {path for record in records for path, _ in record.pictures}
+    return {path for record in records for path, _ in record.image_refs}

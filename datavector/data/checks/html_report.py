@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.class_counts import DataSummary
 from datavector.data.checks.remarks import Remark, Severity
-from datavector.data.checks.result import Checked, DecodeReport
-from datavector.data.dataset import Images
+from datavector.data.checks.result import CheckResult, DecodeReport
+from datavector.data.dataset import ImageDataset
 from datavector.data.decode import stored_size
-from datavector.data.records import Record, classes_of
+from datavector.data.records import ImageRecord, collect_classes
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.templates import data_address, render
+from datavector.templates import png_data_url, render
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 THUMBNAILS_PER_CLASS = 8
 EXAMPLES_PER_REMARK = 4
@@ -34,22 +34,26 @@ MAX_CLASSES_SHOWN = 40
 IMAGES_PER_CASE = 6
 CASES_PER_CLASS = 4
 
-Thumbnails = Mapping[Record, NDArray[np.uint8]]
+Thumbnails = Mapping[ImageRecord, NDArray[np.uint8]]
 """Images as the network sees them, uint8 of shape (3, size, size)."""
 
 
-def write_page(path: Path, result: Checked, input: Input) -> None:
+def write_html_report(path: Path, result: CheckResult, input: Input) -> None:
     """Write the report. Only its owner may read it, because it shows patient images."""
     records = _records_to_show(result)
-    classes = classes_of(records, result.summary.classes if result.summary else UNNAMED_CLASSES)
-    images = Images(records, Classes(classes, pictures=1)).decoded(input, max_corrupt=1)
+    classes = collect_classes(records, result.summary.classes if result.summary else UNNAMED_CLASSES)
+    images = ImageDataset(records, Classes(classes, pictures=1)).decode(input, max_corrupt=1)
     thumbnails = dict(zip(images.records, images.images.numpy(), strict=True))
-    sizes = list(map(cache(stored_size), (record.path for record in result.opened.records))) if result.opened else []
+    sizes = (
+        list(map(cache(stored_size), (record.path for record in result.decode_report.records)))
+        if result.decode_report
+        else []
+    )
     with atomic_write(path, mode=0o600) as file:
         file.write(_render_report(result, thumbnails, sizes).encode(errors="backslashreplace"))
 
 
-def _render_report(result: Checked, thumbnails: Thumbnails, sizes: Sequence[tuple[int, int]]) -> str:
+def _render_report(result: CheckResult, thumbnails: Thumbnails, sizes: Sequence[tuple[int, int]]) -> str:
     """Render the report as HTML.
 
     Args:
@@ -57,13 +61,13 @@ def _render_report(result: Checked, thumbnails: Thumbnails, sizes: Sequence[tupl
         sizes: the stored width and height of each decoded image.
     """
     summary = result.summary
-    opened = result.opened
+    opened = result.decode_report
     labels = summary.classes[:MAX_CLASSES_SHOWN] if summary else ()
     candidates = _sample_cases(opened.cases) if opened and opened.cases else thumbnails
     samples_by_class = {
         label: [record for record in candidates if label in record.labels][:THUMBNAILS_PER_CLASS] for label in labels
     }
-    worst_first = sorted(result.remarks, key=lambda remark: get_args(Severity).index(remark.weight))
+    worst_first = sorted(result.remarks, key=lambda remark: get_args(Severity).index(remark.severity))
     return render(
         Path(__file__).with_name("page.html"),
         checked=result,
@@ -72,18 +76,18 @@ def _render_report(result: Checked, thumbnails: Thumbnails, sizes: Sequence[tupl
         ],
         classes=_class_table_rows(summary, opened, sizes) if summary and opened else [],
         samples_by_class=samples_by_class,
-        thumbnails={record: data_address(image) for record, image in thumbnails.items()},
-        called=called,
+        thumbnails={record: png_data_url(image) for record, image in thumbnails.items()},
+        called=display_name,
         cases=bool(opened and opened.cases),
         filmstrip=partial(_filmstrip, available=thumbnails),
     )
 
 
-def _filmstrip(record: Record, available: Container[Record]) -> list[Record]:
+def _filmstrip(record: ImageRecord, available: Container[ImageRecord]) -> list[ImageRecord]:
     """Return evenly spaced images of a case, from those that are available. A single image represents itself."""
     if record in available:
         return [record]
-    images = [image for image in record.apart() if image in available]
+    images = [image for image in record.split_into_images() if image in available]
     count = min(IMAGES_PER_CASE, len(images))
     return [images[(2 * index + 1) * len(images) // (2 * count)] for index in range(count)]  # the ends are often black
 
@@ -93,7 +97,7 @@ def _spaced_indices(count: int, limit: int) -> list[int]:
     return np.linspace(0, count - 1, min(limit, count)).astype(int).tolist()  # type: ignore[no-any-return]
 
 
-def _sample_cases(cases: Sequence[Record]) -> list[Record]:
+def _sample_cases(cases: Sequence[ImageRecord]) -> list[ImageRecord]:
     """Sample a few cases of each class."""
     return sorted(
         {
@@ -104,19 +108,19 @@ def _sample_cases(cases: Sequence[Record]) -> list[Record]:
     )
 
 
-def _group_by_class(records: Iterable[Record]) -> Iterable[list[Record]]:
+def _group_by_class(records: Iterable[ImageRecord]) -> Iterable[list[ImageRecord]]:
     """Group records by class. A multi-label record is in several groups."""
-    by_class = defaultdict[str, list[Record]](list)
+    by_class = defaultdict[str, list[ImageRecord]](list)
     for record in records:
         for label in record.labels:
             by_class[label].append(record)
     return by_class.values()
 
 
-def _records_to_show(result: Checked) -> list[Record]:
+def _records_to_show(result: CheckResult) -> list[ImageRecord]:
     """Select the records to show: a few for each remark, and a few of each class."""
-    records = result.opened.records if result.opened else ()
-    cases = result.opened.cases if result.opened else ()
+    records = result.decode_report.records if result.decode_report else ()
+    cases = result.decode_report.cases if result.decode_report else ()
     available = {*records, *cases}
     selected = {record for remark in result.remarks for example in _examples(remark, available) for record in example}
     if cases:
@@ -130,7 +134,7 @@ def _records_to_show(result: Checked) -> list[Record]:
     return sorted(selected)
 
 
-def _examples(remark: Remark, available: Container[Record]) -> list[list[Record]]:
+def _examples(remark: Remark, available: Container[ImageRecord]) -> list[list[ImageRecord]]:
     """Return a remark's first examples, restricted to the available images."""
     examples = (
         [record for record in example[:IMAGES_PER_EXAMPLE] if record in available]

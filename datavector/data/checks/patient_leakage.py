@@ -9,10 +9,10 @@ from itertools import chain
 from statistics import median
 
 from datavector.data.checks.remarks import Remark
-from datavector.data.records import Record
+from datavector.data.records import ImageRecord
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import key, plain
+from datavector.utils.names import fold_case, normalize_patient_id
 
 MAX_UNIDENTIFIED_FRACTION = 0.05  # a larger fraction of images without a patient gives a warning
 LARGE_PATIENT_FRACTION = 1 / 3  # a "patient" with this fraction of all images may be several people
@@ -33,17 +33,17 @@ IDENTIFY_PATIENTS_REMEDY = (
     "name the patients in a manifest with a column patient (`--list` writes one), or make a folder for each"
 )
 
-RecordsByPatient = Mapping[str, Sequence[Record]]
+RecordsByPatient = Mapping[str, Sequence[ImageRecord]]
 """The images of each patient."""
 
 
-def check_patients(records: Sequence[Record], classes: Classes) -> list[Remark]:
+def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Remark]:
     """Find patients in several splits, images without a patient, and groups that may not be patients.
 
     Args:
         classes: the dataset's classes. With multi-label data, a patient may legitimately have all of them.
     """
-    patients: defaultdict[str, list[Record]] = defaultdict(list)
+    patients: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record in records:
         patients[record.group].append(record)
     unidentified = patients.pop("", [])
@@ -77,7 +77,7 @@ def check_patients(records: Sequence[Record], classes: Classes) -> list[Remark]:
     ]
 
 
-def find_split_leaks(people: Iterable[Sequence[Record]]) -> list[tuple[Record, ...]]:
+def find_split_leaks(people: Iterable[Sequence[ImageRecord]]) -> list[tuple[ImageRecord, ...]]:
     """For each person whose images are in more than one split, return one image of each split."""
     examples_per_person = ({record.split or "train": record for record in images} for images in people)
     return [tuple(splits.values()) for splits in examples_per_person if len(splits) > 1]
@@ -87,8 +87,8 @@ def _check_id_variants(patients: RecordsByPatient) -> list[Remark]:
     """Find people who seem to have several patient IDs: by side (12 L, 12 R), by date, or by spelling."""
     people = defaultdict[str, list[str]](list)
     for name in patients:
-        parts = re.split(r"[\W_]+", DATE_PATTERN.sub(" ", plain(name)))
-        people[key("".join(part for part in parts if part not in VIEW_NAMES))].append(name)
+        parts = re.split(r"[\W_]+", DATE_PATTERN.sub(" ", fold_case(name)))
+        people[normalize_patient_id("".join(part for part in parts if part not in VIEW_NAMES))].append(name)
     people.pop("", None)
     variant_groups = [names for names in people.values() if len(names) > 1]
     leaks = find_split_leaks([record for name in names for record in patients[name]] for names in variant_groups)
@@ -102,7 +102,7 @@ def _check_id_variants(patients: RecordsByPatient) -> list[Remark]:
     return [Remark("warning", "torn patients", text, tuple(leaks))]
 
 
-def find_reused_patient_numbers(records: Iterable[Record]) -> set[str]:
+def find_reused_patient_numbers(records: Iterable[ImageRecord]) -> set[str]:
     """Find the patient IDs that may be several people, because the numbering restarts in each class.
 
     With one global numbering, each class lacks most numbers, because they belong to other classes.
@@ -142,7 +142,7 @@ def _check_view_folders(patients: RecordsByPatient, unit: str) -> list[Remark]:
             f"across splits, and results look better than they are: {IDENTIFY_PATIENTS_REMEDY}."
         )
         return [Remark("warning", "patients", text)]
-    records_by_file_name = defaultdict[str, list[Record]](list)
+    records_by_file_name = defaultdict[str, list[ImageRecord]](list)
     for images in patients.values():
         for record in images:
             records_by_file_name[record.path.name].append(record)
@@ -150,7 +150,7 @@ def _check_view_folders(patients: RecordsByPatient, unit: str) -> list[Remark]:
     # Generic names such as 1.jpg occur in all classes, whereas a person's name always has the same label.
     labels = Counter(images[0].label for images in repeated)
     are_generic_names = any(len({record.labels for record in images}) > 1 for images in repeated)
-    are_named_after_labels = any(plain(images[0].label) in plain(images[0].path.name) for images in repeated)
+    are_named_after_labels = any(fold_case(images[0].label) in fold_case(images[0].path.name) for images in repeated)
     if are_generic_names or are_named_after_labels or len(labels) < 2 or min(labels.values()) < MIN_COINCIDENCES:
         return []
     text = (

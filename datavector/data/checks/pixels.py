@@ -15,10 +15,10 @@ from PIL import Image
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remarks import Remark, severity_for
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.records import Record
+from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
 from datavector.labels import NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
-from datavector.utils.console import Progress, format_count
+from datavector.utils.console import ProgressCallback, format_count
 
 HISTOGRAM_BINS = 32
 THUMBNAIL_SIZE = 32  # pixels; images are compared as greyscale thumbnails
@@ -81,7 +81,7 @@ class ImageSignatures:
         return np.concatenate([_l2_normalize(_edges(block) @ projection) for block in blocks])
 
 
-def compute_signatures(images: NDArray[np.uint8], progress: Progress = lambda *_: None) -> ImageSignatures:
+def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = lambda *_: None) -> ImageSignatures:
     """Compute the signatures of network inputs: uint8, shape (images, 3, size, size)."""
     digests = np.zeros(len(images), np.uint64)
     thumbnails = np.zeros((len(images), THUMBNAIL_SIZE, THUMBNAIL_SIZE), np.uint8)
@@ -106,18 +106,21 @@ def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
     )
 
 
-def about_unreadable(
-    records: Sequence[Record], corrupt: Sequence[DecodeFailure], allowed: float, classes: Classes = UNNAMED_CLASSES
+def report_decode_failures(
+    records: Sequence[ImageRecord],
+    corrupt: Sequence[DecodeFailure],
+    max_unusable: float,
+    classes: Classes = UNNAMED_CLASSES,
 ) -> list[Remark]:
     """Report the files that failed to decode: one remark per error code, the most frequent first.
 
     Args:
         records: the records of all images.
         corrupt: the failures, one per image.
-        allowed: the fraction of images that may be unusable.
+        max_unusable: the fraction of images that may be unusable.
         classes: the base model's classes. For case-level labels, a multi-frame file is listed once.
     """
-    weight = severity_for(len(corrupt), len(records), allowed)
+    weight = severity_for(len(corrupt), len(records), max_unusable)
     corrupt = list(dict.fromkeys(corrupt)) if classes.is_case_level else corrupt
     record_by_path = {record.path: record for record in records}
     failures_by_code = defaultdict[DataErrorCode, list[DecodeFailure]](list)
@@ -140,7 +143,7 @@ def _describe_failures(failures: Sequence[DecodeFailure]) -> str:
 
 
 def check_pixels(
-    records: Sequence[Record],
+    records: Sequence[ImageRecord],
     signatures: ImageSignatures,
     input: Input,
     allowed: float,
@@ -169,7 +172,7 @@ def check_pixels(
 
 
 def _check_constant(
-    records: Sequence[Record], signatures: ImageSignatures, allowed: float, classes: Classes
+    records: Sequence[ImageRecord], signatures: ImageSignatures, allowed: float, classes: Classes
 ) -> list[Remark]:
     """Find single-colour images. A case is reported only if all of its images are."""
     if classes.is_case_level:
@@ -187,16 +190,16 @@ def _check_constant(
     return [Remark(weight, "constant", text, tuple((record,) for record in constant))]
 
 
-def _sample_key(record: Record, classes: Classes) -> object:
+def _sample_key(record: ImageRecord, classes: Classes) -> object:
     """Identify the labelled sample of an image: its case, or the record itself."""
     return (record.group, record.study) if classes.is_case_level else record
 
 
-def _count_samples(records: Iterable[Record], classes: Classes) -> int:
+def _count_samples(records: Iterable[ImageRecord], classes: Classes) -> int:
     return len({_sample_key(record, classes) for record in records})
 
 
-def _check_window(records: Sequence[Record], signatures: ImageSignatures, input: Input) -> list[Remark]:
+def _check_window(records: Sequence[ImageRecord], signatures: ImageSignatures, input: Input) -> list[Remark]:
     """Find images that the window makes mostly white, as happens if 1024 was added to Hounsfield units."""
     white = np.flatnonzero(signatures.histograms[:, -1] > MAX_WHITE_FRACTION)
     if not input.window or not len(white):
@@ -210,14 +213,14 @@ def _check_window(records: Sequence[Record], signatures: ImageSignatures, input:
 
 
 def _find_duplicates(
-    records: Sequence[Record], signatures: ImageSignatures, indices: Iterable[int], classes: Classes
-) -> list[tuple[Record, ...]]:
+    records: Sequence[ImageRecord], signatures: ImageSignatures, indices: Iterable[int], classes: Classes
+) -> list[tuple[ImageRecord, ...]]:
     """Group the records of identical images that occur in more than one sample.
 
     Args:
         indices: the images to compare.
     """
-    records_by_digest: defaultdict[int, list[Record]] = defaultdict(list)
+    records_by_digest: defaultdict[int, list[ImageRecord]] = defaultdict(list)
     for index in indices:
         records_by_digest[int(signatures.digests[index])].append(records[index])
     return [
@@ -227,22 +230,26 @@ def _find_duplicates(
     ]
 
 
-def _each_label_first(copies: tuple[Record, ...]) -> tuple[Record, ...]:
+def _each_label_first(copies: tuple[ImageRecord, ...]) -> tuple[ImageRecord, ...]:
     """Order duplicates so that one of each label comes first, and is among the printed examples."""
-    first: dict[str, Record] = {}
+    first: dict[str, ImageRecord] = {}
     for record in copies:
         first.setdefault(record.label, record)
     return (*first.values(), *(record for record in copies if record is not first[record.label]))
 
 
-def _labels_conflict(copies: Sequence[Record], classes: Classes) -> bool:
+def _labels_conflict(copies: Sequence[ImageRecord], classes: Classes) -> bool:
     """Return whether duplicates have mutually exclusive labels."""
     labels = {label for record in copies for label in record.labels}
     return any(NEGATIVE_PREFIX + label in labels for label in labels) if classes.is_multilabel else len(labels) > 1
 
 
 def _check_duplicates(
-    copies: Sequence[tuple[Record, ...]], input: Input, records: Sequence[Record], allowed: float, classes: Classes
+    copies: Sequence[tuple[ImageRecord, ...]],
+    input: Input,
+    records: Sequence[ImageRecord],
+    allowed: float,
+    classes: Classes,
 ) -> list[Remark]:
     remarks = []
     window_hint = " Some may only look the same through the window." if input.values == "measured" else ""
@@ -268,7 +275,7 @@ def _check_duplicates(
 
 
 def _check_similar_with_other_label(
-    records: Sequence[Record], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
+    records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
 ) -> list[Remark]:
     """Find near-duplicates with different labels.
 
@@ -276,7 +283,7 @@ def _check_similar_with_other_label(
     more than the fraction `allowed` of all images is affected.
     """
     labels = np.array([records[index].label for index in non_constant])
-    similar_pairs = list[tuple[float, Record, Record]]()
+    similar_pairs = list[tuple[float, ImageRecord, ImageRecord]]()
     for label in np.unique(labels):
         queries = _subsample(non_constant[labels == label])
         neighbours, correlations = find_nearest_neighbours(signatures, queries, non_constant[labels > label])
@@ -312,7 +319,7 @@ def _subsample(indices: NDArray[np.intp]) -> NDArray[np.intp]:
 
 
 def _check_near_duplicates(
-    records: Sequence[Record], signatures: ImageSignatures, non_constant: NDArray[np.intp]
+    records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp]
 ) -> list[Remark]:
     """Find held-out images that resemble a training image; without patient IDs, any images that resemble each other."""
     queries = candidates = non_constant
@@ -390,5 +397,5 @@ def _l2_normalize(rows: NDArray[np.float32]) -> NDArray[np.float32]:
     return scaled
 
 
-def _is_held_out(record: Record) -> bool:
+def _is_held_out(record: ImageRecord) -> bool:
     return record.split not in ("", "train")

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from datavector.data.records import Record
+from datavector.data.records import ImageRecord
 from datavector.errors import DataError
 from datavector.utils.console import format_list
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 MAX_PRINTED_EXAMPLES = 3
 
@@ -29,10 +29,10 @@ class Remark:
         examples: each is one image, or several that belong together, such as duplicates.
     """
 
-    weight: Severity
+    severity: Severity
     kind: str
     text: str
-    examples: tuple[tuple[Record, ...], ...] = ()
+    examples: tuple[tuple[ImageRecord, ...], ...] = ()
 
     @classmethod
     def from_error(cls, error: DataError, kind: str) -> Remark:
@@ -43,7 +43,7 @@ class Remark:
     def __str__(self) -> str:
         examples = []
         for example in self.examples[:MAX_PRINTED_EXAMPLES]:
-            names = [called(record.path) for record in example[:MAX_PRINTED_EXAMPLES]]
+            names = [display_name(record.path) for record in example[:MAX_PRINTED_EXAMPLES]]
             if len(example) > MAX_PRINTED_EXAMPLES:
                 names.append("...")
             examples.append(" = ".join(names))
@@ -53,7 +53,7 @@ class Remark:
 
 def compute_verdict(remarks: Iterable[Remark]) -> Verdict:
     """Decide from the remarks whether a dataset is fit for training."""
-    severities = {remark.weight for remark in remarks}
+    severities = {remark.severity for remark in remarks}
     if "fault" in severities:
         return "not fit"
     return "fit with warnings" if "warning" in severities else "fit"

@@ -11,18 +11,18 @@ from datavector.data.checks.class_counts import DataSummary
 from datavector.data.checks.files import check_dicom_headers
 from datavector.data.checks.pixels import (
     ImageSignatures,
-    about_unreadable,
     check_pixels,
     compute_signatures,
     concatenate_signatures,
+    report_decode_failures,
 )
 from datavector.data.checks.remarks import Remark, Verdict, compute_verdict
-from datavector.data.dataset import Decoded, Images
+from datavector.data.dataset import DecodedImages, ImageDataset
 from datavector.data.input_errors import DecodeFailure, WarningNote
-from datavector.data.records import Record, Table
+from datavector.data.records import ImageRecord, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR, Classes
-from datavector.utils.console import Progress, progress
+from datavector.utils.console import ProgressCallback, progress
 
 MAX_DECODED_BYTES = 64 << 20  # of decoded images in memory at once
 
@@ -37,27 +37,27 @@ class DecodeReport:
         cases: for case-level labels, the cases with at least one decoded image.
     """
 
-    records: tuple[Record, ...]
+    records: tuple[ImageRecord, ...]
     signatures: ImageSignatures
     corrupt: tuple[DecodeFailure, ...]
-    cases: tuple[Record, ...] = ()
+    cases: tuple[ImageRecord, ...] = ()
 
 
 @dataclass(frozen=True)
-class Checked:
+class CheckResult:
     """The result that `datavector check` prints and renders as a report.
 
     Attributes:
         summary: the sample counts; None if the dataset could not be indexed.
-        opened: the outcome of decoding; None if the dataset could not be indexed.
+        decode_report: the outcome of decoding; None if the dataset could not be indexed.
         records: all samples, with only the splits that the data specifies.
         costs: the time, memory and disk that training needs on this machine; "" if not measured.
     """
 
     remarks: tuple[Remark, ...]
     summary: DataSummary | None = None
-    opened: DecodeReport | None = None
-    records: Sequence[Record] = ()
+    decode_report: DecodeReport | None = None
+    records: Sequence[ImageRecord] = ()
     costs: str = ""
 
     @property
@@ -65,7 +65,9 @@ class Checked:
         return compute_verdict(self.remarks)
 
 
-def check(source: Path, options: Table, input: Input, *, validation: float, seed: int, allowed: float) -> Checked:
+def check_dataset(
+    source: Path, options: ManifestOptions, input: Input, *, validation: float, seed: int, max_unusable: float
+) -> CheckResult:
     """Index and decode all images, and run every check.
 
     Args:
@@ -74,21 +76,23 @@ def check(source: Path, options: Table, input: Input, *, validation: float, seed
         input: the input specification with which images are decoded.
         validation: the fraction of the training images to hold out.
         seed: the seed of the validation split.
-        allowed: the fraction of images that may be unusable.
+        max_unusable: the fraction of images that may be unusable.
     """
     try:
-        dataset = Images.read(source, options)
+        dataset = ImageDataset.read(source, options)
     except DataError as error:
-        return Checked((Remark.from_error(error, "data"),))
+        return CheckResult((Remark.from_error(error, "data"),))
     classes = dataset.classes
-    split_dataset = dataset.divided(validation=validation, seed=seed)
-    single_images = replace(split_dataset, classes=Classes(split_dataset.present, pictures=classes.pictures)).apart()
+    split_dataset = dataset.with_splits(validation=validation, seed=seed)
+    single_images = replace(
+        split_dataset, classes=Classes(split_dataset.observed_classes, pictures=classes.pictures)
+    ).split_into_images()
     with progress("opening images") as advance:
         opened = _decode_in_batches(single_images, input, advance)
     if classes.is_case_level:
         decoded_refs = {(record.path, record.frame) for record in opened.records}
         opened = replace(
-            opened, cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.pictures))
+            opened, cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.image_refs))
         )
     summary = split_dataset.summary()
     if classes.is_case_level:
@@ -101,8 +105,8 @@ def check(source: Path, options: Table, input: Input, *, validation: float, seed
         *(Remark("warning" if isinstance(note, WarningNote) else "note", kind, note) for note in dataset.notes),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),
-        *about_unreadable(single_images.records, opened.corrupt, allowed, classes),
-        *check_pixels(opened.records, opened.signatures, input, allowed, classes),
+        *report_decode_failures(single_images.records, opened.corrupt, max_unusable, classes),
+        *check_pixels(opened.records, opened.signatures, input, max_unusable, classes),
     )
     if not classes:
         text = "Every label is accepted as a class. Give the aggregator's classes with --classes or --base."
@@ -113,13 +117,13 @@ def check(source: Path, options: Table, input: Input, *, validation: float, seed
                 "add --labels multilabel if each is present or absent."
             )
             remarks = (*remarks, Remark("warning", "several labels", text))
-    return Checked(remarks, summary, opened, dataset.records)
+    return CheckResult(remarks, summary, opened, dataset.records)
 
 
-def _decode_in_batches(single_images: Images, input: Input, advance: Progress) -> DecodeReport:
+def _decode_in_batches(single_images: ImageDataset, input: Input, advance: ProgressCallback) -> DecodeReport:
     """Decode every image, MAX_DECODED_BYTES at a time, and keep only the signatures."""
     batch_size = max(1, MAX_DECODED_BYTES // (3 * input.size**2))
-    decoded_records: list[Record] = []
+    decoded_records: list[ImageRecord] = []
     signatures: list[ImageSignatures] = []
     corrupt: list[DecodeFailure] = []
     for start in range(0, len(single_images), batch_size):
@@ -128,15 +132,15 @@ def _decode_in_batches(single_images: Images, input: Input, advance: Progress) -
             advance(start + done, len(single_images))
 
         batch = replace(single_images, records=single_images.records[start : start + batch_size])
-        decoded = batch.decoded(input, max_corrupt=1, progress=report_progress)
+        decoded = batch.decode(input, max_corrupt=1, progress=report_progress)
         decoded_records += decoded.records
         corrupt += decoded.corrupt
         signatures.append(compute_signatures(decoded.images.numpy()))
     return DecodeReport(tuple(decoded_records), concatenate_signatures(signatures), tuple(corrupt))
 
 
-def compare(
-    sets: Sequence[Decoded], classes: Classes, input: Input, *, allowed: float, progress: Progress
+def check_decoded_images(
+    sets: Sequence[DecodedImages], classes: Classes, input: Input, *, max_unusable: float, progress: ProgressCallback
 ) -> list[Remark]:
     """Run the pixel checks of `datavector check` on images that are already decoded.
 
@@ -144,8 +148,8 @@ def compare(
         sets: the decoded splits.
         classes: the base model's classes.
         input: the input specification with which the images were decoded.
-        allowed: the fraction of images that may be unusable.
+        max_unusable: the fraction of images that may be unusable.
     """
-    single_images = Images([record for images in sets for record in images.records], classes).apart()
+    single_images = ImageDataset([record for images in sets for record in images.records], classes).split_into_images()
     signatures = concatenate_signatures([compute_signatures(images.images.numpy(), progress) for images in sets])
-    return check_pixels(single_images.records, signatures, input, allowed, classes)
+    return check_pixels(single_images.records, signatures, input, max_unusable, classes)

@@ -24,9 +24,9 @@ import numpy as np
 from datavector.data.decode import count_images
 from datavector.data.index.dicom_headers import (
     describe_merged_series,
+    find_non_diagnostic_files,
     format_kind_counts,
     list_usable_images,
-    no_pictures,
     read_headers,
 )
 from datavector.data.index.image_folder import list_candidate_files
@@ -39,22 +39,22 @@ from datavector.data.index.series_selection import (
     select_series,
 )
 from datavector.data.index.slice_stacks import SliceSeries, StackSelection, describe_stacks
-from datavector.data.io.dicom import VIEWS, Plane
+from datavector.data.io.dicom import PROJECTION_MODALITIES, Plane
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, stem
 from datavector.data.io.nifti import has_orientation
 from datavector.data.notes import Note
-from datavector.data.records import SERIES_FILTER_KEY, Picture, Record
+from datavector.data.records import SERIES_FILTER_KEY, ImageRecord, ImageRef
 from datavector.errors import DataError, DataErrorCode
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.names import plain
+from datavector.utils.names import fold_case
 
 CASE_LEVEL_CLASSES = Classes(pictures=2)  # a stand-in that enables all case-level file formats
 
 
 def group_into_cases(
-    records: Sequence[Record], max_images: int, add_note: Callable[[str], None], *, series: str = ""
-) -> list[Record]:
+    records: Sequence[ImageRecord], max_images: int, add_note: Callable[[str], None], *, series: str = ""
+) -> list[ImageRecord]:
     """Group records into one record per case, with its images in order.
 
     Args:
@@ -68,7 +68,7 @@ def group_into_cases(
     """
     files = _CaseFiles(record.path for record in records)
     requested_series = _parse_series_names(series)
-    records_by_case = defaultdict[object, list[Record]](list)
+    records_by_case = defaultdict[object, list[ImageRecord]](list)
     for record in records:
         is_single_image = not record.frame and files.image_counts[record.path] == 1
         case_key = (record.group, record.study) if record.study or (record.group and is_single_image) else record.path
@@ -84,7 +84,7 @@ def group_into_cases(
         for kind, _ in case_series
     )
 
-    cases = list[Record]()
+    cases = list[ImageRecord]()
     oversized_counts = list[int]()
     selections = list[StackSelection]()
     for group, choice in zip(groups, choices, strict=True):
@@ -95,7 +95,9 @@ def group_into_cases(
         selections += stacks
         (path, frame), *extra_images = _subsample_case(image_refs, max_images)
         series_kind = "" if requested_series else kind_names[kind.key]
-        cases.append(replace(group[0], path=path, frame=frame, others=tuple(extra_images), shows=series_kind))
+        cases.append(
+            replace(group[0], path=path, frame=frame, extra_images=tuple(extra_images), series_kind=series_kind)
+        )
         if len(image_refs) > max_images:
             oversized_counts.append(len(image_refs))
 
@@ -111,7 +113,7 @@ def group_into_cases(
     return cases
 
 
-def require_series(cases: Sequence[Record], series: str) -> None:
+def require_series(cases: Sequence[ImageRecord], series: str) -> None:
     """Raise DataError if there are no cases because no study has the requested series."""
     if not cases:
         raise DataError(
@@ -119,7 +121,7 @@ def require_series(cases: Sequence[Record], series: str) -> None:
         )
 
 
-def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple[Sequence[Picture], Sequence[Note]]:
+def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple[Sequence[ImageRef], Sequence[Note]]:
     """Collect the images of one unlabelled case, in order, with notes on what was skipped.
 
     Args:
@@ -133,7 +135,7 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
         path: list_candidate_files(path, CASE_LEVEL_CLASSES) if path.is_dir() else [path] for path in paths
     }
     files = _CaseFiles(file for contained in files_by_path.values() for file in contained)
-    left_out = no_pictures(files.headers)
+    left_out = find_non_diagnostic_files(files.headers)
     headers = [header for path, header in files.headers.items() if path not in left_out]
     for kind, identifiers in (
         ("studies", {header.study for header in headers}),
@@ -195,7 +197,7 @@ def _note_series_choice(candidates: CaseSeries[_SeriesCandidate], chosen: _Serie
     return Note(describe(name_volumes=False), detail=[describe(name_volumes=True)])
 
 
-def tell_cases_apart(paths: Sequence[Path]) -> list[Sequence[Path]]:
+def group_paths_by_case(paths: Sequence[Path]) -> list[Sequence[Path]]:
     """Group command-line paths into cases: one per folder, one per multi-frame file, and one for all other files."""
     counts = _CaseFiles(path for path in paths if path.is_file()).image_counts
     single_images = [path for path in paths if counts.get(path) == 1]
@@ -204,7 +206,7 @@ def tell_cases_apart(paths: Sequence[Path]) -> list[Sequence[Path]]:
 
 def _parse_series_names(series: str) -> set[str]:
     """Split `|`-joined series descriptions, and normalize them for comparison."""
-    return {plain(name.strip()) for name in series.split(LABEL_SEPARATOR)} - {""}
+    return {fold_case(name.strip()) for name in series.split(LABEL_SEPARATOR)} - {""}
 
 
 def _describe_subsampling(count: int, max_images: int, qualifier: str = "") -> str:
@@ -214,19 +216,19 @@ def _describe_subsampling(count: int, max_images: int, qualifier: str = "") -> s
     )
 
 
-def _subsample_case(image_refs: Sequence[Picture], max_images: int) -> Sequence[Picture]:
+def _subsample_case(image_refs: Sequence[ImageRef], max_images: int) -> Sequence[ImageRef]:
     """Subsample a case to at most `max_images`, keeping the first and last image.
 
     Every file gets a fair share, so that a long video or a tomosynthesis does not crowd out single images.
     """
     if len(image_refs) <= max_images:
         return image_refs
-    by_file = defaultdict[Path, list[Picture]](list)
+    by_file = defaultdict[Path, list[ImageRef]](list)
     for image_ref in image_refs:
         by_file[image_ref[0]].append(image_ref)
     if len(by_file) > max_images or len(by_file) == len(image_refs):
         return _sample_evenly(image_refs, max_images)
-    selected = set[Picture]()
+    selected = set[ImageRef]()
     remaining = max_images
     for files_remaining, file_refs in zip(range(len(by_file), 0, -1), sorted(by_file.values(), key=len), strict=True):
         sample = _sample_evenly(file_refs, remaining // files_remaining)
@@ -235,14 +237,14 @@ def _subsample_case(image_refs: Sequence[Picture], max_images: int) -> Sequence[
     return [image_ref for image_ref in image_refs if image_ref in selected]
 
 
-def _sample_evenly(image_refs: Sequence[Picture], max_images: int) -> Sequence[Picture]:
+def _sample_evenly(image_refs: Sequence[ImageRef], max_images: int) -> Sequence[ImageRef]:
     """Return at most `max_images` evenly spaced images."""
     if len(image_refs) <= max_images:
         return image_refs
     return [image_refs[index] for index in np.linspace(0, len(image_refs) - 1, max_images).round().astype(int)]
 
 
-def _require_consistent_cases(cases: Sequence[Sequence[Record]]) -> None:
+def _require_consistent_cases(cases: Sequence[Sequence[ImageRecord]]) -> None:
     label_conflicts = sum(len({record.labels for record in case}) > 1 for case in cases)
     split_conflicts = sum(len({record.split for record in case}) > 1 for case in cases)
     if not (label_conflicts or split_conflicts):
@@ -266,7 +268,7 @@ class _SeriesCandidate:
     @property
     def has_volume(self) -> bool:
         """True if one of its series is a NIfTI volume."""
-        return any(extension(part.pictures[0][0].name) in VOLUME_EXTENSIONS for part in self.parts)
+        return any(extension(part.image_refs[0][0].name) in VOLUME_EXTENSIONS for part in self.parts)
 
 
 class _CaseFiles:
@@ -302,7 +304,7 @@ class _CaseFiles:
         return [*describe_merged_series(self.headers), warning]
 
     def series(
-        self, file_refs: Iterable[Picture], requested_series: Collection[str] = ()
+        self, file_refs: Iterable[ImageRef], requested_series: Collection[str] = ()
     ) -> CaseSeries[_SeriesCandidate]:
         """List the series candidates of a case. All views form one candidate, and so do all requested series.
 
@@ -310,7 +312,7 @@ class _CaseFiles:
             file_refs: the case's images; frame 0 stands for all frames of a file.
             requested_series: normalized series names; empty for all series.
         """
-        refs_by_series = defaultdict[str, list[Picture]](list)
+        refs_by_series = defaultdict[str, list[ImageRef]](list)
         for path, frame in sorted(file_refs, key=_natural_sort_key):
             if path in self.headers:
                 series_id = self.headers[path].series
@@ -324,35 +326,35 @@ class _CaseFiles:
             if requested_series and not self._is_requested(image_refs[0][0], requested_series):
                 continue
             slices = SliceSeries({image_ref: self._plane(image_ref) for image_ref in image_refs})
-            path = slices.pictures[0][0]
+            path = slices.image_refs[0][0]
             header = self.headers.get(path)
             if requested_series or (
-                header.modality in VIEWS if header else extension(path.name) not in VOLUME_EXTENSIONS
+                header.modality in PROJECTION_MODALITIES if header else extension(path.name) not in VOLUME_EXTENSIONS
             ):
                 views.append(slices)
             else:
                 stacks.append((SeriesKind.from_header(header, self._series_name(path)), _SeriesCandidate([slices])))
         return [*stacks, *([(VIEWS_KIND, _SeriesCandidate(views))] if views else [])]
 
-    def select(self, candidate: _SeriesCandidate) -> tuple[list[Picture], list[StackSelection]]:
+    def select(self, candidate: _SeriesCandidate) -> tuple[list[ImageRef], list[StackSelection]]:
         """Return a candidate's images in order, and the stack that was selected from each of its DICOM series."""
         selections = [part.select() for part in candidate.parts]
         image_refs = [
-            image_ref for selection in selections for image_ref in self._sort_slices(list(selection.pictures))
+            image_ref for selection in selections for image_ref in self._sort_slices(list(selection.image_refs))
         ]
-        return image_refs, [selection for selection in selections if self._plane(selection.pictures[0])]
+        return image_refs, [selection for selection in selections if self._plane(selection.image_refs[0])]
 
-    def _plane(self, image_ref: Picture) -> Plane | None:
+    def _plane(self, image_ref: ImageRef) -> Plane | None:
         """Return the plane of a slice; None for projection views and non-DICOM files."""
         path, frame = image_ref
         header = self.headers.get(path)
-        return header.plane(frame) if header and header.modality not in VIEWS else None
+        return header.plane(frame) if header and header.modality not in PROJECTION_MODALITIES else None
 
     def _frame_numbers(self, path: Path) -> Sequence[int]:
         """Return a file's frame numbers, in spatial order if that is known; [0] for a single-frame file."""
         count = self.image_counts[path]
-        if path in self.headers and self.headers[path].order:
-            return self.headers[path].order
+        if path in self.headers and self.headers[path].frame_order:
+            return self.headers[path].frame_order
         return range(1, count + 1) if count > 1 else [0]
 
     def _series_name(self, path: Path) -> str:
@@ -364,11 +366,11 @@ class _CaseFiles:
     def _is_requested(self, path: Path, requested_series: Collection[str]) -> bool:
         """Return whether a file's series is requested. Volumes match by suffix; files without a series always do."""
         if path in self.headers:
-            return plain(self._series_name(path)) in requested_series
-        name = plain(stem(path.name)) if extension(path.name) in VOLUME_EXTENSIONS else ""
+            return fold_case(self._series_name(path)) in requested_series
+        name = fold_case(stem(path.name)) if extension(path.name) in VOLUME_EXTENSIONS else ""
         return not name or any(re.search(rf"(^|[ _.-]){re.escape(requested)}$", name) for requested in requested_series)
 
-    def _sort_slices(self, image_refs: list[Picture]) -> list[Picture]:
+    def _sort_slices(self, image_refs: list[ImageRef]) -> list[ImageRef]:
         """Sort a series by slice position, else by instance number, else keep the given file name order."""
         headers = [self.headers[path] for path, _ in image_refs if path in self.headers]
         keys: list[float] = []
@@ -379,12 +381,12 @@ class _CaseFiles:
             )
             if are_parallel and len({round(header.position, 2) for header in headers}) == len(headers):
                 keys = [header.position for header in headers]
-            elif all(header.number.isdecimal() for header in headers):
-                keys = [int(header.number) for header in headers]
+            elif all(header.instance_number.isdecimal() for header in headers):
+                keys = [int(header.instance_number) for header in headers]
         return [image_refs[index] for index in np.argsort(keys, kind="stable")] if keys else image_refs
 
 
-def _natural_sort_key(image_ref: Picture) -> tuple[list[Any], int]:
+def _natural_sort_key(image_ref: ImageRef) -> tuple[list[Any], int]:
     """Sort by file name, with 2 before 10, and then by frame."""
     path, frame = image_ref
     return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", str(path))], frame

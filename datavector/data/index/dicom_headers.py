@@ -11,14 +11,21 @@ from itertools import pairwise
 from pathlib import Path
 
 from datavector.data.index.slice_geometry import filter_main_plane, group_by_position
-from datavector.data.io.dicom import AUXILIARY_KINDS, SCOUTS, VIEWS, Identity, identify, is_dicom
+from datavector.data.io.dicom import (
+    AUXILIARY_KINDS,
+    PROJECTION_MODALITIES,
+    SCOUT_KIND,
+    DicomInfo,
+    is_dicom,
+    read_dicom_info,
+)
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension, is_image, stem
 from datavector.data.io.video import clear_frame_count_cache
-from datavector.data.records import Picture
+from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.names import MASK_VOLUME
+from datavector.utils.names import MASK_VOLUME_PATTERN
 
 HEADER_BATCH_SIZE = 256  # Ctrl-C takes effect between batches
 MIN_STACK_SLICES = 3
@@ -28,7 +35,7 @@ MAX_LOCALIZER_FRACTION = 0.25  # of a series' files; more files in another plane
 MAX_CACHED_HEADERS = 200_000  # about 500 bytes each
 
 
-def read_headers(files: Iterable[Path]) -> dict[Path, Identity]:
+def read_headers(files: Iterable[Path]) -> dict[Path, DicomInfo]:
     """Read the headers of those files that are undamaged DICOM, sorted by path.
 
     Each header is cached until its file changes.
@@ -37,7 +44,7 @@ def read_headers(files: Iterable[Path]) -> dict[Path, Identity]:
         UnreadableData: there are DICOM files, but the extra `dicom` is not installed.
     """
     paths = sorted({path for path in files if extension(path.name) not in RASTER_EXTENSIONS})
-    headers: list[Identity | None] = []
+    headers: list[DicomInfo | None] = []
     if paths:
         with progress("reading DICOM headers") as show, ThreadPoolExecutor() as pool:
             while len(headers) < len(paths):
@@ -46,7 +53,7 @@ def read_headers(files: Iterable[Path]) -> dict[Path, Identity]:
     return merge_split_series({path: header for path, header in zip(paths, headers, strict=True) if header})
 
 
-def merge_split_series(headers: Mapping[Path, Identity]) -> dict[Path, Identity]:
+def merge_split_series(headers: Mapping[Path, DicomInfo]) -> dict[Path, DicomInfo]:
     """Give the slices of one stack a shared series and study, if their headers give each slice a separate one.
 
     Some anonymisers generate new UIDs for each file, and some scanners write one series per slice. Slices form a stack
@@ -70,7 +77,7 @@ def merge_split_series(headers: Mapping[Path, Identity]) -> dict[Path, Identity]
                 studies[visit] = min(study, studies.get(visit, study))
     if not series:
         return dict(headers)
-    merged = dict[Path, Identity]()
+    merged = dict[Path, DicomInfo]()
     for path, header in headers.items():
         study = studies.get((path.parent, header.patient, header.date), "")
         merged_uid = ""
@@ -84,7 +91,7 @@ def merge_split_series(headers: Mapping[Path, Identity]) -> dict[Path, Identity]
     return merged
 
 
-def _are_evenly_spaced(slices: Iterable[Identity]) -> bool:
+def _are_evenly_spaced(slices: Iterable[DicomInfo]) -> bool:
     """Return whether slices lie on an even grid, with fewer than half of its positions missing.
 
     Without a patient ID, the instance numbers must follow the same grid. In a folder of mixed patients they would not.
@@ -101,16 +108,18 @@ def _are_evenly_spaced(slices: Iterable[Identity]) -> bool:
         return False
     if ordered[0].patient:
         return True
-    if not all(header.number.isdecimal() for header in ordered):
+    if not all(header.instance_number.isdecimal() for header in ordered):
         return False
-    number_steps = [int(current.number) - int(previous.number) for previous, current in pairwise(ordered)]
+    number_steps = [
+        int(current.instance_number) - int(previous.instance_number) for previous, current in pairwise(ordered)
+    ]
     return (
         len({number_step / multiple for number_step, multiple in zip(number_steps, gap_multiples, strict=True)} - {0})
         == 1
     )
 
 
-def describe_merged_series(headers: Mapping[Path, Identity]) -> list[str]:
+def describe_merged_series(headers: Mapping[Path, DicomInfo]) -> list[str]:
     """Return notes on what `merge_split_series` changed."""
     counts = Counter(header.merged_uid for header in headers.values())
     explanations = {
@@ -124,7 +133,7 @@ def describe_merged_series(headers: Mapping[Path, Identity]) -> list[str]:
     ]
 
 
-def _try_read_header(path: Path) -> Identity | None:
+def _try_read_header(path: Path) -> DicomInfo | None:
     try:
         status = path.stat()
     except OSError:  # decoding the file reports this later
@@ -133,9 +142,9 @@ def _try_read_header(path: Path) -> Identity | None:
 
 
 @lru_cache(MAX_CACHED_HEADERS)
-def _read_header_cached(path: Path, _size: int, _mtime_ns: int) -> Identity | None:
+def _read_header_cached(path: Path, _size: int, _mtime_ns: int) -> DicomInfo | None:
     try:
-        return identify(path) if is_dicom(path) else None
+        return read_dicom_info(path) if is_dicom(path) else None
     except UnreadableData as error:
         if isinstance(error.__cause__, ImportError):
             raise
@@ -148,30 +157,36 @@ def clear_header_cache() -> None:
     clear_frame_count_cache()
 
 
-def no_pictures(headers: Mapping[Path, Identity]) -> dict[Path, str]:
+def find_non_diagnostic_files(headers: Mapping[Path, DicomInfo]) -> dict[Path, str]:
     """Find the DICOM files that are not diagnostic images, each with its kind, such as "structured report".
 
     AUXILIARY_KINDS are excluded only if their study also has ordinary images. If a study has nothing else, they were
     exported on purpose.
     """
     studies = {header.study for header in headers.values() if not header.kind}
-    return dict.fromkeys(_find_localizers(headers), SCOUTS) | {
+    return dict.fromkeys(_find_localizers(headers), SCOUT_KIND) | {
         path: header.kind
         for path, header in headers.items()
         if header.kind and (header.kind not in AUXILIARY_KINDS or header.study in studies)
     }
 
 
-def _slices_by_series(headers: Mapping[Path, Identity]) -> list[dict[Path, Identity]]:
+def _slices_by_series(headers: Mapping[Path, DicomInfo]) -> list[dict[Path, DicomInfo]]:
     """Group the single-slice files by folder and series."""
-    series = defaultdict[object, dict[Path, Identity]](dict)
+    series = defaultdict[object, dict[Path, DicomInfo]](dict)
     for path, header in headers.items():
-        if header.series and header.normal and header.frames == 1 and not header.kind and header.modality not in VIEWS:
+        if (
+            header.series
+            and header.normal
+            and header.frames == 1
+            and not header.kind
+            and header.modality not in PROJECTION_MODALITIES
+        ):
             series[path.parent, header.patient, header.study, header.series][path] = header
     return list(series.values())
 
 
-def _find_localizers(headers: Mapping[Path, Identity]) -> list[Path]:
+def _find_localizers(headers: Mapping[Path, DicomInfo]) -> list[Path]:
     """Find the few files of a series that lie in a different plane from its evenly spaced slices."""
     localizers = list[Path]()
     for series in _slices_by_series(headers):
@@ -185,7 +200,7 @@ def _find_localizers(headers: Mapping[Path, Identity]) -> list[Path]:
     return localizers
 
 
-def describe_repeated_positions(headers: Mapping[Path, Identity]) -> list[str]:
+def describe_repeated_positions(headers: Mapping[Path, DicomInfo]) -> list[str]:
     """Return a note on series with several stacks, for models that treat each image as a sample."""
     count = 0
     for series in _slices_by_series(headers):
@@ -199,7 +214,7 @@ def describe_repeated_positions(headers: Mapping[Path, Identity]) -> list[str]:
 
 
 def find_companion_files(
-    files: Iterable[Path], headers: Mapping[Path, Identity], classes: Classes, add_note: Callable[[str], None]
+    files: Iterable[Path], headers: Mapping[Path, DicomInfo], classes: Classes, add_note: Callable[[str], None]
 ) -> set[Path]:
     """Find the files that merely accompany a case's images. Empty for image-level labels.
 
@@ -210,14 +225,14 @@ def find_companion_files(
     """
     if not classes.is_case_level:
         return set()
-    excluded = no_pictures(headers)
+    excluded = find_non_diagnostic_files(headers)
     dicom_folders = {path.parent for path in headers if path not in excluded}
     non_dicom = {
         path for path in files if extension(path.name) in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS)
     }
     previews = {path for path in non_dicom if path.parent in dicom_folders}
     volumes = {path for path in non_dicom - previews if extension(path.name) in VOLUME_EXTENSIONS}
-    masks = {path for path in volumes if MASK_VOLUME.fullmatch(stem(path.name))}
+    masks = {path for path in volumes if MASK_VOLUME_PATTERN.fullmatch(stem(path.name))}
     if masks == volumes:
         masks = set()
     if previews:
@@ -232,18 +247,18 @@ def find_companion_files(
 
 def list_usable_images(
     files: Iterable[Path],
-    headers: Mapping[Path, Identity],
+    headers: Mapping[Path, DicomInfo],
     classes: Classes = UNNAMED_CLASSES,
     add_note: Callable[[str], None] = lambda _: None,
-) -> dict[Path, Sequence[Picture]]:
+) -> dict[Path, Sequence[ImageRef]]:
     """List the trainable images of each file, judged by its DICOM header or else by its extension.
 
     Args:
         add_note: receives messages about the companion files that are skipped.
     """
     files = list(files)
-    excluded = no_pictures(headers).keys() | find_companion_files(files, headers, classes, add_note)
-    refs_by_file: dict[Path, Sequence[Picture]] = {}
+    excluded = find_non_diagnostic_files(headers).keys() | find_companion_files(files, headers, classes, add_note)
+    refs_by_file: dict[Path, Sequence[ImageRef]] = {}
     for path in files:
         if path not in excluded and (path in headers or is_image(path.name, classes)):
             frames = headers[path].frames if path in headers else 1

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.input_errors import WarningNote
-from datavector.data.io.dicom import Identity
-from datavector.data.records import Record
+from datavector.data.io.dicom import DicomInfo
+from datavector.data.records import ImageRecord
 from datavector.utils.console import format_count
-from datavector.utils.names import alike
+from datavector.utils.names import normalize_name
 
-LESION_COLUMNS = {alike("lesion"), alike("lesion_id")}
+LESION_COLUMNS = {normalize_name("lesion"), normalize_name("lesion_id")}
 MIN_WARD_SIZE = 10  # a column with this many lesions or patients per value may name wards
 MIN_PATIENTS_PER_EXAM_TYPE = 3  # a `study` value that this many patients share is not an identifier
 
@@ -31,25 +31,25 @@ def choose_patient_column(candidates: Mapping[str, Sequence[str]], add_note: Cal
         group_count = len({group for _, group in pairs})
         if len(pairs) == group_count:  # the chosen column divides none of the other's groups
             continue
-        is_ward = alike(other) == "group" and len(pairs) >= group_count * max(group_count, MIN_WARD_SIZE)
-        if alike(chosen) in LESION_COLUMNS and not is_ward:
-            if alike(other) not in LESION_COLUMNS:
+        is_ward = normalize_name(other) == "group" and len(pairs) >= group_count * max(group_count, MIN_WARD_SIZE)
+        if normalize_name(chosen) in LESION_COLUMNS and not is_ward:
+            if normalize_name(other) not in LESION_COLUMNS:
                 add_note(f"The column {other!r} names the patients, not {chosen!r}. {advice}")
                 return other
         elif is_ward:
             add_note(f"The column {chosen!r} names the patients: {other!r} has few values, as wards do. {advice}")
-        elif alike(other) not in LESION_COLUMNS:
+        elif normalize_name(other) not in LESION_COLUMNS:
             add_note(WarningNote(f"The column {chosen!r} names the patients, and divides those of {other!r}. {advice}"))
     return chosen
 
 
-def separate_studies(records: Sequence[Record], add_note: Callable[[str], None]) -> list[Record]:
+def separate_studies(records: Sequence[ImageRecord], add_note: Callable[[str], None]) -> list[ImageRecord]:
     """Use the DICOM study instead of the manifest's `study` where that column names a type of examination.
 
     Such a value, like "MR Head", has no digit or recurs across patients. A real identifier may join studies on purpose.
     """
     headers = read_headers(record.path for record in records)
-    cases = defaultdict[tuple[str, str], list[Record]](list)
+    cases = defaultdict[tuple[str, str], list[ImageRecord]](list)
     for record in records:
         if record.study and not record.path.is_relative_to(record.study):
             cases[record.group, record.study].append(record)
@@ -94,7 +94,7 @@ def separate_studies(records: Sequence[Record], add_note: Callable[[str], None])
     ]
 
 
-def _are_separate_examinations(headers: Sequence[Identity], *, is_text: bool) -> bool:
+def _are_separate_examinations(headers: Sequence[DicomInfo], *, is_text: bool) -> bool:
     """Return whether the DICOM studies of a case are separate examinations rather than parts of one."""
     dates = {header.date for header in headers} - {""}
     if len(dates) > 1:

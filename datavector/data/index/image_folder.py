@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.data.io.dicom import is_dicom
-from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_bare, is_image, supported_extensions
-from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, Record
+from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, supported_extensions
+from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, ImageRecord
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count
@@ -65,7 +65,7 @@ class FolderContents:
 
 def read_folder(
     root: Path, classes: Classes = UNNAMED_CLASSES, add_note: Callable[[str], None] = lambda _: None
-) -> list[Record]:
+) -> list[ImageRecord]:
     """Index all images below `root`. The first folder below a class is the image's patient.
 
     For case-level labels, a study is a subfolder of the patient's folder, or else that folder itself. A file directly
@@ -83,7 +83,7 @@ def read_folder(
     class_depth = 1 if contents.splits else 0
     shared_depth = _shared_folder_depth({folders[class_depth + 1 :] for _, folders in contents.images})
     return [
-        Record(
+        ImageRecord(
             path,
             (folders[class_depth],),
             SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
@@ -126,7 +126,7 @@ def _scan_folder(root: Path, classes: Classes) -> FolderContents:
     for folders, path, names in tree:
         is_in_class_folder = len(folders) > (1 if splits else 0) and (not splits or folders[0] in splits)
         for name in names:
-            if is_in_class_folder and (is_image(name, classes) or (is_bare(name) and is_dicom(path / name))):
+            if is_in_class_folder and (is_image(name, classes) or (lacks_extension(name) and is_dicom(path / name))):
                 images.append((path / name, folders))
             else:
                 ignored_counts[extension(name)] += 1
@@ -196,11 +196,14 @@ def _shared_folder_depth(subpaths: set[tuple[str, ...]]) -> int:
 def list_candidate_files(folder: Path, classes: Classes = UNNAMED_CLASSES) -> list[Path]:
     """List the files below a folder that have an image extension, or have none and may be DICOM."""
     return [
-        path / name for _, path, names in walk(folder) for name in names if is_image(name, classes) or is_bare(name)
+        path / name
+        for _, path, names in walk(folder)
+        for name in names
+        if is_image(name, classes) or lacks_extension(name)
     ]
 
 
-def is_aside(name: str) -> bool:
+def is_hidden_or_system_path(name: str) -> bool:
     """Return whether a path in an archive is hidden or inside a system folder, so that `walk` would skip it."""
     return any(re.match(r"\.+[^.]", part) or part.lower() in SYSTEM_FOLDERS for part in name.split("/"))
 

@@ -13,36 +13,38 @@ from datavector.data.index.case_grouping import group_into_cases, require_series
 from datavector.data.index.dicom_headers import (
     describe_repeated_positions,
     find_companion_files,
+    find_non_diagnostic_files,
     format_kind_counts,
-    no_pictures,
     read_headers,
 )
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import read_folder
-from datavector.data.index.manifest import read_rows
+from datavector.data.index.manifest import read_manifest
 from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
-from datavector.data.io.dicom import Identity
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.records import (
     MANIFEST_EXTENSIONS,
     MANIFEST_FILE,
     OTHER_LABELS_KEY,
     SERIES_FILTER_KEY,
-    Record,
-    Table,
+    ImageRecord,
+    ManifestOptions,
 )
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_list
-from datavector.utils.names import alike
+from datavector.utils.names import normalize_name
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_OPTIONS = Table()  # standard column names, no label mapping
+DEFAULT_OPTIONS = ManifestOptions()  # standard column names, no label mapping
 WHITESPACE = r"\s"  # only whitespace is ignored in labels, because punctuation may be meaningful
 
 
-def read_records(source: Path, options: Table = DEFAULT_OPTIONS, add_note: AddNote = logger.info) -> list[Record]:
+def read_records(
+    source: Path, options: ManifestOptions = DEFAULT_OPTIONS, add_note: AddNote = logger.info
+) -> list[ImageRecord]:
     """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
 
     A folder that contains a `manifest.csv` is read through that manifest. A label that differs from a class only in
@@ -60,9 +62,9 @@ def read_records(source: Path, options: Table = DEFAULT_OPTIONS, add_note: AddNo
     if in_folders:
         records = read_folder(source, options.classes, add_note)
     elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
-        rows = read_rows(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
+        rows = read_manifest(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
         records = [record for record, _ in rows]
-        columns = {alike(name) for _, row in rows[:1] for name in row}
+        columns = {normalize_name(name) for _, row in rows[:1] for name in row}
     else:
         remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
         if not source.exists():
@@ -88,14 +90,17 @@ def read_records(source: Path, options: Table = DEFAULT_OPTIONS, add_note: AddNo
     return sorted(records)
 
 
-def _series_filter(options: Table, columns: Set[str]) -> str:
+def _series_filter(options: ManifestOptions, columns: Set[str]) -> str:
     """Return the series requested in `options`; "" if there is none, or if the filter applies to a manifest column."""
-    if alike(SERIES_FILTER_KEY) in columns:
+    if normalize_name(SERIES_FILTER_KEY) in columns:
         return ""
-    return next((value for name, value in options.only.items() if alike(name) == alike(SERIES_FILTER_KEY)), "")
+    return next(
+        (value for name, value in options.filters.items() if normalize_name(name) == normalize_name(SERIES_FILTER_KEY)),
+        "",
+    )
 
 
-def _map_labels(records: Sequence[Record], options: Table) -> list[Record]:
+def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:
     """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
     counts = Counter(record.label for record in records)
     mapping_keys = _group_by_spelling(options.labels)
@@ -110,7 +115,7 @@ def _map_labels(records: Sequence[Record], options: Table) -> list[Record]:
         )
     # The most frequent spelling of a label comes last, and so replaces the others.
     common_spellings = {
-        alike(targets[label], WHITESPACE): targets[label] for label, _ in reversed(counts.most_common())
+        normalize_name(targets[label], WHITESPACE): targets[label] for label, _ in reversed(counts.most_common())
     }
     class_spellings = _group_by_spelling(options.classes or common_spellings.values())
     class_by_label = {label: _match_spelling(name, class_spellings) for label, name in targets.items()}
@@ -131,22 +136,22 @@ def _group_by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
     """Group names that are equal when case and whitespace are ignored."""
     spellings: defaultdict[str, list[str]] = defaultdict(list)
     for name in names:
-        spellings[alike(name, WHITESPACE)].append(name)
+        spellings[normalize_name(name, WHITESPACE)].append(name)
     return spellings
 
 
 def _match_spelling(label: str, spellings: Mapping[str, Sequence[str]]) -> str:
     """Return the only name that equals `label` apart from case and whitespace, or else `label` itself."""
-    matches = spellings.get(alike(label, WHITESPACE), ())
+    matches = spellings.get(normalize_name(label, WHITESPACE), ())
     return matches[0] if len(matches) == 1 else label
 
 
-def _normalize_patient(record: Record) -> Record:
+def _normalize_patient(record: ImageRecord) -> ImageRecord:
     """Apply Unicode normalization to the patient ID, so that differently typed accents and digits compare equal."""
     return record if record.group.isascii() else replace(record, group=normalize("NFKC", record.group))
 
 
-def _with_header_study(record: Record, headers: Mapping[Path, Identity], placeholder: str) -> Record:
+def _with_header_study(record: ImageRecord, headers: Mapping[Path, DicomInfo], placeholder: str) -> ImageRecord:
     """Give a record the study of its DICOM header, which may span several folders.
 
     If that study is the placeholder, a record in a patient's folder keeps its folder as the study.
@@ -157,7 +162,7 @@ def _with_header_study(record: Record, headers: Mapping[Path, Identity], placeho
     return replace(record, study=study) if study else record
 
 
-def _placeholder_study(records: Sequence[Record], headers: Mapping[Path, Identity]) -> str:
+def _placeholder_study(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> str:
     """Return the study UID that an anonymiser wrote into all files, although their labels or splits differ; else ""."""
     dicom_records = [record for record in records if record.path in headers]
     studies = {headers[record.path].study for record in dicom_records}
@@ -169,8 +174,8 @@ def _placeholder_study(records: Sequence[Record], headers: Mapping[Path, Identit
 
 
 def _apply_dicom_headers(
-    source: Path, records: list[Record], add_note: AddNote, classes: Classes, *, in_folders: bool
-) -> list[Record]:
+    source: Path, records: list[ImageRecord], add_note: AddNote, classes: Classes, *, in_folders: bool
+) -> list[ImageRecord]:
     """Refine the patients from DICOM headers, and drop non-diagnostic files unless a manifest lists them.
 
     Args:
@@ -180,7 +185,7 @@ def _apply_dicom_headers(
     if not in_folders and all(record.group for record in records):
         return records
     headers = read_headers(record.path for record in records)
-    if in_folders and (excluded := no_pictures(headers)):
+    if in_folders and (excluded := find_non_diagnostic_files(headers)):
         kinds = format_kind_counts(excluded.values())
         records = [record for record in records if record.path not in excluded]
         if not records:

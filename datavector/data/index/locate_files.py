@@ -32,11 +32,11 @@ from datavector.data.input_errors import (
     Problem,
     leading_zeros_problem,
 )
-from datavector.data.io.dicom import Identity, hash_identifier
-from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_bare, is_image, stem
-from datavector.data.records import Picture
+from datavector.data.io.dicom import DicomInfo, hash_identifier
+from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, stem
+from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.utils.names import key, plain
+from datavector.utils.names import fold_case, normalize_patient_id
 
 PREFIX_SAMPLE_SIZE = 100  # paths that `_strip_foreign_prefix` tries
 MAX_FOOTER_ROWS = 3  # such as a total, a mean and a footnote
@@ -51,11 +51,11 @@ class RowTarget(NamedTuple):
     """The images that one manifest row refers to.
 
     Attributes:
-        pictures: the images. A named file has frame 0, even if the row selects a frame.
+        image_refs: the images. A named file has frame 0, even if the row selects a frame.
         is_group: whether the row names a folder, patient or study rather than one file.
     """
 
-    pictures: Sequence[Picture]
+    image_refs: Sequence[ImageRef]
     is_group: bool = False
 
 
@@ -71,7 +71,9 @@ def resolve_ids(
     if any(refs_per_name) and not all(refs_per_name):
         headers = read_headers(list_candidate_files(root, classes)).values()
         header_ids = {
-            identifier for header in headers for identifier in (header.spelled, header.patient, header.accession)
+            identifier
+            for header in headers
+            for identifier in (header.normalized_patient, header.patient, header.accession)
         }
 
     def diagnose(name: str) -> Problem:
@@ -80,7 +82,7 @@ def resolve_ids(
         zero_padded = (hash_identifier(name.zfill(length)) for length in range(len(name) + 1, MAX_ACCESSION_LENGTH + 1))
         return (
             NOT_EXPORTED
-            if any(refs_per_name) and header_ids.isdisjoint((hash_identifier(key(name)), *zero_padded))
+            if any(refs_per_name) and header_ids.isdisjoint((hash_identifier(normalize_patient_id(name)), *zero_padded))
             else ID_NOT_FOUND
         )
 
@@ -123,8 +125,8 @@ def resolve_paths(
             return AMBIGUOUS_FILE_NAME if paths else FILE_NOT_FOUND
         (path,) = paths
         if path in folder_targets:
-            return folder_targets[path] if folder_targets[path].pictures else EMPTY_FOLDER
-        if is_image(path.name, classes) or is_bare(path.name):
+            return folder_targets[path] if folder_targets[path].image_refs else EMPTY_FOLDER
+        if is_image(path.name, classes) or lacks_extension(path.name):
             return RowTarget(((path, 0),))
         return UNSUPPORTED_VOLUME if extension(path.name) in VOLUME_EXTENSIONS else NOT_AN_IMAGE
 
@@ -139,26 +141,26 @@ def resolve_paths(
 
 
 def narrow_to_studies(
-    targets: Sequence[RowTarget | Problem], studies: Sequence[str], headers: Mapping[Path, Identity]
+    targets: Sequence[RowTarget | Problem], studies: Sequence[str], headers: Mapping[Path, DicomInfo]
 ) -> list[RowTarget | Problem]:
     """Narrow each folder target to the study that its row names by UID, accession number or hash.
 
     A folder with a single study matches any study name.
     """
     study_index: dict[
-        int, tuple[Mapping[str, Sequence[Picture]], bool]
+        int, tuple[Mapping[str, Sequence[ImageRef]], bool]
     ] = {}  # cached, because many rows may name one folder
 
     def narrow_target(target: RowTarget | Problem, study: str) -> RowTarget | Problem:
         if isinstance(target, Problem) or not (target.is_group and study):
             return target
         if id(target) not in study_index:
-            refs_by_study = defaultdict[str, list[Picture]](list)
-            for image_ref in target.pictures:
+            refs_by_study = defaultdict[str, list[ImageRef]](list)
+            for image_ref in target.image_refs:
                 header = headers.get(image_ref[0])
                 for name in {header.study, header.accession} if header else ():
                     refs_by_study[name].append(image_ref)
-            study_uids = {headers[path].study for path, _ in target.pictures if path in headers}
+            study_uids = {headers[path].study for path, _ in target.image_refs if path in headers}
             study_index[id(target)] = refs_by_study, len(study_uids) > 1
         study_refs_by_id, has_several_studies = study_index[id(target)]
         study_refs = study_refs_by_id.get(study) or study_refs_by_id.get(hash_identifier(study))
@@ -239,15 +241,15 @@ def locate(
 def _index_by_name(paths: Iterable[Path], classes: Classes) -> FilesByName:
     files: defaultdict[str, list[Path]] = defaultdict(list)
     for path in paths:
-        files[plain(path.name)].append(path)
+        files[fold_case(path.name)].append(path)
         if is_image(path.name, classes):
-            files[plain(stem(path.name))].append(path)
+            files[fold_case(stem(path.name))].append(path)
     return files
 
 
 def _best_matches(files: FilesByName, name: str) -> Sequence[Path]:
     """Match `name`: exact, else Unicode-equivalent, else without extension, else ignoring case."""
-    matches = files.get(plain(name), ())
+    matches = files.get(fold_case(name), ())
     if len(matches) > 1:
         composed = normalize("NFC", name)
         for closer_matches in (
@@ -269,11 +271,13 @@ def _strip_foreign_prefix(names: Sequence[str], find: Callable[[str], Sequence[P
     matching = [parts for parts in parts_per_name if parts]
     prefix = list[str]()
     majority = len(matching) / 2
-    while folders := Counter(plain(parts[len(prefix)]) for parts in matching if len(parts) > len(prefix) + 1):
+    while folders := Counter(fold_case(parts[len(prefix)]) for parts in matching if len(parts) > len(prefix) + 1):
         folder, count = folders.most_common(1)[0]
         if count <= majority:
             break
-        matching = [parts for parts in matching if len(parts) > len(prefix) + 1 and plain(parts[len(prefix)]) == folder]
+        matching = [
+            parts for parts in matching if len(parts) > len(prefix) + 1 and fold_case(parts[len(prefix)]) == folder
+        ]
         prefix.append(folder)
     if not prefix:
         return list(names)
@@ -282,6 +286,6 @@ def _strip_foreign_prefix(names: Sequence[str], find: Callable[[str], Sequence[P
         range(1, len(prefix) + 1), key=lambda count: sum(bool(find("/".join(parts[count:]))) for parts in sample)
     )
     return [
-        "/".join(parts[strip_count:]) if list(map(plain, parts[:strip_count])) == prefix[:strip_count] else name
+        "/".join(parts[strip_count:]) if list(map(fold_case, parts[:strip_count])) == prefix[:strip_count] else name
         for name, parts in zip(names, parts_per_name, strict=True)
     ]

@@ -70,14 +70,14 @@ from datavector.data.input_errors import (
     invalid_mark_problem,
     raise_row_problems,
 )
-from datavector.data.io.dicom import Identity, hash_identifier
+from datavector.data.io.dicom import DicomInfo, hash_identifier
 from datavector.data.io.formats import IMAGE_EXTENSIONS, VOLUME_EXTENSIONS, supported_extensions
-from datavector.data.records import OTHER_LABELS_KEY, SERIES_FILTER_KEY, SPLIT_ALIASES, Record, Table
+from datavector.data.records import OTHER_LABELS_KEY, SERIES_FILTER_KEY, SPLIT_ALIASES, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import NO_VALUE, alike, key, plain
+from datavector.utils.names import MISSING_VALUES, fold_case, normalize_name, normalize_patient_id
 
 logger = logging.getLogger(__name__)
 
@@ -128,11 +128,11 @@ SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)
 LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
 PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
 
-Rows = Sequence[tuple[Record, Row]]
+RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
 """Records, each with its manifest row."""
 
 
-def write_manifest(path: Path, records: Iterable[Record], *, folder: Path) -> None:
+def write_manifest(path: Path, records: Iterable[ImageRecord], *, folder: Path) -> None:
     """Write records as a CSV manifest, atomically. Cases get one row per image, and a column `study`.
 
     Args:
@@ -145,20 +145,20 @@ def write_manifest(path: Path, records: Iterable[Record], *, folder: Path) -> No
         return os.path.relpath(image, path.parent.resolve()) if image.is_relative_to(folder.resolve()) else str(image)
 
     records = list(records)
-    is_case_level = any(record.others or record.study for record in records)
+    is_case_level = any(record.extra_images or record.study for record in records)
     header = ["file", "label", "group", "frame", "split"]
     text = io.StringIO()
     writer = csv.writer(text)
     writer.writerow([*header, "study"] if is_case_level else header)
     for record in records:
-        for image_path, frame in record.pictures:
+        for image_path, frame in record.image_refs:
             cells = [format_path(image_path), record.label, record.group, frame or "", record.split]
             writer.writerow([*cells, record.study or record.path] if is_case_level else cells)
     with atomic_write(path) as file:
         file.write(text.getvalue().encode())
 
 
-def read_rows(path: Path, options: Table, add_note: AddNote = logger.info) -> Rows:
+def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logger.info) -> RecordsWithRows:
     """Read a manifest's records with their rows, in file order. Duplicate rows count once.
 
     Single labels are returned as the manifest spells them; findings are already mapped to classes. All invalid rows
@@ -169,7 +169,7 @@ def read_rows(path: Path, options: Table, add_note: AddNote = logger.info) -> Ro
     """
     location, header, numbered_rows, hidden_rows, columns, label_format = _find_manifest_sheet(path, options, add_note)
     root = options.root or path.parent
-    read_subgroups = make_subgroup_reader(location, header, options.by)
+    read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
     collector = LabelCollector(label_format)
     names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
     targets: Sequence[RowTarget | Problem]
@@ -183,10 +183,10 @@ def read_rows(path: Path, options: Table, add_note: AddNote = logger.info) -> Ro
             f"a folder of the manifest's images cannot be listed ({error.strerror})",
             remedy="give the user that runs DataVector permission to read it",
         ) from error
-    headers: Mapping[Path, Identity] = {}
+    headers: Mapping[Path, DicomInfo] = {}
     if options.classes.is_case_level or not columns["file"]:
         headers = read_headers(
-            {path for target in targets if isinstance(target, RowTarget) for path, _ in target.pictures}
+            {path for target in targets if isinstance(target, RowTarget) for path, _ in target.image_refs}
         )
     if options.classes.is_case_level and columns["file"]:
         targets = narrow_to_studies(targets, [_cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
@@ -219,7 +219,7 @@ def read_rows(path: Path, options: Table, add_note: AddNote = logger.info) -> Ro
             )
         problems[outcome].append(row_number)
     labelled_rows = collector.labelled_rows(location, options, problems, add_note)
-    looks_multilabel = bool(columns["reader"] or set(map(alike, header)) & {*NO_FINDING_ALIASES})
+    looks_multilabel = bool(columns["reader"] or set(map(normalize_name, header)) & {*NO_FINDING_ALIASES})
     needs_multilabel_hint = looks_multilabel and not options.classes.is_multilabel
     reported: dict[Problem, list[int]] = {}
     for problem, row_numbers in problems.items():
@@ -262,7 +262,7 @@ def _patient_ids(
     names: Sequence[str],
     targets: Sequence[RowTarget | Problem],
     columns: Mapping[str, str],
-    options: Table,
+    options: ManifestOptions,
 ) -> list[str]:
     """Return each row's patient: from its column, else from its path, else the name of its folder or study.
 
@@ -286,7 +286,7 @@ def _patient_ids(
         for index, target in enumerate(targets)
         if isinstance(target, RowTarget) and target.is_group and not patients[index]
     }
-    files = {path for target in unassigned_groups.values() for path, _ in target.pictures}
+    files = {path for target in unassigned_groups.values() for path, _ in target.image_refs}
     if files - find_patient_ids(read_headers(files)).keys():
         patients = [names[index] if index in unassigned_groups else patient for index, patient in enumerate(patients)]
     return patients
@@ -294,7 +294,7 @@ def _patient_ids(
 
 def _row_records(
     row: Row, target: RowTarget | Problem, columns: Mapping[str, str], patient: str, subgroups: Subgroups
-) -> Sequence[Record] | Problem:
+) -> Sequence[ImageRecord] | Problem:
     """Return a row's unlabelled records, or its problem."""
     if isinstance(target, Problem):
         return target
@@ -308,10 +308,12 @@ def _row_records(
         return INVALID_FRAME
     split = SPLIT_ALIASES[split.lower()] if split else ""
     selected_frame = int(float(frame or 0))
-    return [Record(file, (), split, patient, number or selected_frame, subgroups) for file, number in target.pictures]
+    return [
+        ImageRecord(file, (), split, patient, number or selected_frame, subgroups) for file, number in target.image_refs
+    ]
 
 
-def _with_study(record: Record, fallback: str, study: str, header: Identity | None) -> Record:
+def _with_study(record: ImageRecord, fallback: str, study: str, header: DicomInfo | None) -> ImageRecord:
     """Give a record the study from its row, else from its header, else `fallback` (the row's folder or patient)."""
     if header and (not study or header.study in (study, hash_identifier(study))):
         study = header.study
@@ -320,10 +322,12 @@ def _with_study(record: Record, fallback: str, study: str, header: Identity | No
 
 def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequence[str], add_note: AddNote) -> None:
     if groups := [target for target in targets if isinstance(target, RowTarget) and target.is_group]:
-        image_count = format_count(sum(len(target.pictures) for target in groups), "image")
+        image_count = format_count(sum(len(target.image_refs) for target in groups), "image")
         row_count = format_count(len(groups), "row")
         add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
-    spellings = Counter(key(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""})
+    spellings = Counter(
+        normalize_patient_id(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""}
+    )
     if ambiguous_count := sum(count > 1 for count in spellings.values()):
         add_note(
             f"{format_count(ambiguous_count, 'patient seems', 'patients seem')} to be written in several ways, such "
@@ -334,7 +338,7 @@ def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequenc
 def _cell_text(row: Row, column: str) -> str:
     """Return a cell's text; "" if the column does not exist, or the cell holds a missing-value word such as "n/a"."""
     value = row.get(column, "")
-    return "" if value.lower() in NO_VALUE else value
+    return "" if value.lower() in MISSING_VALUES else value
 
 
 def _find_rounded_ids(identifiers: Iterable[str]) -> Set[str]:
@@ -369,7 +373,7 @@ class _NotAManifest(UnreadableData):
     """A sheet lacks a required column or has no rows, so the next sheet should be tried."""
 
 
-def _find_manifest_sheet(path: Path, options: Table, add_note: AddNote) -> ManifestSheet:
+def _find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
     """Parse the first visible sheet that has the required columns. Other sheets may hold explanations."""
     errors = []
     sheets = read_sheets(path)
@@ -396,11 +400,11 @@ def _find_manifest_sheet(path: Path, options: Table, add_note: AddNote) -> Manif
     raise UnreadableData(errors[0].message, remedy=errors[0].remedy)
 
 
-def _parse_sheet(location: str, sheet: Sheet, options: Table, add_note: AddNote) -> ManifestSheet:
+def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
     header, numbered_rows, conflicting_names = _split_header(sheet, options)
     columns = _match_columns(location, header, numbered_rows, options)
     columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
-    if conflicts := sorted(conflicting_names & {*columns.values(), *options.only}):
+    if conflicts := sorted(conflicting_names & {*columns.values(), *options.filters}):
         raise DataError(
             f"{location} has several columns called {conflicts[0]!r}, with different values",
             remedy="give the correct one a unique name",
@@ -420,19 +424,19 @@ def _parse_sheet(location: str, sheet: Sheet, options: Table, add_note: AddNote)
 
 
 def _filter_rows(
-    location: str, header: Sequence[str], numbered_rows: NumberedRows, options: Table, add_note: AddNote
+    location: str, header: Sequence[str], numbered_rows: NumberedRows, options: ManifestOptions, add_note: AddNote
 ) -> NumberedRows:
     """Keep the rows that match `ManifestOptions.filters`."""
-    header_names = {alike(name): name for name in reversed(header)}
-    for column, value in options.only.items():
-        if alike(column) not in header_names:
+    header_names = {normalize_name(name): name for name in reversed(header)}
+    for column, value in options.filters.items():
+        if normalize_name(column) not in header_names:
             # Matched against DICOM headers instead.
-            if options.classes.is_case_level and alike(column) == alike(SERIES_FILTER_KEY):
+            if options.classes.is_case_level and normalize_name(column) == normalize_name(SERIES_FILTER_KEY):
                 continue
             raise _missing_column_error(location, column, header, options)
-        name = header_names[alike(column)]
-        accepted = {plain(part.strip()) for part in value.split(LABEL_SEPARATOR)}
-        matching = [(row_number, row) for row_number, row in numbered_rows if plain(row[name]) in accepted]
+        name = header_names[normalize_name(column)]
+        accepted = {fold_case(part.strip()) for part in value.split(LABEL_SEPARATOR)}
+        matching = [(row_number, row) for row_number, row in numbered_rows if fold_case(row[name]) in accepted]
         if numbered_rows and not matching:
             raise DataError(
                 f"{location} has no row whose {column!r} is {value!r}",
@@ -447,17 +451,17 @@ def _filter_rows(
     return numbered_rows
 
 
-def _split_header(sheet: Sheet, options: Table) -> tuple[list[str], NumberedRows, Set[str]]:
+def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str]]:
     """Return the header, the numbered rows, and the names shared by columns with different values.
 
     The header is the top row with the most recognized column names.
     """
     standard_names = {
-        alike(name) for names in (*COLUMN_ALIASES.values(), options.columns.values()) for name in names
+        normalize_name(name) for names in (*COLUMN_ALIASES.values(), options.columns.values()) for name in names
     } - {""}
     top_rows = [*(values for _, values in sheet.rows[:SNIFF_ROWS]), [], []]
     header_index = max(
-        range(len(top_rows) - 1), key=lambda index: len(standard_names & set(map(alike, top_rows[index])))
+        range(len(top_rows) - 1), key=lambda index: len(standard_names & set(map(normalize_name, top_rows[index])))
     )
     header, next_row = top_rows[header_index : header_index + 2]
     if sum(bool(name) and name == below for name, below in zip(header, next_row, strict=False)) > 1:
@@ -494,7 +498,9 @@ def _cell(values: Sequence[str], index: int) -> str:
     return values[index] if index < len(values) else ""
 
 
-def _match_columns(location: str, header: Sequence[str], numbered_rows: NumberedRows, options: Table) -> dict[str, str]:
+def _match_columns(
+    location: str, header: Sequence[str], numbered_rows: NumberedRows, options: ManifestOptions
+) -> dict[str, str]:
     """Map each standard column to its name in the header; "" if it is missing or disabled in `options`.
 
     Exactly one of `file` and `study` is set, and identifies a row's images; `study` may be the patient column. The
@@ -504,8 +510,10 @@ def _match_columns(location: str, header: Sequence[str], numbered_rows: Numbered
         name for name in options.columns if not any(name in names for names in COLUMN_ALIASES.values())
     ):
         raise UsageError(f"data.columns has no {unknown_keys[0]!r}", remedy=f"map one of {', '.join(COLUMN_ALIASES)}")
-    header_names = {alike(name): name for name in reversed(header)}
-    configured = {alike(name) for name in options.columns.values()}  # a configured column is not used for anything else
+    header_names = {normalize_name(name): name for name in reversed(header)}
+    configured = {
+        normalize_name(name) for name in options.columns.values()
+    }  # a configured column is not used for anything else
     columns = {}
     aliases = (
         {**COLUMN_ALIASES, "label": (*COLUMN_ALIASES["label"], *MULTILABEL_COLUMN_ALIASES)}
@@ -513,10 +521,10 @@ def _match_columns(location: str, header: Sequence[str], numbered_rows: Numbered
         else COLUMN_ALIASES
     )
     for standard_name, names in aliases.items():
-        free_aliases = [name for name in names if alike(name) not in configured]
+        free_aliases = [name for name in names if normalize_name(name) not in configured]
         candidates = [options.columns[name] for name in names if name in options.columns] or free_aliases
         columns[standard_name] = next(
-            (header_names[alike(name)] for name in candidates if alike(name) in header_names), ""
+            (header_names[normalize_name(name)] for name in candidates if normalize_name(name) in header_names), ""
         )
     columns["case"] = columns["study"] if options.classes.is_case_level else ""
     columns["study"] = "" if columns["file"] else columns["study"] or columns["group"]
@@ -532,21 +540,23 @@ def _match_columns(location: str, header: Sequence[str], numbered_rows: Numbered
             or any(cell.endswith((*supported_extensions(options.classes), *VOLUME_EXTENSIONS)) for cell in cells)
         ):
             columns["study"] = ""  # there is a file column, under an unrecognized name
-    missing = [name for name in options.columns.values() if name and alike(name) not in header_names]
+    missing = [name for name in options.columns.values() if name and normalize_name(name) not in header_names]
     if missing or not (columns["file"] or columns["study"]):
         raise _missing_column_error(location, [*missing, "file"][0], header, options)
     return columns
 
 
 def _patient_columns(
-    header: Sequence[str], numbered_rows: NumberedRows, default_column: str, options: Table, add_note: AddNote
+    header: Sequence[str], numbered_rows: NumberedRows, default_column: str, options: ManifestOptions, add_note: AddNote
 ) -> dict[str, str]:
     """Return the patient column as `group`. If it replaces `default_column`, that one is returned as `lesion`."""
     patient = default_column
     if default_column and options.columns.keys().isdisjoint(COLUMN_ALIASES["group"]):
-        configured = {alike(name) for name in options.columns.values()}
-        available = {alike(name): name for name in reversed(header) if alike(name) not in configured}
-        names = [available[alike(name)] for name in COLUMN_ALIASES["group"] if alike(name) in available]
+        configured = {normalize_name(name) for name in options.columns.values()}
+        available = {normalize_name(name): name for name in reversed(header) if normalize_name(name) not in configured}
+        names = [
+            available[normalize_name(name)] for name in COLUMN_ALIASES["group"] if normalize_name(name) in available
+        ]
         patient = choose_patient_column(
             {name: [_cell_text(row, name) for _, row in numbered_rows] for name in names}, add_note
         )
@@ -554,15 +564,19 @@ def _patient_columns(
 
 
 def _one_hot_columns(
-    location: str, header: Sequence[str], numbered_rows: NumberedRows, columns: Mapping[str, str], options: Table
+    location: str,
+    header: Sequence[str],
+    numbered_rows: NumberedRows,
+    columns: Mapping[str, str],
+    options: ManifestOptions,
 ) -> list[str]:
     """Find the one-hot class columns of a manifest without a label column.
 
     These are the columns named after classes, or else those that contain only 0/1 marks.
     """
     unused_columns = [name for name in header if name and name not in columns.values()]
-    class_names = {alike(name) for name in (*options.classes, *options.labels)} - {""}
-    classes = [name for name in unused_columns if alike(name) in class_names]
+    class_names = {normalize_name(name) for name in (*options.classes, *options.labels)} - {""}
+    classes = [name for name in unused_columns if normalize_name(name) in class_names]
     if len(classes) < 2:
         classes = [
             name
@@ -586,9 +600,9 @@ def _one_hot_columns(
     return classes
 
 
-def _missing_column_error(location: str, column: str, header: Sequence[str], options: Table) -> _NotAManifest:
+def _missing_column_error(location: str, column: str, header: Sequence[str], options: ManifestOptions) -> _NotAManifest:
     standard_names = {
-        alike(name) for name in (*COLUMN_ALIASES["file"], *COLUMN_ALIASES["label"], *options.columns.values())
+        normalize_name(name) for name in (*COLUMN_ALIASES["file"], *COLUMN_ALIASES["label"], *options.columns.values())
     }
     detail = f", found are {format_list(header, 20) or 'none'}"
     if any(
@@ -598,10 +612,10 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
         for separator in " ,;"
     ):
         detail = "; the row names an image"
-    elif header and not standard_names & set(map(alike, header)):  # it may be a data row with a patient's name
+    elif header and not standard_names & set(map(normalize_name, header)):  # it may be a data row with a patient's name
         detail = ""
     if column == "label" and (
-        multilabel_columns := [name for name in header if alike(name) in MULTILABEL_COLUMN_ALIASES]
+        multilabel_columns := [name for name in header if normalize_name(name) in MULTILABEL_COLUMN_ALIASES]
     ):
         return _NotAManifest(
             f"{location}, row 1: column 'label' is missing; {multilabel_columns[0]!r} may name several findings per "
@@ -610,7 +624,7 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
             f"{REQUEST_MULTILABEL_MODEL}",
         )
     for telltale, problem, remedy in LAYOUTS_TO_CONVERT:
-        if column == "file" and telltale in map(alike, header):
+        if column == "file" and telltale in map(normalize_name, header):
             return _NotAManifest(f"{location}, row 1: column 'file' is missing: {problem}", remedy=remedy)
     return _NotAManifest(
         f"{location}, row 1: column {column!r} is missing{detail}",
@@ -622,7 +636,7 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
 class SingleLabelFormat(LabelFormat):
     """One label per image, from a label column or from one-hot columns."""
 
-    def __init__(self, column: str, classes: Sequence[str], options: Table) -> None:
+    def __init__(self, column: str, classes: Sequence[str], options: ManifestOptions) -> None:
         self._column = column
         self._classes = classes
         self._options = options

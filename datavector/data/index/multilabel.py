@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from datavector.data.input_errors import NORMAL_WITH_FINDING, Problem, invalid_mark_problem
-from datavector.data.records import MAX_LABELS_IN_MESSAGE, OTHER_LABELS_KEY, Answer, Record, Table
+from datavector.data.records import MAX_LABELS_IN_MESSAGE, OTHER_LABELS_KEY, CellMeaning, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import NEGATIVE_PREFIX
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import NO_VALUE, alike, may_tell, plain, resembles
+from datavector.utils.names import MISSING_VALUES, fold_case, may_show_label, normalize_name, resembles
 
 NO_FINDING = "No Finding"  # the conventional label of an image without findings
 NO_FINDING_ALIASES = ("no finding", "no findings")
@@ -52,9 +52,9 @@ AddNote = Callable[[str], None]
 """A callback that receives a message about the manifest, for the hospital's staff."""
 
 
-def means_nothing(name: str) -> bool:
+def is_no_finding_label(name: str) -> bool:
     """Return whether a label means that an image shows no finding."""
-    return alike(name) in (*NO_FINDING_ALIASES, *NORMAL_ALIASES)
+    return normalize_name(name) in (*NO_FINDING_ALIASES, *NORMAL_ALIASES)
 
 
 class Annotation(NamedTuple):
@@ -109,12 +109,14 @@ class LabelFormat:
 class ColumnPerFinding(LabelFormat):
     """One column per finding, with the marks 1, 0, -1 or blank."""
 
-    def __init__(self, names: Mapping[str, str], ignored: Iterable[str], options: Table) -> None:
+    def __init__(self, names: Mapping[str, str], ignored: Iterable[str], options: ManifestOptions) -> None:
         self.findings = tuple(dict.fromkeys(name for name in names.values() if name != NO_FINDING))
         self.ignored = tuple(ignored)
         self._names = names
         self._options = options
-        self._devices = {finding for manifest_name, finding in names.items() if alike(manifest_name) == SUPPORT_DEVICES}
+        self._devices = {
+            finding for manifest_name, finding in names.items() if normalize_name(manifest_name) == SUPPORT_DEVICES
+        }
 
     def values(self, row: Row) -> CellTexts:
         return tuple([row[name].lower() for name in self._names])
@@ -131,7 +133,7 @@ class ColumnPerFinding(LabelFormat):
             marks = {
                 name: ABSENT if mark == BLANK and name not in self._devices else mark for name, mark in marks.items()
             }
-        meanings: dict[int, Answer] = {
+        meanings: dict[int, CellMeaning] = {
             PRESENT: "yes", ABSENT: "no", UNCERTAIN: self._options.uncertain, BLANK: self._options.blank
         }  # fmt: skip
         presence = {name: meanings[mark] == "yes" for name, mark in marks.items() if meanings[mark] in ("yes", "no")}
@@ -150,21 +152,25 @@ class FindingList(LabelFormat):
 
     merges_rows = True
 
-    def __init__(self, column: str, numbered_rows: NumberedRows, options: Table, *, is_complete: bool = True) -> None:
+    def __init__(
+        self, column: str, numbered_rows: NumberedRows, options: ManifestOptions, *, is_complete: bool = True
+    ) -> None:
         self._column = column
         self._options = options
         cells = {cell: _split_cell(cell) for cell in dict.fromkeys(row[column] for _, row in numbered_rows)}
         known_names = {
-            alike(name) for name in (*options.findings, *options.labels, *NO_FINDING_ALIASES, *NORMAL_ALIASES)
+            normalize_name(name) for name in (*options.findings, *options.labels, *NO_FINDING_ALIASES, *NORMAL_ALIASES)
         } - {""}
-        known_names |= {alike(part) for parts in cells.values() for part in parts if not CONJUNCTION.search(part)}
+        known_names |= {
+            normalize_name(part) for parts in cells.values() for part in parts if not CONJUNCTION.search(part)
+        }
         self._cells = {
             cell: tuple([name for part in parts for name in _split_conjunction(part, known_names)])
             for cell, parts in cells.items()
         }
-        missing_value_words = {*NO_VALUE} - {plain(name) for name in (*options.labels, *options.findings)}
+        missing_value_words = {*MISSING_VALUES} - {fold_case(name) for name in (*options.labels, *options.findings)}
         self.blank_words = tuple(
-            {word: None for parts in self._cells.values() for word in parts if plain(word) in missing_value_words}
+            {word: None for parts in self._cells.values() for word in parts if fold_case(word) in missing_value_words}
         )
         self._cells = {
             cell: tuple([name for name in parts if name not in self.blank_words]) for cell, parts in self._cells.items()
@@ -174,17 +180,17 @@ class FindingList(LabelFormat):
         self._negated = {
             name
             for name, target in self.names.items()
-            if plain(target).startswith(NEGATIVE_PREFIX) and target != NO_FINDING
+            if fold_case(target).startswith(NEGATIVE_PREFIX) and target != NO_FINDING
         }
-        spellings = {alike(target): target for name, target in self.names.items() if name not in self._negated}
+        spellings = {normalize_name(target): target for name, target in self.names.items() if name not in self._negated}
         for name in self._negated:
             finding = self.names[name][len(NEGATIVE_PREFIX) :]
             finding = map_finding_names([finding], options)[finding]
-            self.names[name] = spellings.get(alike(finding), finding)
+            self.names[name] = spellings.get(normalize_name(finding), finding)
         listed_findings = dict.fromkeys(
             name for name in self.names.values() if name not in ("", NO_FINDING, UNKNOWN_LABEL)
         )
-        annotated = dict.fromkeys(map_finding_names(options.known, options).values())
+        annotated = dict.fromkeys(map_finding_names(options.annotated_findings, options).values())
         self.findings = tuple(
             name for name in annotated | listed_findings if not options.findings or name in options.findings
         )
@@ -236,31 +242,37 @@ def _split_cell(cell: str) -> CellTexts:
 
 def _padded_words(name: str) -> str:
     """Return a name's words joined and surrounded by spaces, so that `in` matches whole words only."""
-    return " ".join(["", *re.findall(r"\w+", alike(name)), ""])
+    return " ".join(["", *re.findall(r"\w+", normalize_name(name)), ""])
 
 
 def _split_conjunction(part: str, known_names: Set[str]) -> Sequence[str]:
     """Split a name at "," "+" and "&" if all pieces are known findings, and the whole name is not."""
     pieces = list(filter(None, map(str.strip, CONJUNCTION.split(part))))
-    return pieces if alike(part) not in known_names and {*map(alike, pieces)} <= known_names else [part]
+    return (
+        pieces if normalize_name(part) not in known_names and {*map(normalize_name, pieces)} <= known_names else [part]
+    )
 
 
-def map_finding_names(names: Iterable[str], options: Table) -> dict[str, str]:
+def map_finding_names(names: Iterable[str], options: ManifestOptions) -> dict[str, str]:
     """Map the manifest's names to the model's findings: "" for a skipped name, NO_FINDING for a normal image."""
     mapped = {
-        alike(manifest_name): target
+        normalize_name(manifest_name): target
         for manifest_name, target in options.labels.items()
         if manifest_name != OTHER_LABELS_KEY
     }
-    canonical = {alike(name): name for name in options.findings} | dict.fromkeys(
+    canonical = {normalize_name(name): name for name in options.findings} | dict.fromkeys(
         (*NO_FINDING_ALIASES, *NORMAL_ALIASES), NO_FINDING
     )
-    labels = {name: mapped.get(alike(name), name) for name in names}
-    return {name: canonical.setdefault(alike(label), label) if label else "" for name, label in labels.items()}
+    labels = {name: mapped.get(normalize_name(name), name) for name in names}
+    return {name: canonical.setdefault(normalize_name(label), label) if label else "" for name, label in labels.items()}
 
 
 def detect_label_format(
-    location: str, header: Sequence[str], numbered_rows: NumberedRows, columns: Mapping[str, str], options: Table
+    location: str,
+    header: Sequence[str],
+    numbered_rows: NumberedRows,
+    columns: Mapping[str, str],
+    options: ManifestOptions,
 ) -> LabelFormat | None:
     """Detect how a manifest encodes findings; None if it has none.
 
@@ -299,21 +311,23 @@ def detect_label_format(
             options,
         )
     _require_findings(location, label_format, options)
-    manifest_names = {alike(name) for name in (*unused_columns, *(finding_list.names if finding_list else ()))}
+    manifest_names = {normalize_name(name) for name in (*unused_columns, *(finding_list.names if finding_list else ()))}
     label_format.unused_mappings = tuple(
-        name for name in options.labels if name not in ("", OTHER_LABELS_KEY) and alike(name) not in manifest_names
+        name
+        for name in options.labels
+        if name not in ("", OTHER_LABELS_KEY) and normalize_name(name) not in manifest_names
     )
     return label_format
 
 
-def _require_valid_mapping(options: Table) -> None:
+def _require_valid_mapping(options: ManifestOptions) -> None:
     """Raise UsageError if `ManifestOptions.labels` maps to a finding that the base model lacks."""
-    valid_targets = {*map(alike, options.findings), *NO_FINDING_ALIASES, *NORMAL_ALIASES, UNKNOWN_LABEL, ""}
+    valid_targets = {*map(normalize_name, options.findings), *NO_FINDING_ALIASES, *NORMAL_ALIASES, UNKNOWN_LABEL, ""}
     for manifest_name, finding in options.labels.items():
         if (
             options.findings
-            and alike(finding).removeprefix(NEGATIVE_PREFIX) not in valid_targets
-            and alike(finding) not in valid_targets
+            and normalize_name(finding).removeprefix(NEGATIVE_PREFIX) not in valid_targets
+            and normalize_name(finding) not in valid_targets
         ):
             raise UsageError(
                 f"data.labels has {manifest_name!r} = {finding!r}, and the model has no such finding",
@@ -327,11 +341,11 @@ def is_finding_column(cells: Sequence[str]) -> bool:
     return bool(cells) and sum(cell in MARKS for cell in cells) >= MIN_MARK_FRACTION * len(cells)
 
 
-def _require_findings(source: Path | str, label_format: LabelFormat, options: Table) -> None:
+def _require_findings(source: Path | str, label_format: LabelFormat, options: ManifestOptions) -> None:
     """Raise DataError if a manifest or folder has none of the base model's findings."""
     if label_format.findings:
         return
-    quotable = [name for name in label_format.ignored if may_tell(name, options.findings)]
+    quotable = [name for name in label_format.ignored if may_show_label(name, options.findings)]
     names = [] if len(label_format.ignored) > MAX_LABELS_IN_MESSAGE else quotable  # they may be patients' names
     raise DataError(
         f"{source} has none of the model's findings ({format_list(options.findings, MAX_LABELS_IN_MESSAGE)})"
@@ -342,7 +356,7 @@ def _require_findings(source: Path | str, label_format: LabelFormat, options: Ta
     )
 
 
-def label_folders(source: Path, records: Sequence[Record], options: Table) -> list[Record]:
+def label_folders(source: Path, records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:
     """Convert folder labels to multi-label ones. Each class folder marks one finding as present.
 
     Findings in `ManifestOptions.annotated_findings` are absent in the other folders. All others are unknown there.
@@ -369,9 +383,9 @@ class LabelCollector:
 
     def __init__(self, label_format: LabelFormat) -> None:
         self._format = label_format
-        self._images: dict[tuple[Path, int], tuple[Record, Row, dict[str, tuple[CellTexts, int]]]] = {}
+        self._images: dict[tuple[Path, int], tuple[ImageRecord, Row, dict[str, tuple[CellTexts, int]]]] = {}
 
-    def add(self, row_number: int, record: Record, row: Row, reader: str) -> bool:
+    def add(self, row_number: int, record: ImageRecord, row: Row, reader: str) -> bool:
         """Add a row with its unlabelled record. Return False if it contradicts an earlier row for the image."""
         values = self._format.values(row)
         first_record, _, by_reader = self._images.setdefault((record.path, record.frame), (record, row, {}))
@@ -386,8 +400,8 @@ class LabelCollector:
         return True
 
     def labelled_rows(
-        self, location: str, options: Table, problems: defaultdict[Problem, list[int]], add_note: AddNote
-    ) -> list[tuple[Record, Row]]:
+        self, location: str, options: ManifestOptions, problems: defaultdict[Problem, list[int]], add_note: AddNote
+    ) -> list[tuple[ImageRecord, Row]]:
         """Return the labelled record and first row of each image that has at least one known finding.
 
         Args:
@@ -434,8 +448,8 @@ class LabelCollector:
                 if problem:
                     problems[problem].append(row_number)
             if labels:
-                other_fields = record.split, record.group, record.frame, record.traits, record.study
-                labelled.append((Record(record.path, labels, *other_fields), row))
+                other_fields = record.split, record.group, record.frame, record.subgroups, record.study
+                labelled.append((ImageRecord(record.path, labels, *other_fields), row))
         counts = Counter({name: len(samples) for name, samples in samples_by_flag.items()})
         if not problems:
             _require_cell_meanings(location, options, counts, self._format.blank_words)
@@ -449,7 +463,7 @@ class LabelCollector:
             self._add_notes(options, counts, add_note)
         return labelled
 
-    def _add_notes(self, options: Table, counts: Counter[str], add_note: AddNote) -> None:
+    def _add_notes(self, options: ManifestOptions, counts: Counter[str], add_note: AddNote) -> None:
         """Report how the manifest was interpreted. `counts` has the number of samples with each flag."""
         label_format = self._format
         unit = options.classes.unit
@@ -490,11 +504,15 @@ class LabelCollector:
             )
         if missing and extra and options.findings:
             pairs = product(extra, missing)
-            name, finding = max(pairs, key=lambda pair: SequenceMatcher(None, alike(pair[0]), alike(pair[1])).ratio())
+            name, finding = max(
+                pairs, key=lambda pair: SequenceMatcher(None, normalize_name(pair[0]), normalize_name(pair[1])).ratio()
+            )
             add_note(f"If two names mean one finding, map them under [data.labels], as in {name!r} = {finding!r}.")
 
 
-def _require_cell_meanings(location: str, options: Table, counts: Counter[str], blank_words: Sequence[str]) -> None:
+def _require_cell_meanings(
+    location: str, options: ManifestOptions, counts: Counter[str], blank_words: Sequence[str]
+) -> None:
     """Raise DataError if there are uncertain or blank cells whose meaning is not configured."""
     unit = options.classes.unit
     descriptions = []

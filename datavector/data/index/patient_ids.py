@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from datavector.data.io.dicom import Identity
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
-from datavector.data.records import Record
+from datavector.data.records import ImageRecord
 
 MIN_PEOPLE_FOR_SHARED_ID = 3  # an ID or folder with this many birth dates is not one patient; two may be a correction
 MIN_PLACEHOLDER_STUDIES = 20  # an ID on most files is a placeholder if it has this many studies
@@ -31,13 +31,13 @@ class Owner(NamedTuple):
     is_patient: bool
 
 
-def find_patient_ids(headers: Mapping[Path, Identity]) -> dict[Path, str]:
+def find_patient_ids(headers: Mapping[Path, DicomInfo]) -> dict[Path, str]:
     """Map each file to its hashed PatientID, omitting placeholder IDs that stand for several people."""
     people = defaultdict[str, set[str]](set)
     studies = defaultdict[str, set[str]](set)
     file_counts = Counter(header.patient for header in headers.values() if header.patient)
     for header in headers.values():
-        people[header.patient].add(header.person)
+        people[header.patient].add(header.birth_sex_hash)
         studies[header.patient].add(header.study)
     placeholders = {
         patient
@@ -51,7 +51,7 @@ def find_patient_ids(headers: Mapping[Path, Identity]) -> dict[Path, str]:
     return {path: header.patient for path, header in headers.items() if header.patient not in {"", *placeholders}}
 
 
-def find_owners(headers: Mapping[Path, Identity]) -> dict[Path, Owner]:
+def find_owners(headers: Mapping[Path, DicomInfo]) -> dict[Path, Owner]:
     """Map each file to its patient, or to its study if the PatientID is missing or a placeholder.
 
     A study has one patient, but a patient may have several studies.
@@ -68,7 +68,9 @@ def find_owners(headers: Mapping[Path, Identity]) -> dict[Path, Owner]:
     return {path: Owner(patient, is_patient=True) for path, patient in patients.items()} | studies
 
 
-def assign_patients(records: Sequence[Record], headers: Mapping[Path, Identity], *, in_folders: bool) -> list[Record]:
+def assign_patients(
+    records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], *, in_folders: bool
+) -> list[ImageRecord]:
     """Give records the patient from their DICOM header, where that is more informative than their group.
 
     Args:
@@ -82,13 +84,13 @@ def assign_patients(records: Sequence[Record], headers: Mapping[Path, Identity],
     return _assign_in_folders(records, headers, owners) if in_folders else _assign_in_manifest(records, owners)
 
 
-def _assign_in_manifest(records: Sequence[Record], owners: Mapping[Path, Owner]) -> list[Record]:
+def _assign_in_manifest(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[ImageRecord]:
     groups_by_owner = defaultdict[Owner, set[str]](set)
     for record in records:
         if record.group and record.path in owners:
             groups_by_owner[owners[record.path]].add(record.group)
 
-    def group(record: Record) -> str:
+    def group(record: ImageRecord) -> str:
         if record.group or record.path not in owners:
             return record.group
         owner = owners[record.path]
@@ -99,8 +101,8 @@ def _assign_in_manifest(records: Sequence[Record], owners: Mapping[Path, Owner])
 
 
 def _assign_in_folders(
-    records: Sequence[Record], headers: Mapping[Path, Identity], owners: Mapping[Path, Owner]
-) -> list[Record]:
+    records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], owners: Mapping[Path, Owner]
+) -> list[ImageRecord]:
     owners_by_folder = defaultdict[str, set[Owner]](set)
     folders_by_owner = defaultdict[Owner, set[str]](set)
     people_by_folder = defaultdict[str, set[str]](set)  # hashes of birth date and sex
@@ -110,7 +112,7 @@ def _assign_in_folders(
             owners_by_folder[record.group].add(owner)
             folders_by_owner[owner].add(record.group)
         if header := headers.get(record.path):
-            people_by_folder[record.group].add(header.person)
+            people_by_folder[record.group].add(header.birth_sex_hash)
             labels_by_folder[record.group].add(record.labels)
     owners_by_folder.pop("", None)
     headers_match_folders = _has_one_id_per_folder(records, owners)
@@ -131,7 +133,7 @@ def _assign_in_folders(
     )
     folders_are_patients = not (owners_recur or have_several_people or are_few_and_mixed)
 
-    def group(record: Record) -> str:
+    def group(record: ImageRecord) -> str:
         folder_owners = owners_by_folder.get(record.group, set())
         if len(folder_owners) > 1 and folders_are_patients:
             return record.group
@@ -145,7 +147,7 @@ def _assign_in_folders(
     return _with_groups(records, map(group, records))
 
 
-def _has_one_id_per_folder(records: Sequence[Record], owners: Mapping[Path, Owner]) -> bool:
+def _has_one_id_per_folder(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> bool:
     """Return whether the files of each folder all have the same PatientID, or all have none."""
     ids_by_folder = defaultdict[str, set[str]](set)
     for record in records:
@@ -155,7 +157,7 @@ def _has_one_id_per_folder(records: Sequence[Record], owners: Mapping[Path, Owne
     return all(len(ids) == 1 for ids in ids_by_folder.values())
 
 
-def _with_groups(records: Sequence[Record], groups: Iterable[str]) -> list[Record]:
+def _with_groups(records: Sequence[ImageRecord], groups: Iterable[str]) -> list[ImageRecord]:
     return [
         record if record.group == group else replace(record, group=group)
         for record, group in zip(records, groups, strict=True)

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import NamedTuple, TypeVar
 
-from datavector.data.io.dicom import Identity
+from datavector.data.io.dicom import DicomInfo
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import plain
+from datavector.utils.names import fold_case
 
 MIN_RELATIVE_SERIES_SIZE = 0.5  # series smaller than this fraction of a case's largest one are never selected
 MIN_PATIENTS_TO_QUOTE = 3  # a rarer description may contain a patient's name, so messages omit it
@@ -37,14 +37,14 @@ class SeriesKind(NamedTuple):
     description: str = ""
 
     @classmethod
-    def from_header(cls, header: Identity | None, description: str) -> SeriesKind:
+    def from_header(cls, header: DicomInfo | None, description: str) -> SeriesKind:
         if header is None:
-            return cls(name=plain(description), description=description)
+            return cls(name=fold_case(description), description=description)
         is_along_axis = [abs(component) >= MIN_AXIS_COSINE for component in header.normal]
         plane = "oblique" if header.normal else ""
         if any(is_along_axis):
             plane = PLANES[is_along_axis.index(True)]
-        return cls(header.modality, plane, plain(description), description)
+        return cls(header.modality, plane, fold_case(description), description)
 
     def __str__(self) -> str:
         return " ".join(filter(None, (self.modality, self.plane, self.description))) or "one that is not named here"

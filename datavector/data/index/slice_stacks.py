@@ -17,7 +17,7 @@ from typing import Any
 from datavector.data.index.slice_geometry import filter_main_plane, group_by_position
 from datavector.data.input_errors import WarningNote
 from datavector.data.io.dicom import Plane, read_attributes
-from datavector.data.records import Picture
+from datavector.data.records import ImageRef
 from datavector.utils.console import format_count, format_list
 
 IMAGE_TYPE = "image type"
@@ -40,7 +40,7 @@ INCIDENTAL_KEYWORDS = re.compile(  # attributes that vary between images without
 PREFERRED_TYPES = {"M", "MAGNITUDE", "W", "WATER"}
 DECIMAL = r"(\d+(?:\.\d+)?)"
 
-Attributes = Mapping[Picture, Mapping[str, str]]
+Attributes = Mapping[ImageRef, Mapping[str, str]]
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class StackSelection:
         off_plane_count: the number of images dropped for lying in another plane.
     """
 
-    pictures: Sequence[Picture]
+    image_refs: Sequence[ImageRef]
     keywords: Sequence[str] = ()
     reasons: Sequence[str] = ()
     off_plane_count: int = 0
@@ -62,24 +62,24 @@ class StackSelection:
 class SliceSeries:
     """The images of one series, each with its plane. Its length is that of the stack that `select` returns."""
 
-    def __init__(self, planes: Mapping[Picture, Plane | None]) -> None:
+    def __init__(self, planes: Mapping[ImageRef, Plane | None]) -> None:
         self._planes = planes
-        self.pictures = filter_main_plane(planes)
-        self._positions = group_by_position({image_ref: planes[image_ref] for image_ref in self.pictures})
+        self.image_refs = filter_main_plane(planes)
+        self._positions = group_by_position({image_ref: planes[image_ref] for image_ref in self.image_refs})
 
     def __len__(self) -> int:
-        return len(self.pictures) if len(self._positions) == 1 else len(self._positions)
+        return len(self.image_refs) if len(self._positions) == 1 else len(self._positions)
 
     @cached_property
     def _attributes(self) -> Attributes:
-        return read_attributes(self.pictures)
+        return read_attributes(self.image_refs)
 
     def select(self) -> StackSelection:
         """Select one image per position. A series with a single position is a cine clip, and keeps all time points."""
-        off_plane_count = len(self._planes) - len(self.pictures)
+        off_plane_count = len(self._planes) - len(self.image_refs)
         repeated = [images for images in self._positions if len(images) > 1]
         if not repeated:
-            return StackSelection(self._ordered(self.pictures), off_plane_count=off_plane_count)
+            return StackSelection(self._ordered(self.image_refs), off_plane_count=off_plane_count)
         singles = [images[0] for images in self._positions if len(images) == 1]
         # Where few positions are repeated, acquisitions overlap, and each has a part of the range.
         is_overlap = len(singles) >= len(repeated)
@@ -122,7 +122,7 @@ class SliceSeries:
         yield from sorted(remaining, key=lambda keyword: (not keyword[0].isalpha(), keyword))  # private ones last
 
     def _preferred_value(
-        self, keyword: str, repeated: Sequence[Sequence[Picture]], singles: Sequence[Picture]
+        self, keyword: str, repeated: Sequence[Sequence[ImageRef]], singles: Sequence[ImageRef]
     ) -> str | None:
         """Return the attribute's value in the stack to select; None if it does not divide the images into stacks."""
         values = [{self._value(image, keyword) for image in images} for images in repeated]
@@ -135,19 +135,19 @@ class SliceSeries:
         single_counts = Counter(self._value(image, keyword) for image in singles)
         return min(stacks, key=lambda value: (-single_counts[value], _preference_key(keyword, value)))
 
-    def _value(self, image: Picture, keyword: str) -> str:
+    def _value(self, image: ImageRef, keyword: str) -> str:
         return self._attributes[image].get(keyword, "")
 
-    def _filter_by_value(self, keyword: str, value: str, images: Sequence[Picture]) -> list[Picture]:
+    def _filter_by_value(self, keyword: str, value: str, images: Sequence[ImageRef]) -> list[ImageRef]:
         return [image for image in images if self._value(image, keyword) == value]
 
-    def _timestamp(self, image: Picture) -> tuple[Any, ...]:
+    def _timestamp(self, image: ImageRef) -> tuple[Any, ...]:
         return tuple(_natural_sort_key(self._value(image, keyword)) for keyword in TIMESTAMP_KEYWORDS)
 
-    def _acquisition_order(self, image: Picture) -> tuple[Any, ...]:
+    def _acquisition_order(self, image: ImageRef) -> tuple[Any, ...]:
         return self._timestamp(image), _natural_sort_key(self._value(image, "InstanceNumber")), image
 
-    def _ordered(self, image_refs: Sequence[Picture]) -> list[Picture]:
+    def _ordered(self, image_refs: Sequence[ImageRef]) -> list[ImageRef]:
         """Return the images in their original order; by position if others were dropped and these are parallel."""
         selected = set(image_refs)
         planes = {image_ref: plane for image_ref, plane in self._planes.items() if image_ref in selected and plane}
@@ -202,7 +202,7 @@ def _compare_stacks(selections: Sequence[StackSelection]) -> list[str]:
     keywords = sorted({keyword for selection in selections for keyword in selection.keywords})
     if not keywords:
         return []
-    first_image_attributes = read_attributes([selection.pictures[0] for selection in selections]).values()
+    first_image_attributes = read_attributes([selection.image_refs[0] for selection in selections]).values()
     warnings = list[str]()
     for keyword in keywords:
         values = Counter(attributes.get(keyword, "") for attributes in first_image_attributes)

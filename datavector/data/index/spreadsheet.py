@@ -57,7 +57,7 @@ class Sheet(NamedTuple):
     hidden_columns: Set[int] = frozenset()
 
 
-def refuse_large(path: Path) -> None:
+def require_manifest_size(path: Path) -> None:
     """Raise UnreadableData if a file is larger than a manifest of a million rows."""
     if path.is_file() and (size := path.stat().st_size) > MAX_MANIFEST_BYTES:
         raise UnreadableData(
@@ -72,14 +72,14 @@ def read_sheets(path: Path) -> Iterator[Sheet]:
     Raises:
         UnreadableData: the file cannot be parsed, or is too large.
     """
-    refuse_large(path)
+    require_manifest_size(path)
     try:
         with path.open("rb") as file:
             magic = file.read(len(ZIP_MAGIC))
         if magic in (ZIP_MAGIC, OLE_MAGIC):
             yield from _read_workbook(path)
         else:
-            yield Sheet("", _non_empty_rows(_parse_csv(read_text(path, most=MAX_MANIFEST_BYTES))))
+            yield Sheet("", _non_empty_rows(_parse_csv(read_text(path, max_bytes=MAX_MANIFEST_BYTES))))
     except (OSError, ValueError, csv.Error, zipfile.BadZipFile) as error:
         raise UnreadableData(
             f"{path} cannot be read ({error})", remedy="save it as CSV in UTF-8, with the columns that are needed"

@@ -21,19 +21,19 @@ from datavector.data.index.case_grouping import group_into_cases, require_series
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
-from datavector.data.index.spreadsheet import refuse_large
+from datavector.data.index.spreadsheet import require_manifest_size
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
     OTHER_LABELS_KEY,
     SERIES_FILTER_KEY,
     SPLIT_ALIASES,
-    Record,
-    Table,
+    ImageRecord,
+    ManifestOptions,
 )
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import NO_VALUE
+from datavector.utils.names import MISSING_VALUES
 
 REQUIRED_COLUMNS = ("file", "label", "patient")
 OPTIONAL_COLUMNS = ("split", "frame", "study")
@@ -43,7 +43,7 @@ RawRow = Mapping[Any, Any]
 """A row's cells, by the manifest's column names."""
 
 
-def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], None]) -> list[Record]:
+def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callable[[str], None]) -> list[ImageRecord]:
     """Read the sorted records of a manifest whose rows must not depend on each other.
 
     Args:
@@ -54,7 +54,7 @@ def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], N
         UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
     names, rows = _read_csv(path, options)
-    records = list[Record]()
+    records = list[ImageRecord]()
     problems = dict[str, list[str]]()
     skipped_count = 0
     for number, row in enumerate(rows, 2):
@@ -65,7 +65,9 @@ def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], N
             skipped_count += 1
             continue
         cells = {standard_name: row.get(header_name, "").strip() for standard_name, header_name in names.items()}
-        cells = {standard_name: "" if value.lower() in NO_VALUE else value for standard_name, value in cells.items()}
+        cells = {
+            standard_name: "" if value.lower() in MISSING_VALUES else value for standard_name, value in cells.items()
+        }
         try:
             row_records = _row_records(cells, (options.root or path.parent) / cells["file"], options)
         except ValueError as error:
@@ -84,10 +86,10 @@ def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], N
     if skipped_count:
         add_note(f"{format_count(skipped_count, 'row')} left out.")
     if options.classes.is_case_level:
-        patients = defaultdict[str, list[Record]](list)
+        patients = defaultdict[str, list[ImageRecord]](list)
         for record in records:
             patients[record.group].append(record)
-        series = options.only.get(SERIES_FILTER_KEY, "")
+        series = options.filters.get(SERIES_FILTER_KEY, "")
         max_images = options.classes.pictures
         separated = [separate_studies(images, lambda _: None) for images in patients.values()]
         records = [
@@ -97,12 +99,12 @@ def read_strict_manifest(path: Path, options: Table, add_note: Callable[[str], N
     return sorted(records)
 
 
-def _read_csv(path: Path, options: Table) -> tuple[Mapping[str, str], Sequence[RawRow]]:
+def _read_csv(path: Path, options: ManifestOptions) -> tuple[Mapping[str, str], Sequence[RawRow]]:
     """Return each standard column's name in the header, and the rows. Only the header determines the delimiter."""
     remedy = "let `datavector check IMAGES --list images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
         raise DataError(f"visits.guarantee needs a CSV manifest, and {path} is not one", remedy=remedy)
-    refuse_large(path)
+    require_manifest_size(path)
     try:
         text = path.read_bytes().decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -123,16 +125,16 @@ def _read_csv(path: Path, options: Table) -> tuple[Mapping[str, str], Sequence[R
     return names, rows
 
 
-def _column_filters(options: Table) -> Mapping[str, str]:
+def _column_filters(options: ManifestOptions) -> Mapping[str, str]:
     """Return the filters that apply to columns. For case-level labels, the series filter applies to DICOM headers."""
     return {
         column: accepted
-        for column, accepted in options.only.items()
+        for column, accepted in options.filters.items()
         if not (options.classes.is_case_level and column == SERIES_FILTER_KEY)
     }
 
 
-def _row_records(cells: Mapping[str, str], path: Path, options: Table) -> list[Record]:
+def _row_records(cells: Mapping[str, str], path: Path, options: ManifestOptions) -> list[ImageRecord]:
     """Return a row's records; none if the row is in the test split or its label is skipped.
 
     Raises:
@@ -156,10 +158,12 @@ def _row_records(cells: Mapping[str, str], path: Path, options: Table) -> list[R
         candidates = list_candidate_files(path, options.classes)
         files = [*list_usable_images(candidates, read_headers(candidates), options.classes)]
     study = (cells["study"] or str(path)) if options.classes.is_case_level else ""
-    return [Record(file, labels, "train", cells["patient"], int(cells["frame"] or 0), study=study) for file in files]
+    return [
+        ImageRecord(file, labels, "train", cells["patient"], int(cells["frame"] or 0), study=study) for file in files
+    ]
 
 
-def _parse_labels(text: str, options: Table) -> tuple[str, ...]:
+def _parse_labels(text: str, options: ManifestOptions) -> tuple[str, ...]:
     """Map a label cell to classes: one class, or one for each finding that it marks as present or absent."""
     classes = options.classes
     mapping = options.labels

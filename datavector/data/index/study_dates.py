@@ -8,14 +8,14 @@ from pathlib import Path
 
 from datavector.data.index.locate_files import RowTarget
 from datavector.data.input_errors import NOT_EXPORTED, Problem
-from datavector.data.io.dicom import Identity, hash_identifier
-from datavector.data.records import Picture
+from datavector.data.io.dicom import DicomInfo, hash_identifier
+from datavector.data.records import ImageRef
 from datavector.utils.console import format_count
 
 DATE_ORDERS = ("ymd", "dmy", "mdy")  # orders of year, month and day
 DICOM_DATE_LENGTH = len("20260131")
 
-Headers = Mapping[Path, Identity]
+Headers = Mapping[Path, DicomInfo]
 
 
 def narrow_to_dates(
@@ -46,7 +46,7 @@ def narrow_to_dates(
         for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
             if isinstance(target, RowTarget) and date and dates:
                 same_day = [
-                    (path, frame) for path, frame in target.pictures if path in headers and headers[path].date == date
+                    (path, frame) for path, frame in target.image_refs if path in headers and headers[path].date == date
                 ]
                 narrowed[index] = RowTarget(same_day, is_group=True) if same_day else NOT_EXPORTED
     if skipped_count := len(_all_images(targets) - _all_images(narrowed)):
@@ -65,17 +65,17 @@ def narrow_to_dates(
 def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Headers) -> set[str]:
     """Return the dates of a patient's studies; none if `name` is a study or folder."""
     target_headers = (
-        [headers[path] for path, _ in target.pictures if path in headers] if isinstance(target, RowTarget) else []
+        [headers[path] for path, _ in target.image_refs if path in headers] if isinstance(target, RowTarget) else []
     )
     return {header.date for header in target_headers if header.patient in (name, hash_identifier(name))} - {""}
 
 
-def _all_images(targets: Sequence[RowTarget | Problem]) -> set[Picture]:
-    return {image_ref for target in targets if isinstance(target, RowTarget) for image_ref in target.pictures}
+def _all_images(targets: Sequence[RowTarget | Problem]) -> set[ImageRef]:
+    return {image_ref for target in targets if isinstance(target, RowTarget) for image_ref in target.image_refs}
 
 
 def _studies(target: RowTarget, headers: Headers) -> set[str]:
-    return {headers[path].study for path, _ in target.pictures if path in headers}
+    return {headers[path].study for path, _ in target.image_refs if path in headers}
 
 
 def _to_dicom_date(numbers: Sequence[str], order: str) -> str:

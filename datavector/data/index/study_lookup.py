@@ -10,7 +10,7 @@ from unicodedata import normalize
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.io.dicom import hash_identifier
-from datavector.data.records import Picture
+from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count
 
@@ -23,7 +23,7 @@ def find_studies(
     root: Path,
     add_note: Callable[[str], None] = lambda _: None,
     classes: Classes = UNNAMED_CLASSES,
-) -> list[Sequence[Picture]]:
+) -> list[Sequence[ImageRef]]:
     """Return the sorted images below `root` for each name; none for a name that matches nothing.
 
     A name is a PatientID, StudyInstanceUID or AccessionNumber, either plain or hashed as by `datavector check --list`,
@@ -35,14 +35,14 @@ def find_studies(
     """
     files = list_candidate_files(root, classes)
     headers = read_headers(files)
-    refs_by_id = {kind: defaultdict[str, list[Picture]](list) for kind in ID_KINDS}
+    refs_by_id = {kind: defaultdict[str, list[ImageRef]](list) for kind in ID_KINDS}
     for path, image_refs in list_usable_images(sorted(files), headers, classes, add_note).items():
         for folder in path.relative_to(root).parents:
             refs_by_id[FOLDER][_normalize_folder(folder.as_posix())] += image_refs
         for kind in ID_KINDS[:-1] if path in headers else ():
             refs_by_id[kind][getattr(headers[path], kind)] += image_refs
 
-    def look_up(kind: str, name: str) -> Sequence[Picture]:
+    def look_up(kind: str, name: str) -> Sequence[ImageRef]:
         if not name.strip():
             return ()
         key = _normalize_folder(name) if kind == FOLDER else hash_identifier(name)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 
 from datavector.errors import UsageError
-from datavector.utils.names import alike, plain
+from datavector.utils.names import fold_case, normalize_name
 
 SUBGROUP_COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {
     "sex": ("sex", "gender", "patient sex", "patient gender", "patientsex", "patientsex dicom"),
@@ -39,16 +39,17 @@ def make_subgroup_reader(
     Raises:
         UsageError: a requested column does not exist.
     """
-    header_names = {alike(column): column for column in reversed(header) if column}
+    header_names = {normalize_name(column): column for column in reversed(header) if column}
     columns = {}
     for name in names or SUBGROUP_COLUMN_ALIASES:
         attribute = next(
-            (attribute for attribute, aliases in SUBGROUP_COLUMN_ALIASES.items() if alike(name) in aliases), name
+            (attribute for attribute, aliases in SUBGROUP_COLUMN_ALIASES.items() if normalize_name(name) in aliases),
+            name,
         )
         column = next(
             (
                 header_names[alias]
-                for alias in (alike(name), *SUBGROUP_COLUMN_ALIASES.get(attribute, ()))
+                for alias in (normalize_name(name), *SUBGROUP_COLUMN_ALIASES.get(attribute, ()))
                 if alias in header_names
             ),
             "",
@@ -71,7 +72,7 @@ def make_subgroup_reader(
 def _normalize_value(attribute: str, text: str) -> str:
     """Normalize a value to the form that all hospitals share, so that their results can be pooled."""
     if attribute == "sex":
-        return next((sex for sex, words in SEX_ALIASES.items() if plain(text) in words), "")
+        return next((sex for sex, words in SEX_ALIASES.items() if fold_case(text) in words), "")
     if attribute == "age":
         match = AGE_PATTERN.fullmatch(text.strip())
         if not match or (unit := match[2][:1].lower()) not in UNITS_PER_YEAR:

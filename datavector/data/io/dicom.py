@@ -31,7 +31,7 @@ from datavector.data.input_errors import REQUEST_MEASURED_MODEL, check_frame_num
 from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
 from datavector.errors import DataErrorCode, UnreadableData
-from datavector.utils.names import key
+from datavector.utils.names import normalize_patient_id
 
 DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
 INFO_TAGS = [
@@ -45,22 +45,37 @@ PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into 
     r"n/?a|removed|redacted|deleted|hidden|masked|blank|test|dummy|default|[0x*_.?-]{2,})",
     re.IGNORECASE,
 )
-SCOUTS = "scout"
-SCREENS = "dose or summary screen"
-CAPTURES = "secondary capture"
+SCOUT_KIND = "scout"
+SCREEN_KIND = "dose or summary screen"
+CAPTURE_KIND = "secondary capture"
 RAW_IMAGE_KIND = "raw detector image"  # "For Processing": usually inverted
-AUXILIARY_KINDS = frozenset({SCOUTS, SCREENS, CAPTURES, RAW_IMAGE_KIND})  # used only if their study has no other images
+AUXILIARY_KINDS = frozenset(
+    {SCOUT_KIND, SCREEN_KIND, CAPTURE_KIND, RAW_IMAGE_KIND}
+)  # used only if their study has no other images
 KIND_BY_KEYWORD = {  # non-diagnostic objects, by modality, a word of the SOP class name, or image type
     "SR": "structured report", "KO": "structured report", "PR": "presentation state", "State": "presentation state",
     "DOC": "document", "Encapsulated": "document", "SEG": "mask", "Segmentation": "mask",
     "RTSTRUCT": "radiotherapy object", "RTPLAN": "radiotherapy object", "RTDOSE": "radiotherapy object",
-    "RTRECORD": "radiotherapy object", "LOCALIZER": SCOUTS, "REF_SURVIEW": SCOUTS, "DOSE_INFO": SCREENS,
-    "PATIENT_INFO": SCREENS, "RESULTS": SCREENS, "SCREEN SAVE": SCREENS, "Secondary": CAPTURES,
+    "RTRECORD": "radiotherapy object", "LOCALIZER": SCOUT_KIND, "REF_SURVIEW": SCOUT_KIND, "DOSE_INFO": SCREEN_KIND,
+    "PATIENT_INFO": SCREEN_KIND, "RESULTS": SCREEN_KIND, "SCREEN SAVE": SCREEN_KIND, "Secondary": CAPTURE_KIND,
     "Processing": RAW_IMAGE_KIND,
 }  # fmt: skip
-VIEWS = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")  # modalities without slices
+PROJECTION_MODALITIES = (
+    "CR",
+    "DX",
+    "MG",
+    "US",
+    "XA",
+    "RF",
+    "XC",
+    "ES",
+    "SM",
+    "OP",
+    "IO",
+    "PX",
+)  # modalities without slices
 NON_IMAGE_KIND = "waveform or other object"
-MAKER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
+DATAVECTOR_MANUFACTURER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
 PREDICTION_KIND = "model prediction"
 PALETTE = "PALETTE COLOR"
 HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
@@ -84,7 +99,7 @@ class Plane(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class DicomInfo:
     """The header fields that indexing needs. Identifiers are hashed, and missing text fields are "".
 
     Attributes:
@@ -95,10 +110,10 @@ class Identity:
         frames: the number of frames; 0 for reports, plans and other non-image objects.
         size: the width and height of a frame.
         kind: the type of a non-diagnostic object, such as "scout"; "" for an ordinary image.
-        person: hash of the birth date and sex; "" if either is missing.
+        birth_sex_hash: hash of the birth date and sex; "" if either is missing.
         description: the SeriesDescription, which must not leave the hospital.
-        number: the InstanceNumber.
-        spelled: hash of the normalized PatientID, which is equal for spellings such as 0012 and 12.
+        instance_number: the InstanceNumber.
+        normalized_patient: hash of the normalized PatientID, which is equal for spellings such as 0012 and 12.
         modality: such as CT.
         normal: the normal of the image plane; () if the header has no geometry.
         position: the offset along the normal, in mm.
@@ -115,10 +130,10 @@ class Identity:
     frames: int
     size: tuple[int, int]
     kind: str = ""
-    person: str = ""
+    birth_sex_hash: str = ""
     description: str = field(default="", repr=False)
-    number: str = ""
-    spelled: str = ""
+    instance_number: str = ""
+    normalized_patient: str = ""
     modality: str = ""
     normal: tuple[float, ...] = ()
     position: float = 0
@@ -127,7 +142,7 @@ class Identity:
     merged_uid: str = ""
 
     @property
-    def order(self) -> tuple[int, ...]:
+    def frame_order(self) -> tuple[int, ...]:
         """The frame numbers, starting at 1, sorted by position; () unless there are several frames, all parallel."""
         planes = [plane for plane in self.planes if plane]
         if len(planes) < max(2, len(self.planes)) or len({plane.normal for plane in planes}) > 1:
@@ -156,7 +171,7 @@ def _starts_without_preamble(prefix: bytes) -> bool:
     return group in (2, 8) and element < 0x100 and (length < 0x100 or (prefix[4:6].isalpha() and prefix[4:6].isupper()))
 
 
-def identify(path: Path) -> Identity:
+def read_dicom_info(path: Path) -> DicomInfo:
     """Read the fields that indexing needs from a file's header.
 
     Raises:
@@ -171,7 +186,7 @@ def identify(path: Path) -> Identity:
     frames = _frame_count(header)
     plane = _parse_plane(header)
     planes = _frame_planes(path) if frames and "Enhanced" in _sop_class_words(text) else ()
-    return Identity(
+    return DicomInfo(
         patient=hash_identifier(patient),
         study=study,
         series=series,
@@ -179,10 +194,10 @@ def identify(path: Path) -> Identity:
         frames=frames,
         size=(int(header.get("Columns") or 0), int(header.get("Rows") or 0)),
         kind=_classify_object(text, frames),
-        person=hash_identifier(f"{birth} {sex}") if birth and sex else "",
+        birth_sex_hash=hash_identifier(f"{birth} {sex}") if birth and sex else "",
         description=intern(text["SeriesDescription"].strip()),
-        number=text["InstanceNumber"].strip(),
-        spelled=hash_identifier(key(patient)),
+        instance_number=text["InstanceNumber"].strip(),
+        normalized_patient=hash_identifier(normalize_patient_id(patient)),
         modality=intern(text["Modality"].strip()),
         normal=plane.normal if plane else (),
         position=plane.position if plane else 0,
@@ -300,7 +315,9 @@ def _classify_object(text: Mapping[str, str], frames: int) -> str:
     """Return the kind of a non-diagnostic object, such as "scout"; "" for an ordinary image."""
     sop_class_words = _sop_class_words(text)
     types = [value.strip().upper() for value in text["ImageType"].split("\\")]
-    if text["Manufacturer"].strip() == MAKER:  # predictions are never used as training or inference input
+    if (
+        text["Manufacturer"].strip() == DATAVECTOR_MANUFACTURER
+    ):  # predictions are never used as training or inference input
         return PREDICTION_KIND
     kind = next(
         (

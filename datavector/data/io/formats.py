@@ -84,18 +84,18 @@ def is_image(name: str, classes: Classes = UNNAMED_CLASSES) -> bool:
     return extension(name) in supported_extensions(classes) and not name.startswith(".")
 
 
-def is_bare(name: str) -> bool:
+def lacks_extension(name: str) -> bool:
     """Return whether a file name lacks an extension, as in PACS exports: `IM000001`, `1.2.840.113619.2.55`."""
     suffix = extension(name)
     return not suffix or suffix[1:].isdigit()
 
 
-def kind_of(name: str, content: bytes | bytearray) -> str:
+def detect_extension(name: str, content: bytes | bytearray) -> str:
     """Return the extension that selects a file's reader: from its name, or from its content if the name has none.
 
     The result is "" for unsupported files, and for files without an extension that may be DICOM.
     """
     file = name.rpartition("/")[2]
-    if is_bare(file):
+    if lacks_extension(file):
         return sniff_extension(content)
     return suffix if (suffix := extension(file)) in (*IMAGE_EXTENSIONS, *VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS) else ""

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from datavector.artifacts.base_model import FLAT, Input
+from datavector.artifacts.base_model import CONSTANT_IMAGE_TOLERANCE, Input
 from datavector.artifacts.safetensors_io import FloatArray
 
 SQUARE_PIXEL_TOLERANCE = 0.01  # relative difference between a pixel's width and height
@@ -20,7 +20,7 @@ MAX_OVERSAMPLING = 4  # images larger than this multiple of the input size add n
 BILINEAR = Image.Resampling.BILINEAR  # Pillow antialiases it
 
 
-def see(image: Image.Image | FloatArray, input: Input) -> NDArray[np.uint8]:
+def to_network_input(image: Image.Image | FloatArray, input: Input) -> NDArray[np.uint8]:
     """Convert an image to the network's square input.
 
     Args:
@@ -106,7 +106,7 @@ def _percentile_window(values: FloatArray, input: Input) -> tuple[float, float]:
     """Compute an image's window from percentiles of its values, after resizing it to the network's input size."""
     small = Image.fromarray(values).resize((input.size, input.size), BILINEAR)
     low, high = np.percentile(np.asarray(small), input.percentiles or (0, 100))
-    return float(low), float(high if high - low > FLAT * (abs(low) + abs(high)) else low)
+    return float(low), float(high if high - low > CONSTANT_IMAGE_TOLERANCE * (abs(low) + abs(high)) else low)
 
 
 def _fit_to_square(image: Image.Image, input: Input) -> Image.Image:

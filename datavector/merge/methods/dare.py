@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.merge.registry import Fraction, Range, Scale, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray
+from datavector.merge.vector_set import Block, DoubleArray, VectorSet
 
 UINT32_PER_COUNTER_STEP = 8  # Philox yields 256 bits for each value of its counter.
 
 
-def get_vector_ids(vectors: Cohort) -> tuple[str, ...]:
+def get_vector_ids(vectors: VectorSet) -> tuple[str, ...]:
     return vectors.ids
 
 

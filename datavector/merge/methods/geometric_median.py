@@ -8,14 +8,14 @@ from __future__ import annotations
 import numpy as np
 
 from datavector.merge.registry import Scale, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
+from datavector.merge.vector_set import Block, DoubleArray, VectorSet, sum_rows
 
 MAX_ITERATIONS = 1000
 WEIGHT_TOLERANCE = 1e-12  # The iteration has converged once all weights change by less than this.
 MIN_RELATIVE_DISTANCE = 1e-9  # Smoothing: distances are at least this fraction of the root-mean-square norm.
 
 
-def weiszfeld_weights(vectors: Cohort) -> DoubleArray:
+def weiszfeld_weights(vectors: VectorSet) -> DoubleArray:
     """Iterate w_j ∝ 1 / |median - tau_j|, with median = sum(w_j * tau_j). The weights sum to 1."""
     gram = vectors.gram
     squared_norms = np.diag(gram)

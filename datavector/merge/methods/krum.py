@@ -8,10 +8,10 @@ import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.merge.registry import Range, method
-from datavector.merge.vector_set import Block, Cohort
+from datavector.merge.vector_set import Block, VectorSet
 
 
-def select_vector(vectors: Cohort, *, byzantine: Annotated[float, Range(0, 1000, integers_only=True)] = 1) -> int:
+def select_vector(vectors: VectorSet, *, byzantine: Annotated[float, Range(0, 1000, integers_only=True)] = 1) -> int:
     """Return the index of the vector with the smallest sum of squared distances to its n - f - 2 nearest neighbours.
 
     Args:

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 import numpy as np
 
 from datavector.merge.registry import Scale, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, cosines, sum_rows
+from datavector.merge.vector_set import Block, DoubleArray, VectorSet, cosine_matrix, sum_rows
 
 
-def interpolation_ratios(vectors: Cohort) -> Mapping[str, float]:
+def interpolation_ratios(vectors: VectorSet) -> Mapping[str, float]:
     """Compute the paper's ratio t = N cos / (1 + (N - 1) cos) for each tensor, by name.
 
     N is the number of vectors, and cos their mean pairwise cosine similarity. If that is negative, t is 0.
@@ -22,7 +22,7 @@ def _interpolation_ratio(gram: DoubleArray) -> float:
     num_vectors = len(gram)
     if num_vectors == 1:
         return 1.0
-    pairwise_cosines = cosines(gram)[np.triu_indices(num_vectors, 1)]
+    pairwise_cosines = cosine_matrix(gram)[np.triu_indices(num_vectors, 1)]
     cosine = max(0.0, float(pairwise_cosines.mean()))
     return num_vectors * cosine / (1 + (num_vectors - 1) * cosine)
 

@@ -12,12 +12,12 @@ from typing import Annotated
 import numpy as np
 
 from datavector.merge.registry import Range, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
+from datavector.merge.vector_set import Block, DoubleArray, VectorSet, sum_rows
 
 FACTOR_DECIMALS = 3  # Rounding hides the last bits of the Gram matrix, which differ between BLAS builds.
 
 
-def rescaling_factor(vectors: Cohort, *, max_factor: Annotated[float, Range(1, 100)] = 3.0) -> float:
+def rescaling_factor(vectors: VectorSet, *, max_factor: Annotated[float, Range(1, 100)] = 3.0) -> float:
     """Compute rms(|tau_j|) / |mean(tau_j)|, capped at `max_factor` and at sqrt(N), the factor of orthogonal vectors.
 
     Without the second cap, the residue of vectors that cancel each other would be amplified.

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.merge.registry import Fraction, Scale, method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, TensorSource, sum_rows
-from datavector.utils.cpu_memory import in_threads
+from datavector.merge.vector_set import Block, DoubleArray, TensorSource, VectorSet, sum_rows
+from datavector.utils.cpu_memory import thread_map
 
 MAX_IN_MEMORY_ELEMENTS = 1 << 22  # 16 MiB. Larger tensors are streamed through a radix select.
 NUM_RADIX_BINS = 1 << 16
@@ -24,7 +24,7 @@ Thresholds = Mapping[str, FloatArray]
 """By tensor name, the smallest magnitude that each vector keeps: float32 `(num_vectors, 1)`."""
 
 
-def trim_thresholds(vectors: Cohort, *, density: Fraction = 0.2) -> Thresholds:
+def trim_thresholds(vectors: VectorSet, *, density: Fraction = 0.2) -> Thresholds:
     """Find the magnitudes at which each vector keeps the top `density` of each tensor, and at least one element."""
 
     def tensor_thresholds(tensor: TensorSpec) -> FloatArray:
@@ -32,7 +32,7 @@ def trim_thresholds(vectors: Cohort, *, density: Fraction = 0.2) -> Thresholds:
         return np.array([[kth_largest_magnitude(source, tensor, k)] for source in vectors.sources], dtype=FLOAT)
 
     names = [tensor.name for tensor in vectors.tensors]
-    return dict(zip(names, in_threads(tensor_thresholds, vectors.tensors), strict=True))
+    return dict(zip(names, thread_map(tensor_thresholds, vectors.tensors), strict=True))
 
 
 @method("ties", prepare=trim_thresholds, exposure="contains elements of individual hospitals' vectors")

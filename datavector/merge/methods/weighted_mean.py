@@ -6,10 +6,10 @@ import numpy as np
 
 from datavector.errors import DataVectorError
 from datavector.merge.registry import method
-from datavector.merge.vector_set import Block, Cohort, DoubleArray, sum_rows
+from datavector.merge.vector_set import Block, DoubleArray, VectorSet, sum_rows
 
 
-def fedavg_weights(vectors: Cohort) -> DoubleArray:
+def fedavg_weights(vectors: VectorSet) -> DoubleArray:
     """Return each hospital's fraction of all training images."""
     sample_counts = np.array(vectors.sample_counts, dtype=np.float64)
     if (sample_counts < 0).any() or not sample_counts.any():

@@ -20,19 +20,19 @@ import pytest
 from agent.downloads import releases
 from agent.runtime import Agent
 from agent.settings import AgentSettings, Tls, VisitSettings
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.commands.models import verify
 from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, Unreachable, UsageError
-from datavector.release import LABELS, MODEL
-from datavector.release.checksums import write_sums
-from datavector.release.prevalence import Frequencies
+from datavector.release import LABELS_FILE, MODEL_FILE
+from datavector.release.checksums import write_checksums
+from datavector.release.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.model_server import StandIn
-from tests.serving import Serving, announce, policy_of, write_tau
+from tests.serving import Serving, announce, policy_for_base, write_random_vector
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def settings_for(authority: Path, tmp_path: Path) -> Iterator[Callable[[str], Ag
 def aggregator(start_receiver: Callable[..., Serving], small_base: BaseModel) -> Serving:
     """A site with a release after each vector."""
     started = start_receiver(small_base)
-    started.registry.set_policies([policy_of(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
+    started.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
     started.publish()
     return started
 
@@ -62,7 +62,7 @@ def send(
 
     def from_all(*hospitals: str) -> None:
         for hospital in hospitals:
-            tau = write_tau(tmp_path / hospital, small_base, seed=len(hospital) + ord(hospital[0]))
+            tau = write_random_vector(tmp_path / hospital, small_base, seed=len(hospital) + ord(hospital[0]))
             upload(connect(aggregator.address, hospital), tau, announce(tau, small_base))
 
     return from_all
@@ -82,9 +82,9 @@ def test_a_revoked_release_disappears_from_the_watched_folder_and_the_next_one_c
     ca, output = authority / "ca.crt", tmp_path / "serving"
     current, named = output / "current", aggregator.store.release("small")
     settings = settings_for(aggregator.address)
-    here = Frequencies("west", {"a": 9}, small_base.digest)
+    here = Prevalence("west", {"a": 9}, small_base.digest)
     settings.state.mkdir(exist_ok=True)
-    here.write(State(settings.state).frequencies)
+    here.write(StateFolder(settings.state).frequencies)
 
     def story() -> None:
         try:
@@ -95,9 +95,9 @@ def test_a_revoked_release_disappears_from_the_watched_folder_and_the_next_one_c
             wait_for(current.exists, "there is a release")
             assert (current.readlink().name, named.readlink().name) == (first, first)
             assert verify_release(current, ca).ok
-            assert Frequencies.read(Frequencies.beside(current)) == here.suppressed(5)
-            replace(here, base="sha256:other").write(State(settings.state).frequencies)
-            wait_for(lambda: not Frequencies.beside(current).exists(), "they are of another base model now")
+            assert Prevalence.read(Prevalence.path_beside(current)) == here.suppressed(5)
+            replace(here, base="sha256:other").write(StateFolder(settings.state).frequencies)
+            wait_for(lambda: not Prevalence.path_beside(current).exists(), "they are of another base model now")
             connect(aggregator.address, "south").withdraw()
             aggregator.reconcile()
             wait_for(lambda: not current.is_symlink(), "the revoked release is gone")
@@ -124,31 +124,31 @@ def test_a_revoked_release_disappears_from_the_watched_folder_and_the_next_one_c
 
 @pytest.mark.parametrize("described", ["{", "{}", '{"format": "datavector-release/99"}'])
 def test_a_release_that_cannot_be_read_does_not_end_the_watch_over_frequencies(tmp_path, settings_for, described):
-    state, release = State(tmp_path / "state"), tmp_path / "current"
+    state, release = StateFolder(tmp_path / "state"), tmp_path / "current"
     for folder in (state.root, release):
         folder.mkdir()
-    Frequencies("west", {"a": 9}).write(state.frequencies)
+    Prevalence("west", {"a": 9}).write(state.frequencies)
     (release / "release.json").write_text(described, encoding="utf-8")
     releases._export_frequencies(settings_for("localhost:1"), release)
-    assert not Frequencies.beside(release).exists()
+    assert not Prevalence.path_beside(release).exists()
 
 
 def test_a_fetch_suppresses_small_counts_unless_it_exports_none(aggregator, send, settings_for, small_base, tmp_path):
     send("north", "south")
     aggregator.release()
-    settings, beside = settings_for(aggregator.address), Frequencies.beside(tmp_path / "model")
-    exact = Frequencies("west", {"a": 1, "b": 5, "c": 55}, small_base.digest)
-    exact.write(State(settings.state).frequencies)
+    settings, beside = settings_for(aggregator.address), Prevalence.path_beside(tmp_path / "model")
+    exact = Prevalence("west", {"a": 1, "b": 5, "c": 55}, small_base.digest)
+    exact.write(StateFolder(settings.state).frequencies)
     exact.write(beside)  # as older versions did
 
-    def fetch(**changes: object) -> Frequencies | None:
+    def fetch(**changes: object) -> Prevalence | None:
         releases.fetch_release(settings.model_copy(update=changes), tmp_path / "model", lambda _: None)
-        return Frequencies.read(beside) if beside.exists() else None
+        return Prevalence.read(beside) if beside.exists() else None
 
     assert fetch().patients == {"a": 0, "b": 5, "c": 55}
     assert fetch(visits=VisitSettings(smallest_class=10)).patients == {"a": 0, "b": 0, "c": 55}
     assert fetch(export_frequencies=False) is None
-    by_hand = Frequencies("outpatients", {"a": 2, "b": 3, "c": 4})
+    by_hand = Prevalence("outpatients", {"a": 2, "b": 3, "c": 4})
     by_hand.write(beside)
     assert fetch() == fetch(export_frequencies=False) == by_hand
 
@@ -162,7 +162,7 @@ def test_a_triton_serves_what_counts_also_if_it_is_revoked_while_the_next_releas
     triton = StandIn(output / "models")
 
     def fetch_slowly(site: Client, info: FileInfo, target: Path, **options: Any) -> Path:
-        if triton.ready("small", 1) and info.name == MODEL:
+        if triton.ready("small", 1) and info.name == MODEL_FILE:
             arriving.set()
             wait_for(erased.is_set, "the first one is erased meanwhile")
         return fetch(site, info, target, **options)
@@ -247,8 +247,8 @@ def test_a_fault_beside_a_download_ends_the_watch(aggregator, send, settings_for
 def test_a_release_that_was_altered_at_the_site_is_not_fetched(aggregator, send, settings_for, authority, tmp_path):
     send("north", "south")
     folder = aggregator.store.release(aggregator.release().name)
-    (folder / LABELS).write_text("b\na\n")
-    write_sums(folder)
+    (folder / LABELS_FILE).write_text("b\na\n")
+    write_checksums(folder)
     with pytest.raises(ReleaseError, match="does not verify"):
         releases.fetch_release(
             settings_for(aggregator.address), tmp_path / "model", partial(verify, ca=authority / "ca.crt")
@@ -263,7 +263,7 @@ def test_a_reader_stays_with_its_policy_and_hears_that_its_release_is_revoked(
     send("north", "south")
     version = aggregator.release().name
     fetch(settings_for(aggregator.address), tmp_path / "model")
-    aggregator.registry.set_policies([policy_of(small_base), policy_of(large_base)])
+    aggregator.registry.set_policies([policy_for_base(small_base), policy_for_base(large_base)])
     aggregator.publish()
     fetch(settings_for(aggregator.address), tmp_path / "model")
     with pytest.raises(NotFound, match="there are 2 policies: large, small; name one: --set policy=NAME"):

@@ -40,12 +40,12 @@ def test_cases_are_counted_shown_and_listed(archive, tmp_path, capsys):
     data = Data(path=archive, validation=0.3)
     found = run_check(data, TrainSettings(device="cpu"), base=base, page=page, table=table)
     said = capsys.readouterr().out
-    assert said.startswith("12 cases of 6 patients, 60 pictures, 2 classes (8 train, 4 val)")
+    assert said.startswith("12 cases of 6 patients, 60 images, 2 classes (8 train, 4 val)")
     assert "training cases" in said
     assert "training here takes" in said
     assert {"constant", "copies", "slices"}.isdisjoint(remark.kind for remark in found.remarks)
     assert "12 cases of 6 patients" in page.read_text()
-    assert page.read_text().partition("As the network sees them")[2].count("5 pictures</figcaption>") == 8
+    assert page.read_text().partition("As the network sees them")[2].count("5 images</figcaption>") == 8
     assert len(table.read_text().splitlines()) == 1 + 12
     assert checked(table, CASES).records == found.records
 
@@ -56,7 +56,7 @@ def test_cases_that_share_a_folder_are_listed_by_pictures(tmp_path, capsys):
         (images / name).parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(np.full((8, 8), 40 * at, np.uint8)).save(images / f"{name}.png")
     found = run_check(Data(path=images), TrainSettings(), pictures=8, table=table)
-    assert [len(case.pictures) for case in found.records] == [1, 2, 2]
+    assert [len(case.image_refs) for case in found.records] == [1, 2, 2]
     assert len(table.read_text().splitlines()) == 1 + 1 + 2 + 1
     assert checked(table, CASES).records == found.records
 
@@ -70,7 +70,7 @@ def test_a_table_of_an_archive_has_a_line_for_each_study_to_fill_in(archive, tmp
         "\n".join([header, *(line.replace(",,", f",{'xy'[at % 2]},", 1) for at, line in enumerate(lines))])
     )
     found = checked(table, CASES)
-    assert (len(lines), len(found.records), {len(case.pictures) for case in found.records}) == (12, 12, {5})
+    assert (len(lines), len(found.records), {len(case.image_refs) for case in found.records}) == (12, 12, {5})
 
 
 def test_an_archive_with_a_placeholder_for_studies_has_a_line_for_each_folder(tmp_path):
@@ -82,7 +82,7 @@ def test_an_archive_with_a_placeholder_for_studies_has_a_line_for_each_folder(tm
     header, *lines = table.read_text("utf-8-sig").splitlines()
     table.write_text("\n".join([header, *(line.replace(",,", f",{'xy'[at]},", 1) for at, line in enumerate(lines))]))
     found = checked(table, CASES).records
-    assert [(case.label, len(case.pictures)) for case in found] == [("x", 2), ("y", 2)]
+    assert [(case.label, len(case.image_refs)) for case in found] == [("x", 2), ("y", 2)]
 
 
 def test_a_case_of_one_colour_and_a_picture_in_two_cases_are_faults(archive):
@@ -93,14 +93,18 @@ def test_a_case_of_one_colour_and_a_picture_in_two_cases_are_faults(archive):
         write_dicom(archive / label / f"{study}" / "3", shared, StudyInstanceUID=f"1.2.{study}", PatientID="P1")
     found = {remark.kind: remark for remark in checked(archive, CASES).remarks}
     assert found["constant"].text == "1 case is of one colour: remove or export them again."
-    assert found["two labels"].text.startswith("1 picture has two labels (2 images)")
-    assert found["constant"].weight == found["two labels"].weight == "fault"
+    assert found["two labels"].text.startswith("1 image has two labels (2 copies)")
+    assert found["constant"].severity == found["two labels"].severity == "fault"
 
 
 def test_a_damaged_slice_is_named_and_its_case_counts(archive):
     slice_ = archive / "a" / "0" / "3"
     slice_.write_bytes(slice_.read_bytes()[:-100])
     found = checked(archive, CASES)
-    assert found.opened
-    assert (len(found.opened.cases), len(found.opened.records), len(found.opened.corrupt)) == (12, 59, 1)
-    assert {remark.kind: remark.weight for remark in found.remarks}["unreadable"] == "warning"
+    assert found.decode_report
+    assert (len(found.decode_report.cases), len(found.decode_report.records), len(found.decode_report.corrupt)) == (
+        12,
+        59,
+        1,
+    )
+    assert {remark.kind: remark.severity for remark in found.remarks}["unreadable"] == "warning"

@@ -15,12 +15,12 @@ from agent.evaluation.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import Input, save_base
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
-from datavector.data import Checked, check
-from datavector.data.io.dicom import identify
+from datavector.data import CheckResult, check_dataset
+from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes, multilabel_classes
 from datavector.training.settings import TrainSettings
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 from tests.datavector.release.browser import CHROMIUM, browser
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.dicom import write_dicom
@@ -40,13 +40,15 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "images"
 
 
-def checked(folder: Path, classes: Classes = CLASSES, **settings: object) -> Checked:
+def checked(folder: Path, classes: Classes = CLASSES, **settings: object) -> CheckResult:
     data = Data(path=folder, **settings)  # type: ignore[arg-type]
-    return check(folder, data.table(classes), INPUT, validation=data.validation, seed=0, allowed=data.max_corrupt)
+    return check_dataset(
+        folder, data.manifest_options(classes), INPUT, validation=data.validation, seed=0, max_unusable=data.max_corrupt
+    )
 
 
-def kinds(found: Checked) -> dict[str, str]:
-    return {remark.kind: remark.weight for remark in found.remarks}
+def kinds(found: CheckResult) -> dict[str, str]:
+    return {remark.kind: remark.severity for remark in found.remarks}
 
 
 def test_sound_images_are_fit_and_the_last_lines_say_what_training_takes(folder, tmp_path, capsys):
@@ -91,7 +93,7 @@ def test_everything_that_is_wrong_is_said_at_once(folder):
     }.items()  # fmt: skip
     assert found.verdict == "not fit"
     text = " ".join(map(str, found.remarks))
-    assert called(jane) in text
+    assert display_name(jane) in text
     assert "Doe" not in text
 
 
@@ -115,8 +117,8 @@ def test_an_archives_export_becomes_a_table_to_fill_in(tmp_path):
     (tmp_path / "export/README").touch()
     run_check(Data(path=tmp_path / "export", validation=0.3), TrainSettings(), table=table)
     (line,) = read_table(table)
-    patient = identify(image).patient
-    assert line == {"file": str(image), "image": called(image), "patient": patient, "header_patient": patient}
+    patient = read_dicom_info(image).patient
+    assert line == {"file": str(image), "image": display_name(image), "patient": patient, "header_patient": patient}
 
 
 def read_table(path: Path) -> list[dict[str, str]]:
@@ -139,8 +141,13 @@ def test_the_table_has_a_line_for_each_picture_of_a_clip_and_is_read_as_it_is(tm
     assert len(lines) == 12 * 3 + 2
     clip = tmp_path / "images" / CLASSES[0] / "0.dcm"
     line = next(line for line in lines if line["file"] == str(clip))
-    assert (line["frame"], line["series"], line["slice"], line["image"]) == ("1", " =Thorax 5 mm", "7", called(clip))
-    assert line["header_patient"] == line["patient"] == identify(clip).patient
+    assert (line["frame"], line["series"], line["slice"], line["image"]) == (
+        "1",
+        " =Thorax 5 mm",
+        "7",
+        display_name(clip),
+    )
+    assert line["header_patient"] == line["patient"] == read_dicom_info(clip).patient
     assert [line["frame"] for line in lines if line["file"].endswith("scan.tif")] == ["1", "2"]
     again = checked(table)
     assert again.verdict != "not fit"
@@ -150,10 +157,10 @@ def test_the_table_has_a_line_for_each_picture_of_a_clip_and_is_read_as_it_is(tm
 def test_a_table_that_cannot_be_written_is_refused_before_any_image_is_opened(folder, tmp_path):
     theirs = tmp_path / "clinic.csv"
     theirs.write_text("PatientID,diagnosis\n7,melanoma\n")
-    with pytest.raises(UsageError, match=r"clinic\.csv is there already, with something else"):
+    with pytest.raises(UsageError, match=r"clinic\.csv already exists with other content"):
         run_check(Data(path=folder), TrainSettings(), table=theirs)
     assert theirs.read_text().endswith("7,melanoma\n")
-    with pytest.raises(UsageError, match=r"images.xlsx would be none; call it images.csv"):
+    with pytest.raises(UsageError, match=r"images.xlsx has another extension; call it images.csv"):
         run_check(Data(path=folder), TrainSettings(), table=tmp_path / "images.xlsx")
 
 
@@ -176,7 +183,7 @@ def test_dicom_files_tell_of_patients_and_studies_and_previews_beside_them_are_w
     Image.fromarray(rng.integers(0, 255, (8, 8), dtype=np.uint8)).save(tmp_path / CLASSES[0] / "preview.jpg")
     texts = {remark.kind: remark.text for remark in checked(tmp_path).remarks}
     assert texts["DICOM"] == "12 DICOM files of 3 patients, 6 studies and 12 series."
-    assert texts["mixed files"].startswith("12 DICOM files and 1 other picture lie together")
+    assert texts["mixed files"].startswith("12 DICOM files and 1 other image are mixed")
 
 
 def test_no_label_writes_markup_into_the_page(folder, tmp_path):
@@ -220,20 +227,20 @@ def test_films_with_several_findings_are_counted_and_the_table_reads_back(tmp_pa
     path.write_text("\n".join(lines))
     training = TrainSettings(device="cpu", batch_size=4)
     assert run_check(Data(path=path), training, is_multilabel=True).verdict == "not fit"
-    assert "20 images with uncertain findings (-1), and nobody has said" in capsys.readouterr().out
+    assert "20 images with uncertain findings (-1), and their meaning is not configured" in capsys.readouterr().out
     data = Data(path=path, uncertain="unknown", only={"Frontal/Lateral": "Frontal"})
     found = run_check(data, training, is_multilabel=True, page=page, table=listing)
     assert found.verdict == "fit with warnings"
     said = capsys.readouterr().out
     assert "50 images of 50 patients, 3 findings" in said
-    assert "10 lines left out, whose 'Frontal/Lateral' is not 'Frontal'" in said
+    assert "10 rows left out, whose 'Frontal/Lateral' is not 'Frontal'" in said
     assert "No training image shows Hernia" in said
     assert re.search(r"Nodule +│ \d+ / \d+ / \d+ +│ \d+ / \d+ / \d+ +│ 17", said)
     assert "training here takes" in said
     assert "no Hernia" in page.read_text()
     again = checked(listing, Classes(is_multilabel=True))
     assert again.records == found.records
-    assert "add --labels several" in " ".join(map(str, checked(listing, UNNAMED_CLASSES).remarks))
+    assert "add --labels multilabel" in " ".join(map(str, checked(listing, UNNAMED_CLASSES).remarks))
 
 
 def test_a_base_model_says_that_images_have_several_labels(tmp_path, capsys):
@@ -251,7 +258,7 @@ def test_a_base_model_says_that_images_have_several_labels(tmp_path, capsys):
     found = run_check(Data(path=path), TrainSettings(device="cpu", batch_size=4), base=base.path)
     assert found.verdict == "fit with warnings"
     said = capsys.readouterr().out
-    assert "The table does not know nodule: unknown for all its images." in said
+    assert "The manifest does not annotate nodule: unknown for all its images." in said
     assert "The model lacks Mass: this counts as none of the model's findings." in said
     path.write_text("file,label\n0.png,nevus\n1.png,melanoma\n")
     assert run_check(Data(path=path), TrainSettings(), base=base.path).verdict == "not fit"

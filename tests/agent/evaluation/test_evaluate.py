@@ -17,7 +17,7 @@ from agent.evaluation.evaluate import evaluate
 from agent.settings import AgentSettings
 from datavector.config import load_settings
 from datavector.errors import DataError, UsageError
-from datavector.release import DESCRIPTION, MODEL
+from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.predict import predict
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_films
 
@@ -60,11 +60,11 @@ def test_a_newer_release_is_tried_at_its_thresholds_and_tells_which_images_it_do
     release, data, tmp_path, capsys
 ):
     newer = shutil.copytree(release, tmp_path / "newer")
-    told = json.loads((newer / DESCRIPTION).read_text(encoding="utf-8"))
+    told = json.loads((newer / DESCRIPTION_FILE).read_text(encoding="utf-8"))
     point = {"threshold": 0, "sensitivity": [1, 0.9, 1], "specificity": [0.5, 0.4, 0.6]}
     told["evaluation"]["byClass"] = [{"points": {"sensitivity95": point}}]
-    (newer / DESCRIPTION).write_text(json.dumps(told), encoding="utf-8")
-    model = onnx.load(newer / MODEL)
+    (newer / DESCRIPTION_FILE).write_text(json.dumps(told), encoding="utf-8")
+    model = onnx.load(newer / MODEL_FILE)
     bright = onnx.parser.parse_graph("""of (uint8[b,h,w,3] images) => (float[b,1] unfamiliar) <float middle = {128}> {
         values = Cast <to = 1> (images)
         axes = Constant <value_ints = [2, 3]> ()
@@ -76,7 +76,7 @@ def test_a_newer_release_is_tried_at_its_thresholds_and_tells_which_images_it_do
     model.graph.node.extend(bright.node)
     model.graph.initializer.extend(bright.initializer)
     model.graph.output.extend(bright.output)
-    onnx.save(model, newer / MODEL)
+    onnx.save(model, newer / MODEL_FILE)
 
     found = evaluate(newer, data, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
     pixels = [np.asarray(Image.open(record.path)) for record in found.images.records]

@@ -12,17 +12,17 @@ import torch
 
 from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, RELEASE
-from datavector.backbones.factory import build, load_file
+from datavector.backbones.factory import build_model, load_weights
 from datavector.labels import multilabel_classes
-from datavector.merge.apply_vector import write_tuned
-from datavector.release.prevalence import Frequencies
+from datavector.merge.apply_vector import write_local_weights
+from datavector.release.prevalence import Prevalence
 from datavector.training.inference import run_inference
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 IMAGES = noisy_colours(90, 4)
-IMAGES = replace(IMAGES, records=tuple(replace(record, traits={"sex": "female"}) for record in IMAGES.records))
+IMAGES = replace(IMAGES, records=tuple(replace(record, subgroups={"sex": "female"}) for record in IMAGES.records))
 
-HERE = Frequencies("here", dict.fromkeys(CLASSES, 30))
+HERE = Prevalence("here", dict.fromkeys(CLASSES, 30))
 
 
 def answers(right: int) -> np.ndarray:
@@ -119,7 +119,7 @@ def test_a_hospital_hears_who_is_right_more_often_once_both_models_know_its_pati
     own = logits.copy()
     own[:45, 0] = 9  # and the hospital's own is sure of it for half of the red ones
     images = replace(IMAGES, labels=torch.from_numpy(labels))
-    here = Frequencies("here", dict(zip(CLASSES, (9, 81, 0), strict=True)))
+    here = Prevalence("here", dict(zip(CLASSES, (9, 81, 0), strict=True)))
     found = Comparison("colours-1", CLASSES, images, {RELEASE: logits, LOCAL: own}, here)
     assert found.adjusted.rows() == [
         (RELEASE, 9, 81),
@@ -170,7 +170,7 @@ def test_with_several_labels_each_finding_counts_by_itself(tmp_path: Path):
     images = replace(IMAGES, labels=torch.from_numpy(labels))
     given = {RELEASE: logits(4), LOCAL: logits(40)}
     findings = multilabel_classes(("effusion", "nodule"))
-    found = Comparison("films-1", findings, images, given, Frequencies("here", dict.fromkeys(findings, 45)))
+    found = Comparison("films-1", findings, images, given, Prevalence("here", dict.fromkeys(findings, 45)))
     assert [(each.label, each.patients, each.negatives) for each in found.by_class()] == [
         ("effusion", 45, 45),
         ("nodule", 10, 20),
@@ -201,9 +201,9 @@ def test_with_several_labels_each_finding_counts_by_itself(tmp_path: Path):
 def test_own_and_base_model_are_asked_and_leave_no_file(base, vector, tmp_path):
     found = run_baselines(base, vector, IMAGES.images, (), tmp_path, "cpu")
     assert list(found) == [LOCAL, BASE]
-    network = build(base)
-    write_tuned(tmp_path / "own", base, vector)
-    load_file(network, base, tmp_path / "own")
+    network = build_model(base)
+    write_local_weights(tmp_path / "own", base, vector)
+    load_weights(network, base, tmp_path / "own")
     np.testing.assert_allclose(found[LOCAL], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
     assert list(run_baselines(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]

@@ -11,36 +11,36 @@ import pytest
 from PIL import Image
 
 from agent.evaluation.splits import assign_splits
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.settings import AgentSettings
-from agent.state_folder import State
-from datavector.data import Images, Record
+from agent.state_folder import StateFolder
+from datavector.data import ImageDataset, ImageRecord
 from datavector.labels import Classes
 from tests.agent.conftest import DAMAGED, settings_of
 
 CLASSES = Classes("abc")
 
 
-def images(root: Path, patients: int) -> list[Record]:
+def images(root: Path, patients: int) -> list[ImageRecord]:
     """One of each patient; every class has as many."""
     return [
-        Record(root / label / f"{number}" / "1.jpg", (label,), "", f"{label}{number}")
+        ImageRecord(root / label / f"{number}" / "1.jpg", (label,), "", f"{label}{number}")
         for label in CLASSES
         for number in range(patients)
     ]
 
 
-def divide(records: list[Record], settings: AgentSettings) -> dict[str, list[Record]]:
-    images = assign_splits(Images(records, CLASSES), settings)
-    return {name: [*images.part(name).records] for name in ("train", "val", "test")}
+def divide(records: list[ImageRecord], settings: AgentSettings) -> dict[str, list[ImageRecord]]:
+    images = assign_splits(ImageDataset(records, CLASSES), settings)
+    return {name: [*images.subset(name).records] for name in ("train", "val", "test")}
 
 
-def train(settings: AgentSettings, records: list[Record]) -> dict[str, list[Record]]:
+def train(settings: AgentSettings, records: list[ImageRecord]) -> dict[str, list[ImageRecord]]:
     """The parts of a training that the state folder then remembers."""
-    parts, state = divide(records, settings), State(settings.state)
-    Taught.read(state).after_training(parts["train"] + parts["val"], settings.require_data().folder, "0" * 64).write(
-        state
-    )
+    parts, state = divide(records, settings), StateFolder(settings.state)
+    TrainingHistory.read(state).after_training(
+        parts["train"] + parts["val"], settings.require_data().folder, "0" * 64
+    ).write(state)
     return parts
 
 
@@ -67,19 +67,19 @@ def test_taught_images_are_known_in_another_place_and_under_another_patient(tmp_
     assert not {record.group.removeprefix("P") for record in after["test"]} & taught
 
 
-def paint(folder: Path, names: Sequence[str]) -> list[Record]:
+def paint(folder: Path, names: Sequence[str]) -> list[ImageRecord]:
     """An image of each patient: the same ones, whatever the patients are called."""
     found = []
     for number, name in enumerate(names):
         path, pixels = folder / f"{name}.png", np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)
         path.parent.mkdir(exist_ok=True)
         Image.fromarray(pixels).save(path)
-        found.append(Record(path, (CLASSES[number % 3],), "", name))
+        found.append(ImageRecord(path, (CLASSES[number % 3],), "", name))
     return found
 
 
 def test_who_has_taught_is_known_by_the_picture_under_any_name(tmp_path: Path) -> None:
-    taught = Taught.read(State(tmp_path)).after_training(
+    taught = TrainingHistory.read(StateFolder(tmp_path)).after_training(
         paint(tmp_path / "old", ["P1", "P2"]), tmp_path / "old", "0" * 64
     )
     again = paint(tmp_path / "new", ["X7", "X8", "X9"])
@@ -92,24 +92,24 @@ def test_a_picture_that_ends_in_a_margin_is_missed_by_its_name(tmp_path: Path) -
     records = paint(tmp_path / "data", ["P1", "P2"])
     with records[0].path.open("ab") as file:
         file.write(bytes(1 << 15))
-    taught = Taught.read(State(tmp_path)).after_training(records, tmp_path / "data", "0" * 64)
+    taught = TrainingHistory.read(StateFolder(tmp_path)).after_training(records, tmp_path / "data", "0" * 64)
     assert taught.has_removed_images(records[1:], tmp_path / "data")
     assert not taught.has_removed_images(records, tmp_path / "data")
 
 
 def test_images_that_are_gone_are_missed_until_all_is_withdrawn(tmp_path: Path) -> None:
-    records, state = paint(tmp_path / "data", ["P1", "P2", "P3"]), State(tmp_path)
-    Taught.read(state).after_training(records, tmp_path / "data", "0" * 64).write(state)
-    assert Taught.read(state).has_removed_images(records[1:], tmp_path / "data")
-    assert not Taught.read(state).has_removed_images(records, tmp_path / "data")
-    after = Taught.read(state).after_withdrawal().after_training(records[1:], tmp_path / "data", "1" * 64)
+    records, state = paint(tmp_path / "data", ["P1", "P2", "P3"]), StateFolder(tmp_path)
+    TrainingHistory.read(state).after_training(records, tmp_path / "data", "0" * 64).write(state)
+    assert TrainingHistory.read(state).has_removed_images(records[1:], tmp_path / "data")
+    assert not TrainingHistory.read(state).has_removed_images(records, tmp_path / "data")
+    after = TrainingHistory.read(state).after_withdrawal().after_training(records[1:], tmp_path / "data", "1" * 64)
     assert not after.has_removed_images(records[1:], tmp_path / "data")
     assert after.contains(records[0], tmp_path / "data"), "others' models may have learnt from it"
 
 
 @pytest.mark.parametrize("content", DAMAGED)
 def test_a_damaged_memory_claims_nothing(tmp_path: Path, content: bytes) -> None:
-    State(tmp_path).training_history.write_bytes(content)
-    found = Taught.read(State(tmp_path))
+    StateFolder(tmp_path).training_history.write_bytes(content)
+    found = TrainingHistory.read(StateFolder(tmp_path))
     assert not found.images
     assert not found.whole

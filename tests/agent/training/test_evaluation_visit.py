@@ -16,12 +16,12 @@ from agent.settings import VisitSettings
 from agent.training.evaluation_visit import Visitor
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
-from datavector.backbones.factory import build, load_file
-from datavector.data import Decoded
-from datavector.evaluation.patient_counts import Flow
-from datavector.head.ridge import sum_features
-from datavector.release.ood import Familiar
-from datavector.training.inference import Answers, run_inference
+from datavector.backbones.factory import build_model, load_weights
+from datavector.data import DecodedImages
+from datavector.evaluation.patient_counts import PatientFlow
+from datavector.head.ridge import compute_feature_statistics
+from datavector.release.ood import OodDetector
+from datavector.training.inference import ModelOutputs, run_inference
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BODY, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
@@ -30,13 +30,13 @@ VALIDATION = noisy_colours(9, 2)
 
 
 @pytest.fixture
-def look(site: AggregatorWithVector, train_set: Decoded, tmp_path: Path) -> Callable[..., str]:
+def look(site: AggregatorWithVector, train_set: DecodedImages, tmp_path: Path) -> Callable[..., str]:
     """North looks at what it is shown: `look(shown, a_day=1)`; the answer is what the aggregator said."""
 
     def visit(
         shown: BeginVisitReply,
         *,
-        validation: Decoded = VALIDATION,
+        validation: DecodedImages = VALIDATION,
         announced: Sequence[int] = (9, 9, 8),
         **settings: Any,
     ) -> str:
@@ -72,13 +72,16 @@ def test_what_leaves_are_counts_of_held_out_images_and_sums_over_training_images
     site, look, train_set
 ):
     said = look(site.release())
-    assert said.startswith("its sums make the next version's last layer")
-    store, network = site.receiver.store, build(site.base)
-    load_file(network, site.base, store.weights(VERSION))
+    assert said.startswith("its sums make the next version's head")
+    store, network = site.receiver.store, build_model(site.base)
+    load_weights(network, site.base, store.weights(VERSION))
     expected = run_inference(network, site.base, VALIDATION.images).confusion(VALIDATION.labels)
     np.testing.assert_array_equal(store.trials(VERSION)["north"].counts.confusion, expected)
-    features = run_inference(network, site.base, train_set.images).features.numpy() @ store.directions(BODY).T
-    sums, found = sum_features(features, train_set.labels, 3), store.sums(BODY, "north")
+    features = run_inference(network, site.base, train_set.images).features.numpy() @ store.load_projection(BODY).T
+    sums, found = (
+        compute_feature_statistics(features, train_set.labels, 3),
+        store.load_feature_statistics(BODY, "north"),
+    )
     for kind in ("counts", "sums", "second"):
         np.testing.assert_allclose(getattr(found, kind), getattr(sums, kind), rtol=1e-4, atol=1e-5)
     assert np.abs(sums.sums).max() > 0.01
@@ -96,27 +99,28 @@ def test_the_ledger_has_every_number_that_leaves(site, look):
 
 
 def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, look):
-    shown, network = site.release(), build(site.base)
-    load_file(network, site.base, site.receiver.store.weights(VERSION))
+    shown, network = site.release(), build_model(site.base)
+    load_weights(network, site.base, site.receiver.store.weights(VERSION))
     answers = run_inference(network, site.base, VALIDATION.images)
     lengths = np.linalg.norm(answers.features.numpy(), axis=1)
     far, none = lengths > np.sort(lengths)[-3], np.empty((0, site.base.features), FLOAT)
-    shown.familiar = Familiar(none[:0].sum(axis=0), none, float(np.sort(lengths)[-3:-1].mean() ** -2)).pack()
+    shown.familiar = OodDetector(none[:0].sum(axis=0), none, float(np.sort(lengths)[-3:-1].mean() ** -2)).pack()
     look(shown, smallest_class=3)
-    counts = site.receiver.store.trials(VERSION)["north"].counts
+    counts = site.receiver.store.load_evaluations(VERSION)["north"].counts
     labels = VALIDATION.labels.numpy()
     assert counts.refused.tolist() == np.bincount(labels[far], minlength=3).tolist()
     known = ~far
     np.testing.assert_array_equal(
-        counts.confusion, Answers(*(each[known] for each in vars(answers).values())).confusion(VALIDATION.labels[known])
+        counts.confusion,
+        ModelOutputs(*(each[known] for each in vars(answers).values())).confusion(VALIDATION.labels[known]),
     )
-    assert site.receiver.store.trials(VERSION)["north"].flow == Flow(taught=27, held_out=9, left_out=0)
+    assert site.receiver.store.load_evaluations(VERSION)["north"].flow == PatientFlow(taught=27, held_out=9, left_out=0)
 
 
 def test_a_damaged_description_of_what_is_familiar_is_refused(site, look):
     shown = site.release()
     shown.familiar = b"1234567"
-    assert refused(site, look(shown)).startswith("what a release takes to be familiar is damaged")
+    assert refused(site, look(shown)).startswith("the release's out-of-distribution detector is damaged")
 
 
 def test_a_class_with_few_images_is_in_no_sum(site, look):
@@ -134,11 +138,15 @@ def test_nothing_is_told_of_classes_with_few_patients_held_out(site, look):
 def test_patients_of_rare_classes_count_together_or_are_said_to_be_left_out(site, look, kept, counted):
     every = noisy_colours(12, 2)
     records = tuple(every.records[image] for image in kept)
-    look(site.release(), smallest_class=4, validation=Decoded(every.images[kept], every.labels[kept], records, ()))
-    trial = site.receiver.store.trials(VERSION)["north"]
+    look(
+        site.release(), smallest_class=4, validation=DecodedImages(every.images[kept], every.labels[kept], records, ())
+    )
+    trial = site.receiver.store.load_evaluations(VERSION)["north"]
     assert (trial.counts.patients, trial.counts.confusion.sum()) == (counted, 4)
     left_out = 0 if counted == len(kept) else 4
-    assert trial.flow == Flow(taught=28, held_out=counted + left_out, left_out=left_out), "of 26 and 2, rounded up"
+    assert trial.flow == PatientFlow(taught=28, held_out=counted + left_out, left_out=left_out), (
+        "of 26 and 2, rounded up"
+    )
 
 
 def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
@@ -147,15 +155,16 @@ def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
 
 
 def test_in_more_directions_than_an_eighth_of_its_images_a_hospital_sums_nothing(site, look):
-    assert look(site.release(directions=4)) == "its counts on 9 patients are in the evaluation"
+    assert look(site.release(directions=4)) == "its results on 9 patients are in the evaluation"
     assert set(visits(site)[0].payload) == {"version", "validation", "touched", "patients"}
 
 
 def test_without_held_out_images_there_are_sums_alone(site, look, train_set):
-    none = Decoded(train_set.images[:0], train_set.labels[:0], (), ())
+    none = DecodedImages(train_set.images[:0], train_set.labels[:0], (), ())
     said = look(site.release(), validation=none)
     assert said.startswith(
-        "its sums make the next version's last layer, with another hospital's; no evaluation results are sent"
+        "its sums make the next version's head, pooled with another hospital's feature statistics; "
+        "no evaluation results are sent"
     )
     assert set(visits(site)[0].payload) == {"version", "sums"}
 

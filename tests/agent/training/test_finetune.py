@@ -8,25 +8,25 @@ from google.protobuf.json_format import MessageToJson
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.settings import Training
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, load_images, train_vector
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import Images, Record
+from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError, Interrupted
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import DAMAGED, settings_of
 from tests.damage import damages
 
 
-def ready_with(base: BaseModel, records: list[Record]) -> TrainingInputs:
-    return TrainingInputs(PolicyInfo(), base, Images(records, base.classes))
+def ready_with(base: BaseModel, records: list[ImageRecord]) -> TrainingInputs:
+    return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes))
 
 
 def test_images_of_one_split_are_decoded_alone(base, records, tmp_path):
     settings, metrics = settings_of(tmp_path / "state", tmp_path / "data", max_corrupt=0.5), Metrics()
     (training,) = load_images(Agent(settings, None, metrics), ready_with(base, records), ("train",))
     assert [record.path for record in training.records] == [record.path for record in records[1:4]]
-    assert len(list(State(settings.state).images.glob("*.pixels"))) == 1
+    assert len(list(StateFolder(settings.state).images.glob("*.pixels"))) == 1
     assert metrics.registry.get_sample_value("datavector_agent_corrupt_images", {"split": "train"}) == 1
 
 
@@ -34,12 +34,12 @@ def test_decoded_images_of_earlier_data_are_removed(base, records, tmp_path):
     settings, sound = settings_of(tmp_path / "state", tmp_path / "data"), records[1:]
     site = Agent(settings, None, Metrics())
     training, validation = load_images(site, ready_with(base, sound), ("train", "val"))
-    first = {path.name for path in State(settings.state).images.iterdir()}
+    first = {path.name for path in StateFolder(settings.state).images.iterdir()}
     assert (len(training), len(validation), len(first)) == (3, 2, 4)
     load_images(site, ready_with(base, sound), ("train",))
-    assert {path.name for path in State(settings.state).images.iterdir()} == first
+    assert {path.name for path in StateFolder(settings.state).images.iterdir()} == first
     load_images(site, ready_with(base, sound[1:]), ("train", "val"))
-    second = {path.name for path in State(settings.state).images.iterdir()}
+    second = {path.name for path in StateFolder(settings.state).images.iterdir()}
     assert len(second) == 4
     assert len(second & first) == 2  # those to validate with are still the same
     assert len(training.images) == 3  # what is in use stays in memory
@@ -61,12 +61,12 @@ def test_a_stop_ends_the_decoding(base, records, tmp_path):
     site.stop.set()
     with pytest.raises(Interrupted, match="while processing images"):
         load_images(site, ready_with(base, records), ("train",))
-    assert list(State(site.settings.state).images.glob("*.pixels")) == []
+    assert list(StateFolder(site.settings.state).images.glob("*.pixels")) == []
 
 
 def test_what_lies_beside_decoded_images_is_not_removed(base, records, tmp_path):
     site = Agent(settings_of(tmp_path / "state", tmp_path / "data", max_corrupt=0.5), None, Metrics())
-    own = State(site.settings.state).images / "holiday.jpg"
+    own = StateFolder(site.settings.state).images / "holiday.jpg"
     own.parent.mkdir(parents=True)
     own.touch()
     load_images(site, ready_with(base, records), ("train",))
@@ -77,13 +77,13 @@ def test_a_damaged_announcement_of_the_vector_is_made_anew(base, records, tmp_pa
     settings = settings_of(tmp_path / "state", tmp_path / "data")
     training = settings.training.model_copy(update={"epochs": 1, "device": "cpu"})
     site = Agent(settings.model_copy(update={"training": training}), None, Metrics())
-    ready = TrainingInputs(PolicyInfo(last_sequence=4), base, Images(records[1:], base.classes))
+    ready = TrainingInputs(PolicyInfo(last_sequence=4), base, ImageDataset(records[1:], base.classes))
     first = train_vector(site, ready)
     for content in DAMAGED:
-        State(settings.state).announcement.write_bytes(content)
+        StateFolder(settings.state).announcement.write_bytes(content)
         assert train_vector(site, ready) == first
-    assert first.size == State(settings.state).vector.stat().st_size
-    assert f"{State(settings.state).announcement} cannot be read and is recreated" in capsys.readouterr().out
+    assert first.size == StateFolder(settings.state).vector.stat().st_size
+    assert f"{StateFolder(settings.state).announcement} cannot be read and is recreated" in capsys.readouterr().out
 
 
 def test_whatever_file_a_power_cut_damages_the_next_start_gives_the_same_vector(base, records, tmp_path):
@@ -117,7 +117,7 @@ def test_an_announcement_tells_of_no_class_with_few_images(base, records, tmp_pa
     later = train_vector(site, ready_with(base, records[1:]))
     assert list(later.class_counts) == [0, 0, 0], "the aggregator keeps what was announced first"
     later.ClearField("class_counts")  # as old agents wrote it
-    State(settings.state).announcement.write_text(MessageToJson(later))
+    StateFolder(settings.state).announcement.write_text(MessageToJson(later))
     later = train_vector(site, ready_with(base, records[1:]))
     assert list(later.class_counts) == [0, 0, 0]
 

@@ -12,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 from PIL import Image
 
 from agent.settings import AgentSettings, Tls
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training import preflight
 from agent.transport.disclosure_ledger import Entry
 from datavector.errors import CertificateError, DataError, DiskFull, UsageError
@@ -64,7 +64,7 @@ def test_who_takes_part_in_a_policy_stays_there_and_others_are_asked_which(recei
         "FAIL  aggregator   the aggregator has these policies: small, large; ask the aggregator's team in which one to "
         "take part, and set policy to its name"
     ]
-    State(tmp_path).policy.write_text('{"name": "small"}')
+    StateFolder(tmp_path).policy.write_text('{"name": "small"}')
     assert preflight.check_aggregator(settings, client)[0].name == "small"
 
 
@@ -123,8 +123,8 @@ def test_decoded_images_that_are_no_longer_needed_count_as_room(base, images, tm
     settings = settings_of(tmp_path / "disk" / "state", images)
     small_disk(tmp_path / "disk", 1)
     preflight.check_state(settings)
-    State(settings.state).images.mkdir()
-    (State(settings.state).images / f"{0:064}.pixels").write_bytes(bytes((1 << 20) - 8192))
+    StateFolder(settings.state).images.mkdir()
+    (StateFolder(settings.state).images / f"{0:064}.pixels").write_bytes(bytes((1 << 20) - 8192))
     preflight.check_data(settings, base)
 
 
@@ -158,7 +158,7 @@ def test_a_hospital_that_only_tries_releases_tries_them_on_all_images(base, imag
     records, said = preflight.check_data(trying, base)
     assert {record.split for record in records} == {"test"}
     assert said == f"{len(records)} images to evaluate releases on"
-    State(settings.state).vector.touch()  # it has trained before, and those images have taught a model
+    StateFolder(settings.state).vector.touch()  # it has trained before, and those images have taught a model
     assert {record.split for record in preflight.check_data(trying, base)[0]} > {"train"}
 
 
@@ -170,12 +170,12 @@ def test_a_hospital_that_trained_before_there_was_a_test_part_goes_on_without(ba
             path.parent.mkdir(parents=True, exist_ok=True)
             Image.new("RGB", (8, 8)).save(path)
     older, newer = settings_of(tmp_path / "older", data), settings_of(tmp_path / "newer", data)
-    State(older.state).training.mkdir(parents=True)
+    StateFolder(older.state).training.mkdir(parents=True)
     newer.state.mkdir()
     for _ in range(2):
         assert {record.split for record in preflight.check_data(older, base)[0]} == {"train", "val"}
         assert {record.split for record in preflight.check_data(newer, base)[0]} == {"train", "val", "test"}
-        State(newer.state).training.mkdir(exist_ok=True)
+        StateFolder(newer.state).training.mkdir(exist_ok=True)
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_a_drive_that_is_away_replaces_no_vector(base, images, tmp_path, away, s
     taught = [record for record in preflight.check_data(settings, base)[0] if record.split == "train"]
     counts = [sum(record.label == label for record in taught) for label in base.classes]
     last = VectorInfo(base_digest=base.digest, sha256="a" * 64, sample_count=len(taught), class_counts=counts)
-    write_json(State(settings.state).announcement, MessageToDict(last))
+    write_json(StateFolder(settings.state).announcement, MessageToDict(last))
     for path in images.glob(away):
         path.unlink()
     if not said:
@@ -207,6 +207,6 @@ def test_a_drive_that_is_away_replaces_no_vector(base, images, tmp_path, away, s
     assert settings.data
     meant = settings.model_copy(update={"data": settings.data.model_copy(update={"allow_fewer_images": True})})
     preflight.check_data(meant, base)
-    State(settings.state).ledger.append(Entry("", "sending", "vector", 1, "a" * 64, "", base.digest))
-    State(settings.state).ledger.decide("withdrawal")
+    StateFolder(settings.state).ledger.append(Entry("", "sending", "vector", 1, "a" * 64, "", base.digest))
+    StateFolder(settings.state).ledger.decide("withdrawal")
     preflight.check_data(settings, base)

@@ -21,14 +21,14 @@ from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.private_visits import SETTLED, GuestVisits
+from aggregator.receiver.private_visits import FINAL_BACKBONE_AGE, GuestVisits
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
-from aggregator.store.private_statistics import GuestBook
-from datavector.data import Decoded
-from datavector.differential_privacy import auroc_at
+from aggregator.store.private_statistics import GuestStore
+from datavector.data import DecodedImages
+from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import AlreadyWithdrawn, DataError, Unreachable, UsageError
-from datavector.head.private_statistics import Frame
+from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
 from tests.agent.conftest import BODY, VERSION, AggregatorWithVector, settings_of
 
@@ -39,12 +39,12 @@ BUDGET = PrivacyBudget(0.7, 4)
 def client(site: AggregatorWithVector, connect: Callable[..., Client]) -> Client:
     """South, which is a guest; north's vector makes the release."""
     site.release()
-    GuestBook(site.receiver.store.root).save_frame(BODY, Frame(np.zeros(3), 5.0))
+    GuestStore(site.receiver.store.root).save_clipping(BODY, ClippingFrame(np.zeros(3), 5.0))
     return connect(site.receiver.address, "south")
 
 
 @pytest.fixture
-def guest(client: Client, site: AggregatorWithVector, train_set: Decoded) -> GuestVisitor:
+def guest(client: Client, site: AggregatorWithVector, train_set: DecodedImages) -> GuestVisitor:
     patients = tuple(replace(each, group=f"patient {place}") for place, each in enumerate(train_set.records))
     return GuestVisitor(
         budget=BUDGET,
@@ -74,14 +74,14 @@ def another_network(site: AggregatorWithVector, number: int) -> None:
     site.receiver.publish()
     store.version(f"newer-{number}").mkdir(exist_ok=True)
     store.weights(f"newer-{number}").write_bytes(store.weights(VERSION).read_bytes())
-    store.save_directions(body, store.directions(BODY))
-    GuestBook(store.root).save_frame(body, Frame(np.zeros(3), 5.0))
+    store.save_projection(body, store.load_projection(BODY))
+    GuestStore(store.root).save_clipping(body, ClippingFrame(np.zeros(3), 5.0))
 
 
 @pytest.fixture
 def every_day(monkeypatch):
     """Each look seems to be of another day."""
-    monkeypatch.setattr("agent.transport.disclosure_ledger.is_of_late", lambda _: False)
+    monkeypatch.setattr("agent.transport.disclosure_ledger.is_within_last_day", lambda _: False)
 
 
 def test_nothing_leaves_but_noisy_sums(guest, site, tmp_path):
@@ -89,8 +89,8 @@ def test_nothing_leaves_but_noisy_sums(guest, site, tmp_path):
     sending, sent = guest.ledger.entries()
     assert (sending.state, sending.payload.keys(), sending.bytes < 200) == ("sending", {"version", "guest"}, True)
     assert (sent.state, sent.sha256) == ("sent", sending.sha256)
-    book, report = GuestBook(site.receiver.store.root), ParseDict(sending.payload, VisitReport())
-    (stored,) = book.read(BODY, {"south": f"sha256:{sending.sha256}"}).sums.values()
+    book, report = GuestStore(site.receiver.store.root), ParseDict(sending.payload, VisitReport())
+    (stored,) = book.read(BODY, {"south": f"sha256:{sending.sha256}"}).by_hospital.values()
     assert stored.counts.tolist() == list(report.guest.counts)
     assert stored.sums.ravel().tolist() == list(report.guest.sums)
     assert poll_releases(guest, tmp_path) == "nothing new"
@@ -98,7 +98,7 @@ def test_nothing_leaves_but_noisy_sums(guest, site, tmp_path):
 
 
 def test_a_network_sees_each_patient_as_if_there_were_no_other(guest, tmp_path, monkeypatch):
-    monkeypatch.setattr("datavector.differential_privacy.draw_noise", lambda _: 0)
+    monkeypatch.setattr("datavector.differential_privacy.sample_discrete_gaussian", lambda _: 0)
     begun, every = guest.client.begin_visit(as_guest=True), guest.load_images()
 
     def summed(first: int, last: int) -> np.ndarray:
@@ -114,7 +114,7 @@ def test_all_looks_together_tell_no_more_than_was_promised(guest, site, tmp_path
         said = poll_releases(guest, tmp_path)
         assert ("privacy budget:" if number < 5 else "the privacy budget is spent") in said
         another_network(site, number)
-    assert auroc_at(spent_mu(guest.ledger.entries())) == pytest.approx(0.7, abs=1e-4)
+    assert auroc_from_mu(spent_mu(guest.ledger.entries())) == pytest.approx(0.7, abs=1e-4)
     assert "with an AUROC above 0.70, whatever else they know (epsilon 3.11," in describe_guarantee(
         guest.ledger.entries()
     )
@@ -133,7 +133,7 @@ def test_a_report_whose_answer_got_lost_is_sent_again_as_it_was(guest, site, tmp
         with pytest.raises(Unreachable):
             poll_releases(guest, tmp_path)
     assert lost.reached
-    GuestBook(site.receiver.store.root).erase("south", _All())  # as if it had not arrived
+    GuestStore(site.receiver.store.root).erase("south", _All())  # as if it had not arrived
     assert "3 of 4 DP queries" in poll_releases(guest, tmp_path)
     assert len({entry.sha256 for entry in guest.ledger.entries()}) == 1
 
@@ -200,12 +200,12 @@ def test_what_was_told_already_cannot_be_promised_away(guest, site, tmp_path):
 def test_guests_are_asked_once_hospitals_have_trained_on_or_after_a_day(client, site):
     records, (version,) = site.receiver.records, site.receiver.records.versions()
     visits = GuestVisits(site.receiver.store, records, Metrics(), lambda: None)
-    assert visits.wanted("south", version, 0)
-    assert not visits.wanted("south", version, 1)
-    older = version.status.model_copy(update={"ready_at": utc_now() - SETTLED - timedelta(minutes=1)})
+    assert visits.is_query_due("south", version, 0)
+    assert not visits.is_query_due("south", version, 1)
+    older = version.status.model_copy(update={"ready_at": utc_now() - FINAL_BACKBONE_AGE - timedelta(minutes=1)})
     records.versions = lambda: [version.model_copy(update={"status": older})]
-    assert visits.wanted("south", version, 1)
-    assert not visits.wanted("north", version, 1), "its vector is there"
+    assert visits.is_query_due("south", version, 1)
+    assert not visits.is_query_due("north", version, 1), "its vector is there"
 
 
 def test_guests_are_not_asked_for_a_policy_that_is_gone(client, site):
@@ -233,7 +233,7 @@ def test_a_guarantee_that_could_not_hold_is_refused_before_anything_leaves(site,
     assert "it does not cover vectors" in preflight.check_guarantee(settings, ledger, PolicyInfo(last_sequence=1))
     own = settings_of(tmp_path / "state", tmp_path / "data").model_copy(update={"visits": settings})
     preflight.check_state(own)
-    with pytest.raises(DataError, match=r"visits\.guarantee needs a table as CSV, and .*data is none"):
+    with pytest.raises(DataError, match=r"visits\.guarantee needs a CSV manifest, and .*data is not one"):
         preflight.check_data(own, site.base)
 
 

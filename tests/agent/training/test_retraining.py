@@ -7,31 +7,31 @@ from dataclasses import replace
 import pytest
 from PIL import Image
 
-from agent.evaluation.training_history import Taught
+from agent.evaluation.training_history import TrainingHistory
 from agent.main import poll_releases
 from agent.metrics import Metrics
 from agent.runtime import Agent
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_vector
 from agent.training.finetune import contribute as contribute_as_usual
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build
-from datavector.data import Images, Record
+from datavector.backbones.factory import build_model
+from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
 from datavector.release.export import write_graph
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import settings_of
 from tests.conftest import made_once
-from tests.datavector.training.dinov2 import small_base, small_dinov2
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _small():
     with pytest.MonkeyPatch.context() as patch:
-        small_dinov2(patch)
+        register_tiny_dinov2(patch)
         yield
 
 
@@ -39,7 +39,7 @@ def _small():
 def base(tmp_path_factory):
     def make(folder):
         made = small_base(folder, CLASSES)
-        write_graph(made, build(made))
+        write_graph(made, build_model(made))
 
     return BaseModel.load(made_once("dinov2", tmp_path_factory, make))
 
@@ -59,14 +59,14 @@ def hospital(receiver, connect, base, tmp_path):
             path = tmp_path / name / f"{number}.png"
             path.parent.mkdir(exist_ok=True)
             Image.new("RGB", (42, 42), tuple(each + 2 * number + len(name) for each in COLOURS[number % 3])).save(path)
-            records.append(Record(path, (CLASSES[number % 3],), "train" if number < 15 else "val"))
+            records.append(ImageRecord(path, (CLASSES[number % 3],), "train" if number < 15 else "val"))
         settings = settings_of(tmp_path / f"{name}-state", tmp_path / name)
         chosen = settings.training.model_copy(update={"epochs": 2, "device": "cpu", **training})
         settings = settings.model_copy(update={"training": chosen})
         settings.state.mkdir(exist_ok=True)
-        client = connect(receiver.address, name, ledger=State(settings.state).ledger)
+        client = connect(receiver.address, name, ledger=StateFolder(settings.state).ledger)
         return Agent(settings, client, Metrics()), TrainingInputs(
-            PolicyInfo(name=base.name), base, Images(records, base.classes)
+            PolicyInfo(name=base.name), base, ImageDataset(records, base.classes)
         )
 
     return make
@@ -79,7 +79,7 @@ def contribute(hospital):
     def send(name: str, **training: object):
         site, ready = hospital(name, **training)
         info = train_vector(site, ready)
-        deliver(site, info, State(site.settings.state).vector)
+        deliver(site, info, StateFolder(site.settings.state).vector)
         return site, ready, info
 
     return send
@@ -105,12 +105,12 @@ def test_hospitals_that_come_by_train_on_and_the_next_release_is_made_of_that(re
     assert generations(receiver) == {"north": [0, 1], "south": [0, 1]}
     second = receiver.release()
     assert (second.spec.generation, second.spec.start) == (1, first.name)
-    assert second.taught_by == {"north", "south"}
+    assert second.latest_contributors == {"north", "south"}
     said = capsys.readouterr().out
     assert f"training on from {first.name}, for generation 1" in said
     north, ready, _ = agents[0]
-    assert list(State(north.settings.state).retrainings.iterdir()) == []
-    ledger = State(north.settings.state).ledger
+    assert list(StateFolder(north.settings.state).retrainings.iterdir()) == []
+    ledger = StateFolder(north.settings.state).ledger
     assert check_consent(ledger, ready.base.digest) == "granted; vectors were sent of generation 0, 1"
 
 
@@ -128,7 +128,7 @@ def test_where_no_model_is_left_to_train_on_from_hospitals_train_anew_with_anoth
     north, ready, _ = agents["north"]
     poll_releases(*agents["north"], once=True)
     assert generations(receiver)["north"] == [0, 0, 1], "then it trains on as usual"
-    deliver(north, train_vector(north, ready), State(north.settings.state).vector)
+    deliver(north, train_vector(north, ready), StateFolder(north.settings.state).vector)
     assert "not sent: " in capsys.readouterr().out, "a later start does not bring the first vector back"
 
 
@@ -156,7 +156,7 @@ def test_a_withdrawal_ends_a_training_and_nothing_of_it_leaves(receiver, contrib
     contribute("south")
     receiver.release()
     epochs = north.metrics.epoch
-    monkeypatch.setattr(epochs, "set", lambda _: State(north.settings.state).ledger.decide("withdrawal"))
+    monkeypatch.setattr(epochs, "set", lambda _: StateFolder(north.settings.state).ledger.decide("withdrawal"))
     with pytest.raises(AlreadyWithdrawn):
         poll_releases(north, ready, sent, once=True)
     assert generations(receiver)["north"] == [0]
@@ -169,9 +169,9 @@ def test_a_training_that_was_stopped_goes_on_from_the_same_network(receiver, con
     monkeypatch.setattr(north.metrics.epoch, "set", lambda _: north.stop.set())
     with pytest.raises(Interrupted):
         poll_releases(north, ready, sent, once=True)
-    assert list(State(north.settings.state).retrainings.rglob("checkpoint.pt"))
+    assert list(StateFolder(north.settings.state).retrainings.rglob("checkpoint.pt"))
     monkeypatch.undo()
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
     north.stop.clear()
     poll_releases(north, ready, sent, once=True)
     assert generations(receiver)["north"] == [0, 1]
@@ -195,16 +195,16 @@ def test_where_a_poorer_vector_has_replaced_the_same_images_teach_another_one(re
 def test_a_hospital_that_was_trained_by_another_version_claims_nothing_of_its_test_part(receiver, hospital):
     north, ready = hospital("north")
     first = contribute_as_usual(north, ready)
-    assert Taught.read(north.state).whole
+    assert TrainingHistory.read(north.state).whole
     kept = north.state.training_history.read_bytes()
     contribute_as_usual(north, with_images(ready, ready.images.records[3:]))
     north.state.training_history.write_bytes(kept)  # as an older agent leaves it
     assert contribute_as_usual(north, ready).sha256 != first.sha256
-    assert not Taught.read(north.state).whole
+    assert not TrainingHistory.read(north.state).whole
 
 
 def test_the_repeat_of_a_lost_training_is_outside_the_daily_budget(tmp_path, monkeypatch):
-    state, trained = State(tmp_path), []
+    state, trained = StateFolder(tmp_path), []
     for number, start in enumerate(("small-1", "small-2", "small-3", "small-5")):
         with state.ledger.sending("vector", to="site", sha256=str(number) * 64, version=start):
             pass

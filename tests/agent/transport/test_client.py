@@ -269,7 +269,7 @@ def test_renewed_files_that_cannot_be_used_leave_the_old_ones_in_use(receiver, f
         for _ in range(3):
             assert client.describe().hospital == "north"
             assert client.server_identity().endswith("/aggregator")
-        assert caplog.text.count("those before them stay in use") == 1
+        assert caplog.text.count("the previous ones stay in use") == 1
         issue_hospital(files.ca.parent, "north", days=10)
         client.describe()
         assert client.report.days_left() == 9

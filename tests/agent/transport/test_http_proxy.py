@@ -13,7 +13,7 @@ from agent.transport.http_proxy import dial, find_proxy
 from agent.transport.upload import upload
 from datavector.errors import Unreachable, UsageError
 from datavector.pki.authority import issue_aggregator
-from tests.serving import announce, write_tau
+from tests.serving import announce, write_random_vector
 from tests.tunnel import Tunnel
 
 OUTSIDE = "merge.example:8443"  # no name server knows it: only the tunnel leads there
@@ -68,7 +68,7 @@ def test_a_vector_leaves_through_the_only_way_out(outside, tunnel, connect, smal
     secret = "Basic " + b64encode(b"north:p@ss").decode()
     way = tunnel(outside.address, credentials=secret)
     client = connect(OUTSIDE, proxy=way.url.replace("http://", "http://north:p%40ss@"))
-    path = write_tau(tmp_path / "tau", small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
     upload(client, path, announce(path, small_base))
     assert [vector.spec.hospital for vector in outside.records.vectors()] == ["north"]
     assert len(way.asked) >= 2  # gRPC, and the handshake that asks who the server is

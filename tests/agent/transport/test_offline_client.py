@@ -18,7 +18,7 @@ from agent.transport.disclosure_ledger import Ledger
 from agent.transport.offline_client import OfflineClient
 from agent.transport.offline_spool import CALLS
 from agent.transport.upload import upload
-from aggregator.control.publishing import seal
+from aggregator.control.publishing import sign_release
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import (
     AlreadyWithdrawn,
@@ -38,7 +38,7 @@ from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest
 from tests.agent.transport.test_withdrawal import OldSite
-from tests.serving import Serving, announce, make_base, write_tau
+from tests.serving import Serving, announce, make_base, write_random_vector
 
 
 class South:
@@ -86,7 +86,7 @@ def south(tmp_path: Path, authority: Path, receiver: Serving, connect: Callable[
 
 @pytest.fixture
 def tau(tmp_path: Path, small_base: BaseModel) -> Path:
-    return write_tau(tmp_path / "tau", small_base)
+    return write_random_vector(tmp_path / "tau", small_base)
 
 
 def test_a_certificate_is_enough_for_the_first_letter(south: South, receiver: Serving, small_base: BaseModel, tmp_path):
@@ -133,15 +133,17 @@ def test_a_hospital_trains_on_once_from_each_network(south: South, start_receive
     south.carrier = connect(receiver.address, "serving", reading=True)
     south.work()
     south.journey()
-    south.send(write_tau(tmp_path / "south", base, seed=1), base)
-    upload(connect(receiver.address), path := write_tau(tmp_path / "north", base, seed=2), announce(path, base))
+    south.send(write_random_vector(tmp_path / "south", base, seed=1), base)
+    upload(
+        connect(receiver.address), path := write_random_vector(tmp_path / "north", base, seed=2), announce(path, base)
+    )
     south.carry()
     receiver.release()
     south.carry()
     with south.at_work() as post:
         network = post.begin_visit().network
         post.fetch(network.weights, tmp_path / "start", visit=network.version)
-        info = announce(path := write_tau(tmp_path / "next", base, seed=3), base, sequence=2)
+        info = announce(path := write_random_vector(tmp_path / "next", base, seed=3), base, sequence=2)
         info.start, info.generation = network.version, network.generation
         assert upload(post, path, info).vector == ""
         assert not post.begin_visit().HasField("network")
@@ -164,7 +166,7 @@ def test_a_release_comes_whole_though_its_pages_were_just_written_anew(
     south: South, receiver: Serving, connect, small_base, tau, tmp_path, monkeypatch
 ):
     for hospital, seed in (("north", 1), ("west", 2)):
-        path = write_tau(tmp_path / hospital, small_base, seed=seed)
+        path = write_random_vector(tmp_path / hospital, small_base, seed=seed)
         upload(connect(receiver.address, hospital), path, announce(path, small_base))
     version = receiver.release()
     page = receiver.store.release(version.name) / "report.html"
@@ -174,11 +176,11 @@ def test_a_release_comes_whole_though_its_pages_were_just_written_anew(
     def look(folder: Path, ca: Path) -> dict[str, str]:
         signed.append(read_signature(folder, ca))
         if len(signed) == 1:
-            seal(version, receiver.store)  # a moment later
+            sign_release(version, receiver.store)  # a moment later
         return signed[-1]
 
     monkeypatch.setattr("aggregator.receiver.offline.read_signature", look)
-    monkeypatch.setattr("aggregator.receiver.offline.SETTLING_SECONDS", 0.01)
+    monkeypatch.setattr("aggregator.receiver.offline.QUERY_RETRY_SECONDS", 0.01)
     south.work()
     south.journey()
     south.carry()
@@ -193,10 +195,10 @@ def test_a_release_by_another_authoritys_signer_comes_too(
     south: South, receiver: Serving, connect, small_base, tmp_path, monkeypatch
 ):
     for hospital, seed in (("north", 1), ("west", 2)):
-        path = write_tau(tmp_path / hospital, small_base, seed=seed)
+        path = write_random_vector(tmp_path / hospital, small_base, seed=seed)
         upload(connect(receiver.address, hospital), path, announce(path, small_base))
     receiver.release()
-    monkeypatch.setattr("aggregator.receiver.offline.SETTLING_SECONDS", 0)
+    monkeypatch.setattr("aggregator.receiver.offline.QUERY_RETRY_SECONDS", 0)
     monkeypatch.setattr("aggregator.receiver.offline.read_signature", lambda *_: {})
     south.work()
     south.journey()
@@ -235,12 +237,12 @@ def test_a_letter_that_is_carried_twice_does_no_harm_and_an_older_one_is_refused
     withdrawal = Path(shutil.copy(south.letter, tmp_path / "withdrawal.letter"))
     south.journey()
     south.ledger.decide("rejoin")
-    other = write_tau(tmp_path / "other", small_base, seed=2)
+    other = write_random_vector(tmp_path / "other", small_base, seed=2)
     south.send(other, small_base, sequence=2)
     south.journey()
     assert [vector.granted for vector in receiver.records.vectors()].count(True) == 1
     for letter in (old, withdrawal):
-        with pytest.raises(Replaced, match="south has written a newer letter; carry that one"):
+        with pytest.raises(Replaced, match="south has written a newer bundle; deliver that one"):
             south.carry(letter)
     assert [vector.granted for vector in receiver.records.vectors()].count(True) == 1
 
@@ -253,9 +255,9 @@ def test_a_withdrawal_counts_once_the_site_has_it(south, receiver, small_base, t
     south.ledger.decide("withdrawal")
     with south.at_work() as post, pytest.raises(NotReady, match="the aggregator has not answered that yet"):
         post.withdraw()
-    assert receiver.records.vectors()[0].granted
+    assert receiver.records.vectors()[0].has_consent
     south.carry()
-    assert not receiver.records.vectors()[0].granted
+    assert not receiver.records.vectors()[0].has_consent
     with south.at_work() as post:
         assert post.withdraw().vectors == [receiver.records.vectors()[0].name]
         with pytest.raises(AlreadyWithdrawn):
@@ -270,7 +272,7 @@ def withdrawn(south: South) -> None:
 
 
 def granted(receiver: Serving) -> list[bool]:
-    return sorted(vector.granted for vector in receiver.records.vectors())
+    return sorted(vector.has_consent for vector in receiver.records.vectors())
 
 
 @pytest.fixture
@@ -284,7 +286,7 @@ def again(south: South, receiver: Serving, small_base: BaseModel, tau: Path) -> 
     def change() -> None:
         withdrawn(south)
         south.ledger.decide("rejoin")
-        south.send(write_tau(tau.with_name("other"), small_base, seed=2), small_base, sequence=2)
+        south.send(write_random_vector(tau.with_name("other"), small_base, seed=2), small_base, sequence=2)
 
     return change
 
@@ -440,7 +442,7 @@ def test_a_damaged_answer_is_left_alone(south: South, capsys):
     whole = south.answer.read_bytes()
     south.answer.write_bytes(whole[:-1000])
     south.work()
-    assert "to-south.letter is not taken: the letter was changed or cut short on its way; copy it again" in (
+    assert "to-south.letter is not taken: the bundle was modified or truncated in transit; copy it again" in (
         capsys.readouterr().out
     )
     south.answer.write_bytes(whole)
@@ -486,9 +488,7 @@ def test_a_site_that_has_lost_its_key_asks_for_all_again(south: South, receiver,
     south.send(tau, small_base)
     (receiver.store.root / "post" / "key.pem").unlink()
     south.journey()
-    assert (
-        "could not read the last letter, as it has lost the key for it; carry the next one" in capsys.readouterr().out
-    )
+    assert "could not decrypt the last bundle, because it has lost the key; deliver the next" in capsys.readouterr().out
     south.journey()
     assert len(receiver.records.vectors()) == 1
 
@@ -500,7 +500,7 @@ def test_after_its_state_is_lost_a_hospital_goes_on_though_its_clock_was_set_bac
     south.answer.unlink()
     monkeypatch.setattr("datavector.pki.sealed_bundle.time.time", lambda: 1000.0)
     south.work()
-    with pytest.raises(Replaced, match=r"if it is lost, carry south.crt in its place"):
+    with pytest.raises(Replaced, match=r"if it is lost, deliver south.crt instead"):
         south.carry()
     south.carry(south.certificates / "south.crt")
     south.work()
@@ -534,7 +534,7 @@ def test_a_full_stick_keeps_the_old_letter_and_loses_nothing(south, small_base, 
     small_disk(south.stick, 1)
     south.work()
     before = south.letter.read_bytes()
-    path = write_tau(tmp_path / "large", large_base)
+    path = write_random_vector(tmp_path / "large", large_base)
     with pytest.raises(DiskFull):
         south.send(path, large_base)
     assert south.letter.read_bytes() == before
@@ -552,8 +552,8 @@ def test_a_site_that_is_older_than_letters_says_so(south: South, authority: Path
 
 def test_a_letter_that_is_too_large_is_refused(south: South, monkeypatch):
     south.work()
-    monkeypatch.setattr("aggregator.receiver.offline.MOST_BYTES", 100)
-    with pytest.raises(ProtocolError, match="a letter has at most 100 bytes"):
+    monkeypatch.setattr("aggregator.receiver.offline.MAX_BUNDLE_BYTES", 100)
+    with pytest.raises(ProtocolError, match="a bundle has at most 100 bytes"):
         south.carry()
 
 
@@ -579,7 +579,7 @@ def test_only_a_letter_written_after_a_restore_confirms_consent(south: South, re
     for letter in (south.certificates / "south.crt", unsealed, south.letter, south.letter):
         south.carry(letter)
         assert marker.exists(), letter
-    monkeypatch.setattr("agent.transport.offline_spool.next_number", lambda last: max(last, restored_at) + 1)
+    monkeypatch.setattr("agent.transport.offline_spool.next_sequence_number", lambda last: max(last, restored_at) + 1)
     south.work()
     (receiver.store.root / "post" / "key.pem").unlink()
     south.journey()

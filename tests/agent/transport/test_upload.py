@@ -8,18 +8,18 @@ import pytest
 
 from agent.transport.disclosure_ledger import Ledger, read_ledger
 from agent.transport.upload import upload
-from aggregator.store.files import PART
+from aggregator.store.files import PARTIAL_FILE
 from datavector.errors import AlreadyWithdrawn, ArtifactError, Interrupted, ProtocolError, TryAgain, Unreachable
-from datavector.wire.upload_chunks import CHUNK, frame_chunk
+from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import UploadOpen, UploadRequest
-from tests.serving import announce, make_store, start_process, write_tau
+from tests.serving import announce, make_store, start_process, write_random_vector
 
 IN_FLIGHT = 8 << 20  # what sockets and gRPC's windows hold at most on loopback
 
 
 @pytest.fixture
 def vector(large_base, tmp_path):
-    path = write_tau(tmp_path / "tau.safetensors", large_base)
+    path = write_random_vector(tmp_path / "tau.safetensors", large_base)
     return path, announce(path, large_base)
 
 
@@ -30,7 +30,7 @@ def test_a_vector_arrives_whole_and_is_told_to_whoever_merges(receiver, connect,
     assert delivery.sent == info.size
     assert receiver.store.blob("north", info.sha256).read_bytes() == path.read_bytes()
     assert not receiver.store.upload("north", info.sha256).exists()
-    assert receiver.woken == 1
+    assert receiver.wake_count == 1
     assert receiver.metric("uploads_total", outcome="committed") == 1
     assert receiver.metric("received_bytes_total") == info.size
 
@@ -69,9 +69,9 @@ def test_an_upload_cut_in_the_middle_goes_on_from_the_durable_offset(receiver, c
     assert waited
     assert "next try in" in waited[0]
     resumed = receiver.metric("resumed_bytes_total")
-    assert resumed >= CHUNK
+    assert resumed >= CHUNK_BYTES
     assert receiver.metric("received_bytes_total") == info.size
-    assert link.sent < info.size + CHUNK + IN_FLIGHT
+    assert link.sent < info.size + CHUNK_BYTES + IN_FLIGHT
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_an_upload_in_which_a_power_cut_has_left_zeros_begins_again(receiver, co
     client = connect(receiver.address, patience_seconds=30)
     client.begin_upload(info)
     arrived = path.read_bytes()[: 5 << 20] + bytes(4 << 20)
-    (receiver.store.upload("north", info.sha256) / PART).write_bytes(arrived)
+    (receiver.store.upload("north", info.sha256) / PARTIAL_FILE).write_bytes(arrived)
     assert upload(client, path, info).sent == 2 * info.size - len(arrived)
     assert receiver.store.blob("north", info.sha256).read_bytes() == path.read_bytes()
 
@@ -104,7 +104,7 @@ def test_a_link_that_dies_without_a_word_is_noticed(receiver, connect, cut_link,
     link.cut_at(9 << 20, then="freeze")
     upload(connect(link.address, patience_seconds=None, keepalive_seconds=1), path, info)
     assert receiver.metric("received_bytes_total") == info.size
-    assert receiver.metric("resumed_bytes_total") >= CHUNK
+    assert receiver.metric("resumed_bytes_total") >= CHUNK_BYTES
 
 
 @pytest.mark.slow
@@ -131,7 +131,7 @@ def test_a_killed_receiver_goes_on_where_it_was_killed(authority, connect, cut_l
             started.kill()
             started.wait()
     assert store.blob("north", info.sha256).read_bytes() == path.read_bytes()
-    assert link.sent < info.size + CHUNK + IN_FLIGHT
+    assert link.sent < info.size + CHUNK_BYTES + IN_FLIGHT
 
 
 def test_while_nobody_listens_it_says_since_when_and_gives_up_when_patience_ends(connect, cut_link, vector):
@@ -151,13 +151,13 @@ def test_an_interrupted_upload_stops_and_goes_on_later(receiver, connect, cut_li
     with pytest.raises(Interrupted):
         upload(client, path, info)
     upload(connect(receiver.address), path, info)
-    assert receiver.metric("received_bytes_total") <= info.size + CHUNK
+    assert receiver.metric("received_bytes_total") <= info.size + CHUNK_BYTES
     assert receiver.metric("resumed_bytes_total") > 0
 
 
 def test_a_file_that_is_not_the_announced_one_is_refused_and_not_kept(receiver, connect, large_base, vector, tmp_path):
     path, info = vector
-    other = write_tau(tmp_path / "other", large_base, seed=2)
+    other = write_random_vector(tmp_path / "other", large_base, seed=2)
     with pytest.raises(ArtifactError, match="send the vector again"):
         upload(connect(receiver.address), other, info)
     assert not receiver.store.upload("north", info.sha256).exists()
@@ -181,7 +181,7 @@ def test_an_aggregator_that_has_forgotten_a_withdrawal_hears_it_again(receiver, 
     for path in (receiver.store.root / "withdrawn").iterdir():
         path.unlink()
     receiver.records._inbox._withdrawn.clear()
-    client.withdraw_again()
+    client.replay_withdrawals()
     assert len(list((receiver.store.root / "withdrawn").iterdir())) == 1
 
 
@@ -189,7 +189,7 @@ def test_after_a_withdrawal_nothing_leaves_until_the_hospital_rejoins(receiver, 
     client = connect(receiver.address)
     upload(client, *vector)
     client.withdraw()
-    other = write_tau(tmp_path / "other", large_base, seed=2)
+    other = write_random_vector(tmp_path / "other", large_base, seed=2)
     info = announce(other, large_base, sequence=2)
     before = read_ledger(client.ledger.path)
     with pytest.raises(AlreadyWithdrawn, match="datavector rejoin"):
@@ -211,10 +211,10 @@ def test_a_withdrawal_in_the_middle_of_an_upload_ends_it(receiver, connect, vect
 
     with pytest.raises(AlreadyWithdrawn, match="nothing leaves any more"):
         upload(client, path, info, on_progress=withdraw_at_once)
-    assert seen == [CHUNK]
+    assert seen == [CHUNK_BYTES]
     assert receiver.records.vectors() == []
     last = read_ledger(ledger.path)[-1]
-    assert (last.what, last.state, last.bytes) == ("vector", "unconfirmed", CHUNK)
+    assert (last.what, last.state, last.bytes) == ("vector", "unconfirmed", CHUNK_BYTES)
 
 
 def test_a_withdrawal_before_the_end_of_the_last_byte_keeps_the_vector_from_counting(receiver, connect, vector):
@@ -250,7 +250,7 @@ def test_a_withdrawal_while_an_upload_waits_for_the_link_ends_it(receiver, conne
     with pytest.raises(AlreadyWithdrawn):
         upload(client, path, info)
     assert receiver.records.vectors() == []
-    assert link.sent < (9 << 20) + CHUNK + IN_FLIGHT
+    assert link.sent < (9 << 20) + CHUNK_BYTES + IN_FLIGHT
 
 
 def test_the_ledger_says_what_left_before_it_leaves(receiver, connect, cut_link, vector, tmp_path):
@@ -292,10 +292,10 @@ def test_an_announcement_that_is_refused_is_in_the_ledger(receiver, connect, vec
 def test_the_ledger_counts_the_bytes_that_really_left(receiver, connect, vector, tmp_path):
     path, info = vector
     with pytest.raises(TryAgain):
-        connect(receiver.address).send_upload(iter([opening(info), frame_chunk(path.read_bytes()[:CHUNK])]))
+        connect(receiver.address).send_upload(iter([opening(info), serialize_chunk(path.read_bytes()[:CHUNK_BYTES])]))
     upload(connect(receiver.address), path, info)
     first, last = read_ledger(tmp_path / "north.jsonl")[2:]
-    assert (first.bytes, last.bytes) == (info.size, info.size - CHUNK)
+    assert (first.bytes, last.bytes) == (info.size, info.size - CHUNK_BYTES)
 
 
 def opening(info):
@@ -304,6 +304,6 @@ def opening(info):
 
 def test_a_failed_upload_stays_in_the_ledger_as_unconfirmed(receiver, connect, vector, tmp_path, large_base):
     _, info = vector
-    with pytest.raises(ArtifactError, match="announced were"):
-        upload(connect(receiver.address), write_tau(tmp_path / "other", large_base, seed=2), info)
+    with pytest.raises(ArtifactError, match="the sender announced"):
+        upload(connect(receiver.address), write_random_vector(tmp_path / "other", large_base, seed=2), info)
     assert [entry.state for entry in read_ledger(tmp_path / "north.jsonl")][2:] == ["sending", "unconfirmed"]

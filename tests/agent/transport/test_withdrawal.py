@@ -13,10 +13,10 @@ from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import NotFound, OtherVersion
-from datavector.wire.error_status import status_code, trailers
+from datavector.wire.error_status import error_trailers, status_code
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, BeginVisitRequest, WithdrawReply, WithdrawRequest
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
-from tests.serving import Serving, announce, write_tau
+from tests.serving import Serving, announce, write_random_vector
 
 Connect = Callable[..., Client]
 
@@ -42,7 +42,7 @@ class OldSite(ExchangeServicer):
     def BeginVisit(self, request: BeginVisitRequest, context: grpc.ServicerContext) -> BeginVisitReply:  # noqa: N802
         if not self.reads_fields:
             error = NotFound(f"the task {request.policy!r} does not wait for 'north'", remedy="ask for tasks again")
-            context.set_trailing_metadata(trailers(error))
+            context.set_trailing_metadata(error_trailers(error))
             context.abort(status_code(error), str(error))
         return BeginVisitReply(poll_seconds=60)
 
@@ -79,7 +79,7 @@ def test_a_site_that_would_withdraw_everything_is_only_told_of_real_withdrawals(
     with pytest.raises(OtherVersion, match="older version of DataVector, which can neither preview"):
         client.withdraw(preview=True)
     with pytest.raises(OtherVersion, match="nor replay"):
-        client.withdraw_again()
+        client.replay_withdrawals()
     assert site.withdrawals == []
     assert client.withdraw().vectors == ["north-1"]
 
@@ -88,7 +88,7 @@ def test_a_site_that_reads_the_fields_of_a_withdrawal_gets_them(start_old, conne
     site = start_old(reads_fields=True)
     client = withdrawn_before(connect(site.address))
     assert client.withdraw(preview=True).vectors == ["north-1"]
-    client.withdraw_again()
+    client.replay_withdrawals()
     preview, again = site.withdrawals
     assert (preview.preview, preview.only_sent) == (True, False)
     assert (again.preview, again.only_sent, again.sent[0].sha256) == (False, True, "1")
@@ -106,7 +106,7 @@ def test_a_site_that_reads_the_fields_of_a_withdrawal_gets_them(start_old, conne
 def test_this_site_withdraws_nothing_by_method_or_by_field(
     receiver: Serving, connect: Connect, small_base: BaseModel, tmp_path: Path, method: str, request_: WithdrawRequest
 ):
-    client, path = connect(receiver.address), write_tau(tmp_path / "tau", small_base)
+    client, path = connect(receiver.address), write_random_vector(tmp_path / "tau", small_base)
     upload(client, path, announce(path, small_base))
     client.unary(method, request_, WithdrawReply)
-    assert receiver.records.vectors()[0].granted
+    assert receiver.records.vectors()[0].has_consent

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.main import newest_release
+from agent.main import poll_aggregator
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.transport.client import Client
 from agent.transport.upload import upload
-from agent.transport.withdrawal_replay import Reminder
-from aggregator.store.deny_list import DENIED
+from agent.transport.withdrawal_replay import WithdrawalReplay
+from aggregator.store.deny_list import DENY_LIST_FILE
 from aggregator.store.files import Store
 from datavector.errors import AlreadyWithdrawn
 from tests.agent.conftest import settings_of
@@ -24,7 +24,7 @@ from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phas
 from tests.cluster.client import Cluster
 from tests.e2e.pages import Terminal, page, section, steps
 from tests.integration.processes import Process, serving
-from tests.serving import announce, policy_of, write_tau
+from tests.serving import announce, policy_for_base, write_random_vector
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ class Site:
     def __init__(self, space: Namespace, store: Store, certificates: Path, folder: Path) -> None:
         self.space, self.store, self._folder = space, store, folder
         folder.mkdir()
-        (store.root / DENIED).touch()  # the chart's operator has written it
+        (store.root / DENY_LIST_FILE).touch()  # the chart's operator has written it
         kubeconfig = space.grant("operator")
         self.operator = RunningOperator(kubeconfig, space, store.root, folder / "operator.log")
         self._receive = ["receiver", *serving(certificates, store=store.root)]
@@ -102,12 +102,12 @@ def test_a_site_comes_back_from_its_backup_with_its_model_and_every_withdrawal(
         return site
 
     def send(client: Client, seed: int) -> None:
-        path = write_tau(tmp_path / f"tau-{seed}", small_base, seed=seed)
+        path = write_random_vector(tmp_path / f"tau-{seed}", small_base, seed=seed)
         upload(client, path, announce(path, small_base))
 
     start_kubelet(volumes={CLAIM: store.root})
     site = start(space, "site")
-    space.apply(manifest(policy_of(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})))
+    space.apply(manifest(policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})))
     north, south, west = (connect(site.address, name) for name in ("north", "south", "west"))
     space.until(lambda: north.describe().policies, why=site.operator.tail)
     send(north, seed=1)
@@ -139,7 +139,7 @@ def test_a_site_comes_back_from_its_backup_with_its_model_and_every_withdrawal(
         send(south, seed=3)
     assert empty.items("jobs") == []
 
-    connect(site.address).withdraw_again()  # as an agent does when it starts
+    connect(site.address).replay_withdrawals()  # as an agent does when it starts
     empty.until_condition(f"modelversions/{ready}", "Revoked", why=site.operator.tail)
 
 
@@ -149,10 +149,10 @@ def test_what_kubectl_withdrew_after_the_backup_stays_withdrawn(
     start_kubelet(volumes={CLAIM: store.root})
     site = Site(space, store, authority, tmp_path / "site")
     request.addfinalizer(site.close)
-    space.apply(manifest(policy_of(small_base, trigger={"minHospitals": 1, "quietPeriodSeconds": 0})))
+    space.apply(manifest(policy_for_base(small_base, trigger={"minHospitals": 1, "quietPeriodSeconds": 0})))
     north = connect(site.address)
     space.until(lambda: north.describe().policies, why=site.operator.tail)
-    path = write_tau(tmp_path / "tau", small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
     upload(north, path, announce(path, small_base))
     (ready,) = space.until(lambda: in_phase(space, "Ready"), why=site.operator.tail)
     space.until(lambda: north.describe().policies[0].ready_version, why=site.operator.tail)  # view.json has it, too
@@ -165,8 +165,8 @@ def test_what_kubectl_withdrew_after_the_backup_stays_withdrawn(
     space.until(lambda: f"method=Withdraw vectors={vector['metadata']['name']}" in site.operator.log.read_text())
     agent = agent_of(north, tmp_path)
     space.until(lambda: hear(agent), why=site.operator.tail)
-    agent.reminder.hurry()
-    assert agent.reminder.remind(north), "a moment before the accident"
+    agent.withdrawal_replay.schedule_now()
+    assert agent.withdrawal_replay.replay_if_due(north), "a moment before the accident"
     site.close()
     shutil.rmtree(store.root)
     Store(store.root)
@@ -182,11 +182,11 @@ def test_what_kubectl_withdrew_after_the_backup_stays_withdrawn(
 
 def agent_of(client: Client, state: Path) -> Agent:
     """What an agent that has run for an hour has at hand."""
-    return Agent(settings_of(state), client, Metrics(), reminder=Reminder(due=inf))
+    return Agent(settings_of(state), client, Metrics(), withdrawal_replay=WithdrawalReplay(due=inf))
 
 
 def hear(agent: Agent) -> list[str]:
     """What an agent does at each of its looks; the vectors that its ledger then has as withdrawn."""
-    newest_release(agent, "")
-    agent.reminder.remind(agent.client)
+    poll_aggregator(agent, "")
+    agent.withdrawal_replay.replay_if_due(agent.client)
     return [sha256 for _, sha256 in agent.client.ledger.vectors(withdrawn=True)]

@@ -177,7 +177,7 @@ def test_a_full_store_keeps_a_version_pending_and_it_ends_well_when_there_is_spa
     space.until(lambda: ready_says(space)[1] == "JobFailed", why=operator.tail)
     assert "no space left on the disk" in ready_says(space)[2]
     assert list(phases(space).values()) == ["Pending"]
-    assert "the last try failed" in space.until(lambda: waiting_for(space), why=operator.tail)
+    assert "the last attempt failed" in space.until(lambda: waiting_for(space), why=operator.tail)
     filler.unlink()
     space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
 

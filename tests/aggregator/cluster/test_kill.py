@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.policy_state import World
-from aggregator.job import make
+from aggregator.control.policy_state import PolicyState
+from aggregator.job import build_version
 from aggregator.resources.vector import DataVector
 from aggregator.store.files import Store
 from datavector.utils.fs import sha256_file
@@ -122,10 +122,10 @@ def test_an_operator_that_is_killed_at_any_moment_comes_to_the_same_end_with_one
 
 def make_alone(store: Store, vectors: list[DataVector]) -> str:
     """Makes the version that merges `vectors` in this process; its name."""
-    world = World(ASKS, store.base(vectors[0].spec.base_model_ref), tuple(vectors))
-    version = world.wanted
+    world = PolicyState(ASKS, store.base(vectors[0].spec.base_model_ref), tuple(vectors))
+    version = world.desired_version
     store.write_version(version.name, version.dump())
-    make(store, version.name)
+    build_version(store, version.name)
     return version.name
 
 

@@ -8,7 +8,7 @@ import shutil
 from aggregator.cluster.registry import decode
 from aggregator.resources.version import ModelVersion
 from datavector.release.verify import verify_release
-from tests.aggregator.images import come_by
+from tests.aggregator.images import simulate_visits
 from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, condition, in_phase, manifest, page, phases, record, waiting_for
@@ -53,7 +53,7 @@ def test_what_hospitals_that_come_by_leave_is_in_the_evaluation_and_makes_the_ne
     space.apply(manifest(policy(base="small", quiet=0)))
     arrive(small_base, "north", "south")
     (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
-    come_by(store, small_base, decode(ModelVersion, space.get(f"modelversions/{first}")), "north", "south")
+    simulate_visits(store, small_base, decode(ModelVersion, space.get(f"modelversions/{first}")), "north", "south")
     second = space.until(lambda: [name for name in in_phase(space, "Ready") if name != first], why=operator.tail)[0]
     made = space.get(f"modelversions/{second}")
     assert [each["hospital"] for each in made["spec"]["visits"]] == ["north", "south"]
@@ -82,7 +82,7 @@ def test_vectors_that_were_trained_from_a_version_make_the_next_generation(
     assert sorted((each["hospital"], each["held"]) for each in made["inputs"]) == [
         ("north", False), ("north", True), ("south", True),
     ]  # fmt: skip
-    told = f"{second} is Ready, generation 1, taught by 1 of 2 hospitals, not yet by south"
+    told = f"{second} is Ready, generation 1, 1 of 2 hospitals have retrained (not yet: south)"
     space.until(lambda: waiting_for(space) == told, why=operator.tail)
     (gone,) = (each for each in space.items("datavectors") if each["spec"]["hospital"] == "south")
     space.patch(f"datavectors/{gone['metadata']['name']}", {"spec": {"consent": "Withdrawn"}})

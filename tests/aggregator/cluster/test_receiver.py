@@ -13,13 +13,13 @@ from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
 from aggregator.resources.common import Metadata
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from aggregator.store.inbox import VIEW
+from aggregator.store.inbox import VIEW_FILE
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady
 from tests.cluster.aggregation import Namespace, condition, manifest
 from tests.cluster.client import KubectlFailed
 from tests.integration.processes import Process, serving, until
-from tests.serving import announce, policy_of, write_tau
+from tests.serving import announce, policy_for_base, write_random_vector
 
 DENIED = "datavector-denied"
 
@@ -44,14 +44,14 @@ def policy(space: Namespace, small_base: BaseModel) -> str:
     """A policy `small` that names the BaseModel object `pretrained`."""
     spec = BaseModelSpec(architecture="handmade", classes=("a", "b"), input_size=8, artifact_digest=small_base.digest)
     base = BaseModelResource(metadata=Metadata(name="pretrained"), spec=spec)
-    space.apply(manifest(base), manifest(policy_of(small_base, baseModelRef="pretrained")))
+    space.apply(manifest(base), manifest(policy_for_base(small_base, baseModelRef="pretrained")))
     return "small"
 
 
 @pytest.fixture
 def send(small_base: BaseModel, tmp_path: Path) -> Callable[..., Delivery]:
     def deliver(client: Client, *, seed: int = 1, sequence: int = 1) -> Delivery:
-        path = write_tau(tmp_path / f"tau-{seed}", small_base, seed=seed)
+        path = write_random_vector(tmp_path / f"tau-{seed}", small_base, seed=seed)
         return upload(client, path, announce(path, small_base, sequence=sequence))
 
     return deliver
@@ -196,11 +196,11 @@ def test_a_config_map_denies_hospitals_until_they_are_admitted_and_without_it_ev
     space.until(lambda: is_guarded(space, "False", "line 1: 'nörth'"), why=operator.tail)
     assert is_denied(south)
     deny(space, None)
-    until(lambda: is_denied(north, "cannot tell whom to deny"), "the loss of the key")
+    until(lambda: is_denied(north, "cannot read its deny list"), "the loss of the key")
     deny(space, "")
     until(lambda: not is_denied(north, ""), "the list again")
     space.delete(f"configmaps/{DENIED}")
-    until(lambda: is_denied(north, "cannot tell whom to deny"), "the loss of the list")
+    until(lambda: is_denied(north, "cannot read its deny list"), "the loss of the list")
     assert "does not exist: EVERYBODY is denied" in operator.tail()
 
 
@@ -209,6 +209,8 @@ def test_a_config_map_denies_hospitals_until_they_are_admitted_and_without_it_ev
 
 def test_a_receiver_says_what_it_waits_for_and_ends_when_told(store, start_receiver):
     receiver = start_receiver()
-    assert receiver.wait_for("waiting for ").startswith(f"{store.root / VIEW} (in a cluster the operator writes it)")
+    assert receiver.wait_for("waiting for ").startswith(
+        f"{store.root / VIEW_FILE} (in a cluster the operator writes it)"
+    )
     assert receiver.terminate() == 0
     assert "Traceback" not in receiver.output

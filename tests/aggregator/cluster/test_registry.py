@@ -46,7 +46,7 @@ def load(cache: Cache, listing: Any) -> None:
 
 
 def withdrawn(cache: Cache) -> dict[str, bool]:
-    return {each.name: not each.granted for each in cache.all().values()}
+    return {each.name: not each.has_consent for each in cache.all().values()}
 
 
 # --- The cache ------------------------------------------------------------------------------------------------

@@ -6,23 +6,28 @@ from datetime import datetime
 
 from aggregator.control.actions import Action, CreateVersion, SaveStatus
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import Vectors, World
+from aggregator.control.policy_state import PolicyState, VectorIndex
 from aggregator.control.retention import plan_erasure
 from aggregator.resources.vector import DataVector, VectorStatus
 from aggregator.resources.version import ModelVersion, Phase
-from datavector.release.evaluation import evaluate_site
-from tests.aggregator.samples import BASE, SITE_HEAD, at, policy, vector, version, visit
+from datavector.release.evaluation import evaluate_reference_set
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, policy, vector, version, visit
 
 NORTH = vector("north", at=0)
 SOUTH = vector("south", at=10)
 EAST = vector("east", at=500)
-JOB_REPORT = {"weights_sha256": "w", "head": SITE_HEAD.model_dump(), "evaluation": evaluate_site(None), "outliers": {}}
+JOB_REPORT = {
+    "weights_sha256": "w",
+    "head": PROVISIONAL_HEAD.model_dump(),
+    "evaluation": evaluate_reference_set(None),
+    "outliers": {},
+}
 
 
-def created_vector_sets(state: World, now: datetime) -> list[tuple[str, ...]]:
+def created_vector_sets(state: PolicyState, now: datetime) -> list[tuple[str, ...]]:
     """Return the sorted vector names of each version that the planner creates."""
     creations = [action for action in plan_policy(state, now) if isinstance(action, CreateVersion)]
-    return [tuple(sorted(action.version.vectors)) for action in creations]
+    return [tuple(sorted(action.version.vector_names)) for action in creations]
 
 
 def saved_phases(actions: list[Action]) -> dict[str, Phase]:
@@ -38,12 +43,12 @@ def finished(version: ModelVersion, now: datetime) -> ModelVersion:
     return version.with_phase(Phase.READY, now=now, ready_at=now)
 
 
-def erasure_actions(*states: World, now: datetime, on_disk: frozenset[str] = frozenset()) -> list[Action]:
+def erasure_actions(*states: PolicyState, now: datetime, on_disk: frozenset[str] = frozenset()) -> list[Action]:
     """Return the actions that stop jobs and erase files, given the states of all policies."""
     vectors = {vector.name: vector for state in states for vector in state.vectors}
     actions = plan_erasure(
         [version for state in states for version in state.versions],
-        [Vectors(vectors.values())],
+        [VectorIndex(vectors.values())],
         running={name for state in states for name in state.running},
         on_disk=on_disk,
         bodies_with_statistics={body for state in states for body in state.visits},
@@ -53,13 +58,13 @@ def erasure_actions(*states: World, now: datetime, on_disk: frozenset[str] = fro
     return list(actions.values())
 
 
-def state_after_visits(*hospitals: str, apart: float = 100) -> World:
+def state_after_visits(*hospitals: str, apart: float = 100) -> PolicyState:
     """Return a state with a Ready version of north, south and east, which `hospitals` visited `apart` seconds apart."""
     merge_policy = policy(quiet=60, max_wait=250)
     vectors = (NORTH, SOUTH, EAST)
     first = version(merge_policy, *vectors, phase=Phase.READY, at=600)
     visits = {hospital: visit(hospital, at=1000 + apart * index) for index, hospital in enumerate(hospitals)}
-    return World(merge_policy, BASE, vectors, (first,), visits={first.spec.body: visits})
+    return PolicyState(merge_policy, BASE, vectors, (first,), visits={first.spec.body: visits})
 
 
 def without_file(vector: DataVector) -> DataVector:

@@ -19,17 +19,17 @@ from aggregator.control.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.job_runner import Failure
+from aggregator.control.job_runner import JobFailure
 from aggregator.control.policy_planner import apply_job_failure, plan_policy
-from aggregator.control.policy_state import Vectors, World
+from aggregator.control.policy_state import PolicyState, VectorIndex
 from aggregator.control.retention import plan_erasure
 from aggregator.control.status import with_policy_status
-from aggregator.receiver.training_requests import Trainings
+from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, Visit, newest_ready, newest_served
-from datavector.release.evaluation import evaluate_site
-from tests.aggregator.samples import BASE, SITE_HEAD, START, evaluation, policy, vector, visit, withdraw
+from datavector.release.evaluation import evaluate_reference_set
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, visit, withdraw
 
 POLICIES = (
     policy("prompt", min_hospitals=1, quiet=0, max_wait=0, history=2),
@@ -50,7 +50,7 @@ class Aggregator:
 
     def __init__(self, crashes: Iterable[int] = (), policies: Sequence[MergePolicy] = POLICIES) -> None:
         self.policies = policies
-        self.training_requests = Trainings()
+        self.training_requests = RetrainingCoordinator()
         self.released: dict[str, dict[str, str]] = {}
         self.now = START
         self.vectors: dict[str, DataVector] = {}
@@ -113,11 +113,16 @@ class Aggregator:
         """Upload a new vector for each policy that requests one."""
         for merge_policy in self.policies:
             current = with_policy_status(self.policy_state(merge_policy), self.now)
-            request = self.training_requests.wish(
-                hospital, current, RETRAINABLE_BASE, self.vectors.values(), self.versions.values(), has_news=False
+            request = self.training_requests.request_for(
+                hospital,
+                current,
+                RETRAINABLE_BASE,
+                self.vectors.values(),
+                self.versions.values(),
+                has_unreconciled_vector=False,
             )
             if request:
-                self._upload(hospital, request.network, request.generation)
+                self._upload(hospital, request.start_version, request.generation)
 
     def _end_job(self, index: int, error: str = "", *, is_transient: bool = False) -> None:
         if not self.running:
@@ -126,14 +131,14 @@ class Aggregator:
         self.running.remove(name)
         version = self.versions[name]
         if error:
-            self.versions[name] = apply_job_failure(version, Failure(error, passing=is_transient, at=self.now))
+            self.versions[name] = apply_job_failure(version, JobFailure(error, is_transient=is_transient, at=self.now))
         else:
-            assert version.added.keys() <= self.blobs, "a job lost its input"
+            assert version.added_vectors.keys() <= self.blobs, "a job lost its input"
             self.visits.setdefault(version.spec.body, {})  # the job stores the projection there
             self.reports[name] = {
                 "weights_sha256": fingerprint(version),
-                "head": SITE_HEAD.model_dump(),
-                "evaluation": evaluate_site(None),
+                "head": PROVISIONAL_HEAD.model_dump(),
+                "evaluation": evaluate_reference_set(None),
                 "outliers": {},
             }
 
@@ -162,7 +167,7 @@ class Aggregator:
     def _plan(self) -> list[Action]:
         erasures = plan_erasure(
             self.versions.values(),
-            [Vectors(self.vectors.values())],
+            [VectorIndex(self.vectors.values())],
             running=self.running,
             on_disk=self.on_disk,
             bodies_with_statistics=self.visits,
@@ -174,9 +179,9 @@ class Aggregator:
             actions += plan_policy(self.policy_state(merge_policy), self.now)
         return actions
 
-    def policy_state(self, merge_policy: MergePolicy) -> World:
+    def policy_state(self, merge_policy: MergePolicy) -> PolicyState:
         versions = self.versions.values()
-        return World(
+        return PolicyState(
             policy=merge_policy,
             base=RETRAINABLE_BASE,
             vectors=tuple(self.vectors.values()),
@@ -208,7 +213,7 @@ class Aggregator:
                 assert self.versions[version.name].status.phase is not Phase.REVOKED
                 self.versions[version.name] = version
                 if version.status.phase is Phase.READY:
-                    self.released[version.spec.body] = version.added
+                    self.released[version.spec.body] = version.added_vectors
             case RecordEvaluations(name):
                 version = self.versions[name]
                 status = {"evaluation": evaluation(**dict.fromkeys(self.evaluators[name], True))}
@@ -216,7 +221,7 @@ class Aggregator:
             case RunJob(name):
                 version = self.versions[name]
                 assert name not in self.running
-                assert version.added.keys() <= self.blobs
+                assert version.added_vectors.keys() <= self.blobs
                 assert {entry.hospital for entry in version.spec.visits} <= self.visits.get(
                     version.spec.body, {}
                 ).keys()
@@ -232,20 +237,20 @@ class Aggregator:
             case EraseFeatureStatistics(body):
                 del self.visits[body]
             case EraseBlob(erased):
-                assert erased.granted is self.vectors[erased.name].granted
+                assert erased.has_consent is self.vectors[erased.name].has_consent
                 self.blobs.discard(erased.name)
                 self.vectors[erased.name] = erased
 
     def _check_invariants(self) -> None:
-        withdrawn = {name for name, data_vector in self.vectors.items() if not data_vector.granted}
+        withdrawn = {name for name, data_vector in self.vectors.items() if not data_vector.has_consent}
         pending: set[str] = set()
         ready: set[str] = set()
         for version in self.versions.values():
             phase = version.status.phase
-            assert (phase is Phase.REVOKED) == bool(version.vectors & withdrawn)
+            assert (phase is Phase.REVOKED) == bool(version.vector_names & withdrawn)
             if phase is Phase.PENDING:
                 pending.add(version.name)
-                assert version.added.keys() <= self.blobs
+                assert version.added_vectors.keys() <= self.blobs
             if phase is Phase.READY:
                 ready.add(version.name)
                 assert version.status.weights_sha256 == fingerprint(version)
@@ -272,4 +277,4 @@ def fingerprint(version: ModelVersion) -> str:
     """Describe a version's inputs. The result stands in for the hash of its weights."""
     spec = version.spec
     visitors = sorted(entry.hospital for entry in spec.visits)
-    return f"{spec.method.name} {spec.start} {sorted(version.added)} {sorted(version.vectors)} {visitors}"
+    return f"{spec.method.name} {spec.start} {sorted(version.added_vectors)} {sorted(version.vector_names)} {visitors}"

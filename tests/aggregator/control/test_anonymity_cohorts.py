@@ -115,8 +115,8 @@ class History:
     def _weights(self, version: ModelVersion) -> np.ndarray:
         """The weights of a version, less those of the base model."""
         start = version.spec.start
-        share = len({*version.added.values()}) / len(version.hospitals)
-        added = share * np.mean([draw(name) for name in version.added], axis=0)
+        share = len({*version.added_vectors.values()}) / len(version.hospitals)
+        added = share * np.mean([draw(name) for name in version.added_vectors], axis=0)
         return added + self._weights(self.site.versions[start]) if start else added
 
 

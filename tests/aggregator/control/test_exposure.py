@@ -10,7 +10,7 @@ import pytest
 
 from aggregator.control.reconciler import Reconciler
 from datavector.artifacts.base_model import BaseModel
-from tests.serving import JobsHere, Serving, policy_of
+from tests.serving import InProcessJobRunner, Serving, policy_for_base
 
 
 @pytest.mark.parametrize(
@@ -26,8 +26,8 @@ def test_a_change_to_an_exposing_method_is_warned_of_once(
     start_receiver: Callable[..., Serving], small_base: BaseModel, caplog, method: str, trigger: Any, is_exposing: bool
 ):
     site = start_receiver(small_base)
-    site.registry.set_policies([policy_of(small_base, method={"name": method}, trigger=trigger)])
-    reconciler = Reconciler(site.store, site.registry, JobsHere(site.store.root))
+    site.registry.set_policies([policy_for_base(small_base, method={"name": method}, trigger=trigger)])
+    reconciler = Reconciler(site.store, site.registry, InProcessJobRunner(site.store.root))
     reconciler.reconcile()
     reconciler.reconcile()
     (policy,) = site.registry.policies()

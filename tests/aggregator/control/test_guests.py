@@ -8,15 +8,15 @@ import pytest
 
 from aggregator.control.actions import CreateVersion
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import World
-from aggregator.control.revocation import revocations
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.revocation import revoke_affected
 from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.planning import finished, state_after_visits
 from tests.aggregator.control.simulation import RETRAINABLE_BASE
 from tests.aggregator.samples import at, vector, visit
 
 
-def with_guest(*came_by: str) -> World:
+def with_guest(*came_by: str) -> PolicyState:
     """The world after these hospitals came by, and west as a guest."""
     world = state_after_visits(*came_by)
     (first,) = world.versions
@@ -29,7 +29,7 @@ def test_a_guest_makes_no_model_alone_nor_with_a_single_hospital(hospitals):
 
 
 @pytest.fixture
-def made() -> tuple[World, ModelVersion]:
+def made() -> tuple[PolicyState, ModelVersion]:
     world = with_guest("north", "south")
     (create,) = plan_policy(world, at(1560))
     assert isinstance(create, CreateVersion)
@@ -48,9 +48,9 @@ def test_a_withdrawal_revokes_what_has_its_sums_also_in_a_network_that_others_go
     further = [vector(name, 2, at=2000, start=version) for name in ("north", "south", "east")]
     versions, vectors = (*world.versions, version), (*world.vectors, *further)
     later = replace(world, base=RETRAINABLE_BASE, versions=versions, vectors=vectors)
-    generation = later.wanted
+    generation = later.desired_version
     assert [(guest.hospital, guest.held) for guest in generation.spec.guests] == [("west", True)]
-    revoked = revocations({visit("west").digest}, (*versions, finished(generation, at(3000))), at(4000))
+    revoked = revoke_affected({visit("west").digest}, (*versions, finished(generation, at(3000))), at(4000))
     assert [each.name for each in revoked] == [version.name, generation.name]
     assert {each.status.phase for each in revoked} == {Phase.REVOKED}
     assert revoked[0].status.message == "the contribution of guest west was withdrawn"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from aggregator.control.actions import EraseBlob, EraseVersion, StopJob
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import Vectors, World
+from aggregator.control.policy_state import PolicyState, VectorIndex
 from aggregator.control.retention import expired_resources, plan_erasure
 from aggregator.resources.version import Phase
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH, erased, erasure_actions
@@ -17,7 +17,7 @@ def test_a_superseded_version_loses_its_job_and_then_its_files():
     old = version(policy(), NORTH, SOUTH, phase=Phase.SUPERSEDED)
     new = version(policy(), NORTH, SOUTH, EAST, phase=Phase.READY)
     name = frozenset({old.name})
-    world = World(policy(), BASE, (NORTH, SOUTH, EAST), (old, new), running=name)
+    world = PolicyState(policy(), BASE, (NORTH, SOUTH, EAST), (old, new), running=name)
     assert plan_policy(world, at(560)) == []
     assert erasure_actions(world, on_disk=name, now=at(560)) == [StopJob(old.name)]
     ended = replace(world, running=frozenset())
@@ -38,7 +38,7 @@ def test_the_files_of_a_withdrawn_version_go_even_if_its_policy_is_gone():
 def test_a_replaced_blob_goes_when_no_version_is_being_made_of_it():
     newer = vector("north", 2, at=5)
     pending = version(policy(), NORTH, SOUTH)
-    world = World(policy(), BASE, (NORTH, newer, SOUTH), (pending,))
+    world = PolicyState(policy(), BASE, (NORTH, newer, SOUTH), (pending,))
     assert erasure_actions(world, now=at(100)) == []
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, at=10)
     assert erasure_actions(replace(world, versions=(ready,)), now=at(100)) == [], "south's company may need it"
@@ -52,8 +52,8 @@ def test_two_policies_on_one_base_do_not_erase_each_others_blobs():
     newer = vector("north", 2, at=5)
     vectors = (NORTH, newer, SOUTH)
     mine, other = policy("mine"), policy("other")
-    needs = World(mine, BASE, vectors, (version(mine, NORTH, SOUTH),))
-    done = World(other, BASE, vectors, (version(other, newer, SOUTH, phase=Phase.READY),))
+    needs = PolicyState(mine, BASE, vectors, (version(mine, NORTH, SOUTH),))
+    done = PolicyState(other, BASE, vectors, (version(other, newer, SOUTH, phase=Phase.READY),))
     assert erasure_actions(done, now=at(100)) != []
     assert erasure_actions(needs, done, now=at(100)) == []
 
@@ -61,7 +61,13 @@ def test_two_policies_on_one_base_do_not_erase_each_others_blobs():
 def test_a_vector_that_no_policy_merges_yet_is_kept():
     assert (
         plan_erasure(
-            (), [Vectors((NORTH, SOUTH))], running=(), on_disk=(), bodies_with_statistics=(), policies=(), now=at(1e6)
+            (),
+            [VectorIndex((NORTH, SOUTH))],
+            running=(),
+            on_disk=(),
+            bodies_with_statistics=(),
+            policies=(),
+            now=at(1e6),
         )
         == {}
     )

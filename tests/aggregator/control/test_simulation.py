@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.control.job_runner import ATTEMPTS
+from aggregator.control.job_runner import MAX_ATTEMPTS
 from aggregator.resources.version import Phase
 from tests.aggregator.control.simulation import HOSPITALS, POLICIES, Aggregator
 from tests.aggregator.samples import at
@@ -59,7 +59,7 @@ def test_whatever_happened_each_policy_ends_with_its_newest_inputs_ready(events)
         if len(world.hospitals) < each.spec.trigger.min_hospitals:
             assert ready == []
             continue
-        wanted = world.wanted.name
+        wanted = world.desired_version.name
         known = aggregator.versions[wanted]
         assert known.status.phase is Phase.READY or known.status.message == "no luck"
         assert len(ready) <= each.spec.history_limit + each.spec.generations.most, "starts are kept, too"
@@ -121,7 +121,7 @@ def test_a_hospital_that_sends_every_minute_keeps_no_model_from_being_ready():
 
 def test_a_job_that_always_fails_is_given_up_within_its_attempts():
     aggregator = live_through([("arrive", "north")])
-    for number in range(3 * ATTEMPTS):
+    for number in range(3 * MAX_ATTEMPTS):
         for _ in set(aggregator.running):
             aggregator.handle(("kill" if number % 3 else "fail", 0))
         aggregator.settle()

@@ -12,37 +12,37 @@ from typing import Any
 import pytest
 
 from aggregator.control.policy_planner import parse_evaluation
-from aggregator.control.policy_state import World
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.reconciler import Reconciler
-from aggregator.control.status import guarded, mark_quarantined, policy_fault, with_policy_status
+from aggregator.control.status import build_deny_list_condition, mark_quarantined, with_policy_error, with_policy_status
 from aggregator.control.status_overview import build_overview, explain_staleness
-from aggregator.embedded.jobs import ChildJobs
-from aggregator.embedded.registry import REGISTRY, SqliteRegistry
+from aggregator.embedded.jobs import SubprocessJobRunner
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.receiver.access_log import LastSeen
 from aggregator.resources.version import JOB_FAILED, Phase, VersionGuest
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
 from datavector.errors import DiskFull
-from datavector.serving.status_overview import OVERVIEW, Hospital, Reason, Version, read_overview
+from datavector.serving.status_overview import OVERVIEW_FILE, Hospital, Reason, Version, read_overview
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH
 from tests.aggregator.samples import BASE, SCORE, at, evaluation, policy, vector, version, withdraw
 
 FIRST = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False, west=True))
 THREE = NORTH, SOUTH, EAST
-HELD_BACK = version(policy(), *THREE, phase=Phase.READY, at=9).at_gate("nobody has tried it", now=at(9))
+HELD_BACK = version(policy(), *THREE, phase=Phase.READY, at=9).with_gate_decision("nobody has tried it", now=at(9))
 ODD = mark_quarantined(EAST, "its norm is 100 times the median", at(9))
 
 
-def later(**changes: Any) -> World:
+def later(**changes: Any) -> PolicyState:
     """A site with a model of north and south, on which something has changed."""
-    return replace(World(policy(), BASE, (NORTH, SOUTH), (FIRST,)), **changes)
+    return replace(PolicyState(policy(), BASE, (NORTH, SOUTH), (FIRST,)), **changes)
 
 
-def after_east(phase: Phase, message: str = "") -> World:
+def after_east(phase: Phase, message: str = "") -> PolicyState:
     return later(vectors=THREE, versions=(FIRST, version(policy(), *THREE, phase=phase, message=message)))
 
 
-def after_a_failed_try() -> World:
+def after_a_failed_try() -> PolicyState:
     pending = version(policy(), *THREE, phase=Phase.PENDING)
     return later(vectors=THREE, versions=(FIRST, pending.with_message(JOB_FAILED, "no memory left", now=at(9))))
 
@@ -65,7 +65,7 @@ REASONS = {
     ),
     "a quarantined vector needs review": (later(vectors=(NORTH, SOUTH, ODD)), "warn", "100 times the median"),
     "it would reveal a hospital's vector": (
-        later(vectors=THREE, released={"first": FIRST.added}),
+        later(vectors=THREE, released={"first": FIRST.added_vectors}),
         "warn",
         "waiting for a cohort: east, until a new vector arrives from 1 other hospital.",
     ),
@@ -85,14 +85,14 @@ def test_a_policy_says_why_it_has_no_newer_model(why: str):
 
 
 def test_a_deny_list_that_needs_a_person_comes_before_the_wait_for_hospitals():
-    unclear = guarded("line 3 is unclear", (), hospitals=())
+    unclear = build_deny_list_condition("line 3 is unclear", (), hospitals=())
     found = explain_staleness(with_policy_status(later(), at(10), unclear), later(), at(10))
     assert (found.kind, found.title) == ("bad", "No newer model yet: the aggregator's deny list must be fixed")
     assert found.text.startswith("The deny list must be fixed: ")
 
 
 def test_a_policy_without_a_model_says_so():
-    world = World(policy(), BASE, (NORTH,))
+    world = PolicyState(policy(), BASE, (NORTH,))
     found = explain_staleness(with_policy_status(world, at(10)), world, at(10))
     assert found == Reason(
         "warn", "No model yet: the aggregator waits for hospitals", "1 of 2 hospitals; waiting for one more."
@@ -100,7 +100,7 @@ def test_a_policy_without_a_model_says_so():
 
 
 def test_a_policy_that_an_error_stops_says_which():
-    stopped = policy_fault(with_policy_status(later(), at(10)), DiskFull("no space left"), at(11))
+    stopped = with_policy_error(with_policy_status(later(), at(10)), DiskFull("no space left"), at(11))
     found = explain_staleness(stopped, None, at(11))
     assert found == Reason(
         "bad",
@@ -146,22 +146,22 @@ def test_where_there_is_one_class_the_accuracy_stands_for_the_balanced_one():
 
 def test_an_aggregator_writes_its_overview_when_it_starts_and_notes_that_it_is_at_work(tmp_path: Path):
     store = Store(tmp_path)
-    with closing(SqliteRegistry(tmp_path / REGISTRY)) as registry:
+    with closing(SqliteRegistry(tmp_path / REGISTRY_FILE)) as registry:
         registry.set_policies([policy()])
-        reconciler = Reconciler(store, registry, ChildJobs(tmp_path))
+        reconciler = Reconciler(store, registry, SubprocessJobRunner(tmp_path))
         reconciler.reconcile()
         assert read_overview(tmp_path).reasons["brain"].title == "No model yet: the store lacks its base model"
-        os.utime(tmp_path / OVERVIEW, (0, 0))
+        os.utime(tmp_path / OVERVIEW_FILE, (0, 0))
         assert read_overview(tmp_path).alive == datetime.fromtimestamp(0, UTC)
-        assert read_overview(tmp_path).silent
+        assert read_overview(tmp_path).is_stale
         reconciler.reconcile()
-    assert not read_overview(tmp_path).silent
+    assert not read_overview(tmp_path).is_stale
 
 
 def test_a_hospital_that_is_denied_has_no_last_call(tmp_path: Path):
     build_overview(View(), {}, at(0)).write(Store(tmp_path).root)
     seen = LastSeen(tmp_path / "seen")
     for hospital in ("north", "south"):
-        seen.note(hospital)
+        seen.record_call(hospital)
     seen.forget(["south"])
     assert [each.name for each in read_overview(tmp_path).hospitals] == ["north"]

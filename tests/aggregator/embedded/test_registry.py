@@ -15,7 +15,7 @@ from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.vector import Consent
 from aggregator.resources.version import Phase
 from datavector.errors import DiskFull, TryAgain, UsageError
-from tests.aggregator.samples import SITE_HEAD, at, policy, vector, version
+from tests.aggregator.samples import PROVISIONAL_HEAD, at, policy, vector, version
 
 NORTH, SOUTH = vector("north"), vector("south")
 
@@ -33,7 +33,7 @@ def registry(path: Path) -> Iterator[SqliteRegistry]:
 
 
 def test_what_was_recorded_is_there_after_opening_again(registry, path):
-    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, head=SITE_HEAD)
+    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, head=PROVISIONAL_HEAD)
     registry.add(NORTH)
     registry.add(ready)
     registry.set_policies([policy()])

@@ -25,7 +25,7 @@ from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import NotReady
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
-from tests.serving import ROOT, JobsHere, make_settings, make_store, policy_of, serve
+from tests.serving import ROOT, InProcessJobRunner, make_settings, make_store, policy_for_base, serve
 
 
 @pytest.fixture
@@ -43,13 +43,13 @@ def store(tmp_path, small_base, deliver) -> Store:
 
 
 def reconcile(store: Store, registry: SqliteRegistry) -> None:
-    Reconciler(store, registry, JobsHere(store.root)).reconcile()
+    Reconciler(store, registry, InProcessJobRunner(store.root)).reconcile()
 
 
 def start(store: Store, base) -> dict[str, Phase]:
     """Reconcile as a starting aggregator does. Return the versions' phases."""
     with closing(open_registry(store.root)) as registry:
-        registry.set_policies([policy_of(base)])
+        registry.set_policies([policy_for_base(base)])
         reconcile(store, registry)
         return {version.name: version.status.phase for version in registry.versions()}
 
@@ -71,7 +71,7 @@ def end_hold(store: Store, monkeypatch) -> None:
         watching.cancel()
 
     assert store.is_on_hold()
-    monkeypatch.setattr("aggregator.store.restore_hold.HEARING", timedelta())
+    monkeypatch.setattr("aggregator.store.restore_hold.HOLD_DURATION", timedelta())
     asyncio.run(listen())
 
 
@@ -90,7 +90,7 @@ def test_objects_that_outlive_the_volume_do_not_erase_the_restored_release(
     with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
         (restored,) = cluster.versions()
         if accident == "a newer version":
-            cluster.set_policies([policy_of(small_base, historyLimit=1)])
+            cluster.set_policies([policy_for_base(small_base, historyLimit=1)])
             for hospital in ("north", "south"):
                 cluster.add(deliver(store, small_base, hospital, sequence=2))
             reconcile(store, cluster)

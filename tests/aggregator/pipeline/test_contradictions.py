@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from aggregator.pipeline.screening import contradicting_site
-from datavector.differential_privacy import distance_of
-from datavector.head.private_statistics import Frame, sum_as_guest, weigh_guest
-from datavector.head.ridge import solve_head, sum_features
+from aggregator.pipeline.screening import find_contradicting_hospitals
+from datavector.differential_privacy import mu_from_auroc
+from datavector.head.private_statistics import ClippingFrame, compute_noisy_statistics, to_effective_statistics
+from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 from datavector.labels import Classes
 
 CLASSES, FEATURES, DRAWS = 3, 6, 300
@@ -27,11 +27,13 @@ def share_left_out(site_images: int, *, swapped: bool, apart: float = 1.2) -> fl
     for _ in range(DRAWS):
         features, labels = draw(random, site_images, apart)
         nothing = np.zeros((CLASSES, FEATURES), np.float32)
-        weight, _ = solve_head(sum_features(features, labels, CLASSES), nothing, nothing[:, 0], strength=0.3)
+        weight, _ = solve_ridge_head(
+            compute_feature_statistics(features, labels, CLASSES), nothing, nothing[:, 0], penalty=0.3
+        )
         own, truth = draw(random, 40, apart)
         told = np.array([1, 0, 2])[truth] if swapped else truth
-        visits = {"north": sum_features(own, told, CLASSES)}
-        found += bool(contradicting_site(weight, features, labels, visits, Classes("abc")))
+        visits = {"north": compute_feature_statistics(own, told, CLASSES)}
+        found += bool(find_contradicting_hospitals(weight, features, labels, visits, Classes("abc")))
     return found / DRAWS
 
 
@@ -52,16 +54,18 @@ def share_of_guests_left_out(patients: int, *, swapped: bool) -> float:
     for _ in range(DRAWS // 6):
         features, labels = draw(random, 60, 1.2)
         nothing = np.zeros((CLASSES, FEATURES), np.float32)
-        site = sum_features(features, labels, CLASSES)
-        weight, _ = solve_head(site, nothing, nothing[:, 0], strength=0.3)
+        site = compute_feature_statistics(features, labels, CLASSES)
+        weight, _ = solve_ridge_head(site, nothing, nothing[:, 0], penalty=0.3)
         own, truth = draw(random, patients, 1.2)
         told = np.array([1, 0, 2])[truth] if swapped else truth
-        frame = Frame.find(features, labels)
+        frame = ClippingFrame.fit(features, labels)
         assert frame
         names = [str(each) for each in range(len(own))]
-        sums = sum_as_guest(own, told, names, frame, CLASSES, CLASSES, distance_of(0.7))
-        weighed, noise = weigh_guest(sums, frame, site, CLASSES)
-        found += bool(contradicting_site(weight, features, labels, {"east": weighed}, classes, {"east": noise}))
+        sums = compute_noisy_statistics(own, told, names, frame, CLASSES, CLASSES, mu_from_auroc(0.7))
+        weighed, noise = to_effective_statistics(sums, frame, site, CLASSES)
+        found += bool(
+            find_contradicting_hospitals(weight, features, labels, {"east": weighed}, classes, {"east": noise})
+        )
     return found / (DRAWS // 6)
 
 
@@ -78,12 +82,20 @@ def share_left_out_with_a_rare_class(*, swapped: bool, sampling_error: bool) -> 
     for _ in range(DRAWS):
         features, labels = draw(random, 60, 0.8)
         nothing = np.zeros((CLASSES, FEATURES), np.float32)
-        weight, _ = solve_head(sum_features(features, labels, CLASSES), nothing, nothing[:, 0], strength=0.3)
+        weight, _ = solve_ridge_head(
+            compute_feature_statistics(features, labels, CLASSES), nothing, nothing[:, 0], penalty=0.3
+        )
         images, truth = draw(random, 300, 0.8)
         chosen = np.concatenate([np.flatnonzero(truth == 0), np.flatnonzero(truth == 1)[:5]])
-        visits = {"north": sum_features(images[chosen], 1 - truth[chosen] if swapped else truth[chosen], CLASSES)}
+        visits = {
+            "north": compute_feature_statistics(
+                images[chosen], 1 - truth[chosen] if swapped else truth[chosen], CLASSES
+            )
+        }
         left_out += bool(
-            contradicting_site(weight, features, labels, visits, Classes("abc"), sampling_error=sampling_error)
+            find_contradicting_hospitals(
+                weight, features, labels, visits, Classes("abc"), sampling_error=sampling_error
+            )
         )
     return left_out / DRAWS
 

@@ -6,19 +6,19 @@ import numpy as np
 import pytest
 
 from aggregator.pipeline.screening import find_harmful_vectors
-from datavector.evaluation.patient_counts import Counts, count_answers
+from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 
 CLASSES = ("healthy", "pneumonia", "effusion")
 LABELS = np.arange(150) % 3
 SPOILS = {"west": (0, 1), "east": (2, 0)}  # whose vector makes the model take which class for which
 
 
-def answers(*hospitals: str) -> Counts:
+def answers(*hospitals: str) -> EvaluationResults:
     """Of a model with these hospitals' vectors."""
     taken = LABELS.copy()
     for truth, other in (SPOILS[name] for name in hospitals if name in SPOILS):
         taken[truth == LABELS] = other
-    return count_answers(LABELS, np.eye(3)[taken])
+    return evaluate_logits(LABELS, np.eye(3)[taken])
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def answers(*hospitals: str) -> Counts:
 def test_a_model_is_better_without_those_who_are_blamed(there, new, blamed):
     merged = []
 
-    def without(names: frozenset[str]) -> Counts:
+    def without(names: frozenset[str]) -> EvaluationResults:
         merged.append(names)
         return answers(*(name for name in there.split() if name not in names))
 
@@ -56,7 +56,9 @@ def test_the_reason_names_the_mistake_and_says_how_much_it_costs():
 def test_what_chance_explains_blames_nobody():
     worse = LABELS.copy()
     worse[:6] = 0
-    assert find_harmful_vectors(count_answers(LABELS, np.eye(3)[worse]), {"north"}, lambda _: answers(), CLASSES) == {}
+    assert (
+        find_harmful_vectors(evaluate_logits(LABELS, np.eye(3)[worse]), {"north"}, lambda _: answers(), CLASSES) == {}
+    )
 
 
 def test_without_images_of_the_site_nobody_is_blamed():

@@ -12,11 +12,11 @@ import pytest
 
 from agent.transport.upload import upload
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady, Unreachable
-from datavector.release import MODEL
+from datavector.release import MODEL_FILE
 from datavector.utils.log import LogFields, LogFormatter
-from datavector.wire.upload_chunks import CHUNK
+from datavector.wire.upload_chunks import CHUNK_BYTES
 from tests.integration.processes import Process, serving, until
-from tests.serving import announce, write_tau
+from tests.serving import announce, write_random_vector
 
 DAY = 86400
 
@@ -37,7 +37,7 @@ def test_the_log_has_a_line_for_each_upload_model_and_withdrawal(start_receiver,
     north, south = connect(receiver.address), connect(receiver.address, "south")
     with pytest.raises(NotReady):
         south.describe_release()
-    path, other = (write_tau(tmp_path / f"tau-{seed}", small_base, seed=seed) for seed in (1, 2))
+    path, other = (write_random_vector(tmp_path / f"tau-{seed}", small_base, seed=seed) for seed in (1, 2))
     vector = upload(north, path, announce(path, small_base)).vector
     upload(north, path, announce(path, small_base))
     upload(south, other, announce(other, small_base))
@@ -58,8 +58,10 @@ def test_the_log_has_a_line_for_each_upload_model_and_withdrawal(start_receiver,
     assert size <= sent["bytes"] < size + 1000
     assert sent["seconds"] > 0
     assert again.items() >= {**known, "method": "BeginUpload"}.items(), "nothing was sent"
-    model = (tmp_path / "release" / MODEL).stat().st_size
-    assert fetched.items() >= {"hospital": "south", "version": release.name, "file": MODEL, "outcome": "done"}.items()
+    model = (tmp_path / "release" / MODEL_FILE).stat().st_size
+    assert (
+        fetched.items() >= {"hospital": "south", "version": release.name, "file": MODEL_FILE, "outcome": "done"}.items()
+    )
     assert model <= fetched["bytes"] < model + 1000
     assert withdrawn.items() >= {"vectors": vector, "revoked": release.name, "reason": "a patient asked"}.items()
     assert (refused["hospital"], refused["outcome"]) == ("south", "AlreadyWithdrawn")
@@ -68,8 +70,8 @@ def test_the_log_has_a_line_for_each_upload_model_and_withdrawal(start_receiver,
 def test_an_upload_that_was_cut_has_a_line_too(start_receiver, large_base, connect, cut_link, lines, tmp_path):
     receiver = start_receiver(large_base)
     link = cut_link(receiver.address)
-    path = write_tau(tmp_path / "tau", large_base)
-    link.cut_at(4 * CHUNK, then="refuse")
+    path = write_random_vector(tmp_path / "tau", large_base)
+    link.cut_at(4 * CHUNK_BYTES, then="refuse")
     with pytest.raises(Unreachable):
         upload(connect(link.address), path, announce(path, large_base))
     until(lambda: lines, "the line")
@@ -104,7 +106,7 @@ def test_a_restart_forgets_no_hospital_and_one_that_has_left_is_not_missed(
     (tmp_path / "denied").touch()
     receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
     for hospital in ("north", "south", "west"):
-        path = write_tau(tmp_path / "tau", small_base, seed=len(hospital) + ord(hospital[0]))
+        path = write_random_vector(tmp_path / "tau", small_base, seed=len(hospital) + ord(hospital[0]))
         upload(connect(receiver.address, hospital), path, announce(path, small_base))
     long_ago = time.time() - 40 * DAY
     os.utime(receiver.store.root / "seen" / "south", (long_ago, long_ago))

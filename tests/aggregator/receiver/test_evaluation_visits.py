@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from agent.downloads.releases import fetch_release, held_releases
+from agent.downloads.releases import fetch_release, fetched_releases
 from agent.settings import AgentSettings, Tls
-from agent.state_folder import State
+from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.embedded.registry import approve
@@ -20,15 +20,15 @@ from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import NotFound, NotReady, ProtocolError
-from datavector.evaluation.patient_counts import Trial
-from datavector.release import PROBES
-from datavector.release.checksums import write_sums
+from datavector.evaluation.patient_counts import PatientEvaluation
+from datavector.release import PROBES_FILE
+from datavector.release.checksums import write_checksums
 from datavector.release.verify import verify_release
-from datavector.wire.evaluation_visits import put_trial, to_sums_message
+from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, VisitReport
-from tests.aggregator.images import draw, look
+from tests.aggregator.images import evaluate_locally, synthetic_images
 from tests.aggregator.samples import policy
-from tests.serving import Serving, announce, policy_of, write_tau
+from tests.serving import Serving, announce, policy_for_base, write_random_vector
 
 IMAGES = 50  # of each class, at each hospital
 
@@ -41,18 +41,18 @@ class Hospital:
     seed: int
 
     def send(self, *, sequence: int = 1, images: int = IMAGES) -> None:
-        path = write_tau(self.folder / f"tau-{self.seed}", self.base, seed=self.seed + 10 * sequence)
+        path = write_random_vector(self.folder / f"tau-{self.seed}", self.base, seed=self.seed + 10 * sequence)
         upload(self.client, path, announce(path, self.base, sequence=sequence, class_counts=(images, images)))
 
     def report(self, shown: BeginVisitReply, *, images: int = IMAGES) -> VisitReport:
         """Looks at the weights that it is shown."""
         directions = np.frombuffer(shown.directions, dtype=FLOAT).reshape(-1, self.base.features)
         weights = self.client.fetch(shown.weights, self.folder / f"weights-{self.seed}", visit=shown.version)
-        counts, sums = look(self.base, weights, directions, *draw(images, self.seed))
+        counts, sums = evaluate_locally(self.base, weights, directions, *synthetic_images(images, self.seed))
         report = VisitReport(version=shown.version)
-        put_trial(report, Trial(counts))
+        write_evaluation(report, PatientEvaluation(counts))
         if len(directions):
-            report.sums.CopyFrom(to_sums_message(sums))
+            report.sums.CopyFrom(to_statistics_message(sums))
         return report
 
     def come_by(self) -> str:
@@ -92,12 +92,12 @@ def test_what_two_hospitals_leave_makes_the_next_release_and_is_in_the_evaluatio
     receiver, hospital, first, authority
 ):
     north, south = hospital("north"), hospital("south")
-    woken = receiver.woken
+    woken = receiver.wake_count
     assert north.come_by() == (
         "its sums make the next version's head, pooled with another hospital's feature statistics; "
         "its results on 100 patients are in the evaluation"
     )
-    assert receiver.woken == woken + 1
+    assert receiver.wake_count == woken + 1
     assert receiver.release().name == first.name, "one hospital's sums make nothing"
     assert told(receiver, first) == {"north": False}
     (receiver.store.release(first.name) / ".model.sig.k2j3h4g5.tmp").touch()  # of a process that was killed
@@ -114,7 +114,7 @@ def test_a_release_that_was_altered_in_the_store_is_not_signed_with_the_next_eva
 ):
     release = receiver.store.release(first.name)
     (release / "labels.txt").write_text("b\na\n")
-    write_sums(release)
+    write_checksums(release)
     hospital("north").come_by()
     receiver.release()
     assert "was altered since it became Ready, and is not signed again" in caplog.text
@@ -154,7 +154,7 @@ def test_an_answer_that_got_lost_is_given_again_and_changes_nothing(receiver, ho
     north = hospital("north")
     shown = north.client.begin_visit()
     north.tell(north.report(shown))
-    kept = receiver.store.visits(first.spec.body), receiver.store.trials(first.name)["north"].counts.patients
+    kept = receiver.store.visits(first.spec.body), receiver.store.load_evaluations(first.name)["north"].counts.patients
     assert north.tell(north.report(shown, images=20)) == "nothing new"
     assert kept == (receiver.store.visits(first.spec.body), receiver.store.trials(first.name)["north"].counts.patients)
 
@@ -186,7 +186,7 @@ def test_sums_of_more_images_than_the_vector_was_announced_with_are_refused_and_
     receiver, hospital, first
 ):
     north = hospital("north")
-    with pytest.raises(ProtocolError, match="more images than its vector was announced with"):
+    with pytest.raises(ProtocolError, match="more images than were announced with its vector"):
         north.tell(north.report(north.client.begin_visit(), images=IMAGES + 1))
     assert receiver.store.visits(first.spec.body) == {}
     assert receiver.store.evaluators(first.name) == frozenset()
@@ -226,7 +226,7 @@ def test_a_release_arrives_whole_though_a_hospital_comes_by_while_its_largest_fi
     fetch = Client.fetch
 
     def take_long(client: Client, info: FileInfo, target: Path, **options: Any) -> Path:
-        if info.name == PROBES:  # larger than this small model
+        if info.name == PROBES_FILE:  # larger than this small model
             hospital("north").come_by()
             receiver.release()
         return fetch(client, info, target, **options)
@@ -237,10 +237,10 @@ def test_a_release_arrives_whole_though_a_hospital_comes_by_while_its_largest_fi
     assert verify_release(tmp_path / "release").ok
 
 
-def test_who_holds_a_revoked_release_hears_to_stop_using_it(receiver, hospital, first, settings, tmp_path, capsys):
-    State(settings.state).ledger.decide("rejoin")  # as an agent's folder that has one
+def test_who_holds_a_revoked_release_hears_to_stop_using_it(receiver, hospital, first, settings, tmp_path, caplog):
+    StateFolder(settings.state).ledger.decide("rejoin")  # as an agent's folder that has one
     fetch_release(settings, tmp_path / "release", verify=lambda _: None)
-    held = held_releases(State(settings.state))
+    held = fetched_releases(StateFolder(settings.state))
     assert held == {first.name: tmp_path / "release"}
     south = hospital("south").client
     assert south.begin_visit(held=[*held, "forgotten"]).revoked == []
@@ -248,11 +248,11 @@ def test_who_holds_a_revoked_release_hears_to_stop_using_it(receiver, hospital, 
     assert south.begin_visit(held=[*held, "forgotten"]).revoked == ["forgotten", first.name]
     with pytest.raises(NotReady):
         fetch_release(settings, tmp_path / "release", verify=lambda _: None)
-    assert f"STOP USING {tmp_path}/release" in capsys.readouterr().out
+    assert f"STOP USING {tmp_path}/release" in caplog.text
 
 
 def test_revoked_releases_are_told_though_nobody_knows_which_policy_is_meant(receiver, hospital, first, small_base):
-    receiver.registry.set_policies([policy_of(small_base), policy("another")])
+    receiver.registry.set_policies([policy_for_base(small_base), policy("another")])
     receiver.publish()
     hospital("north").client.withdraw()
     told = hospital("south").client.begin_visit(held=[first.name])
@@ -270,12 +270,14 @@ def settings(receiver, authority, tmp_path, monkeypatch) -> AgentSettings:
 def test_clients_keep_their_model_until_the_next_one_has_passed_the_gate(receiver, hospital, first, small_base):
     """Or until a person has approved it."""
     gate = {"demands": [{"label": small_base.classes[0], "measure": "auroc", "least": 0.1}]}
-    receiver.registry.set_policies([policy_of(small_base, gate=gate, trigger={"together": 1, "quietPeriodSeconds": 0})])
+    receiver.registry.set_policies(
+        [policy_for_base(small_base, gate=gate, trigger={"together": 1, "quietPeriodSeconds": 0})]
+    )
     hospital("west").send()
     second, north = receiver.release(), hospital("north")
     assert north.client.describe_release().version == first.name
     assert north.client.describe_release(newest=True).version == second.name
-    assert "0 of 2 hospitals have tried it" in north.client.describe().policies[0].waiting_for
+    assert "0 of 2 hospitals have evaluated it" in north.client.describe().policies[0].waiting_for
 
     north.come_by()
     hospital("south").come_by()
@@ -292,22 +294,22 @@ def test_clients_keep_their_model_until_the_next_one_has_passed_the_gate(receive
 
 
 def test_clients_keep_their_alarms_until_a_hospital_has_tried_the_next_version(receiver, hospital, first, small_base):
-    receiver.registry.set_policies([policy_of(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
+    receiver.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
     north = hospital("north")
     north.come_by()
     hospital("west").send()
     second = receiver.release()
     assert north.client.describe_release().version == first.name
-    assert "it waits for a hospital to try it" in north.client.describe().policies[0].waiting_for
+    assert "it waits for a hospital to evaluate it" in north.client.describe().policies[0].waiting_for
     north.come_by()
     receiver.reconcile()
     assert north.client.describe_release().version == second.name
 
 
 def test_without_a_served_version_clients_hear_what_it_waits_for(receiver, hospital, small_base):
-    receiver.registry.set_policies([policy_of(small_base, gate={})])
+    receiver.registry.set_policies([policy_for_base(small_base, gate={})])
     for name in ("north", "south"):
         hospital(name).send()
     receiver.release()
-    with pytest.raises(NotReady, match=r"has no served version \(.*it waits for a person to approve it"):
+    with pytest.raises(NotReady, match=r"has no served version \(.*it waits for manual approval"):
         hospital("north").client.describe_release()

@@ -18,7 +18,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
-from tests.serving import Serving, announce, make_base, policy_of, write_tau
+from tests.serving import Serving, announce, make_base, policy_for_base, write_random_vector
 
 HOSPITALS = ("north", "south", "west")
 
@@ -57,7 +57,7 @@ class Site:
         generation, start = (network.generation, network.version) if network else (0, "")
         anew = network.last_sequence if network and not start else ""
         path = self.folder / f"{hospital}-{generation}{anew and f'-anew-{anew}'}"
-        write_tau(path, self.base, seed=int.from_bytes(f"{hospital} {start}{anew}".encode()))
+        write_random_vector(path, self.base, seed=int.from_bytes(f"{hospital} {start}{anew}".encode()))
         info = announce(path, self.base, sequence=1 + network.last_sequence if network else 1)
         if network:
             info.start, info.generation = network.version, network.generation
@@ -78,7 +78,7 @@ class Site:
 
     def weights(self, version: ModelVersion) -> np.ndarray:
         """Of the layer before the last one, which is solved anew."""
-        with self.base.open_tuned(self.receiver.store.weights(version.name)) as file:
+        with self.base.open_weights(self.receiver.store.weights(version.name)) as file:
             return file.read("mix.weight")
 
 
@@ -88,7 +88,7 @@ def start(start_receiver, connect, base, tmp_path) -> Callable[..., Site]:
         (tmp_path / f"{name}-files").mkdir()
         site = Site(start_receiver(base, store=tmp_path / name), connect, base, tmp_path / f"{name}-files")
         trigger = {"together": together, "quietPeriodSeconds": 0}
-        site.receiver.registry.set_policies([policy_of(base, generations={"most": most}, trigger=trigger)])
+        site.receiver.registry.set_policies([policy_for_base(base, generations={"most": most}, trigger=trigger)])
         site.receiver.publish()
         return site
 
@@ -234,7 +234,7 @@ def test_new_images_teach_the_newest_network_again(start):
     site.teach(*HOSPITALS)
     site.teach(*HOSPITALS)
     site.teach(*HOSPITALS)
-    path = write_tau(site.folder / "new", site.base, seed=99)
+    path = write_random_vector(site.folder / "new", site.base, seed=99)
     upload(site.clients["north"], path, announce(path, site.base, sequence=9))
     added = {entry.hospital: entry.generation for entry in site.receiver.release().spec.inputs if not entry.held}
     assert added == {"north": 0, "south": 3, "west": 3}, "its newest vector counts at once"
@@ -259,7 +259,7 @@ def test_a_vector_that_comes_when_the_next_generation_has_begun_still_counts(sta
 
 def test_a_policy_can_leave_it_at_the_base_model(start):
     site = start()
-    site.receiver.registry.set_policies([policy_of(site.base, generations={"most": 0})])
+    site.receiver.registry.set_policies([policy_for_base(site.base, generations={"most": 0})])
     site.send(*HOSPITALS)
     site.receiver.release()
     assert not any(map(site.network, HOSPITALS))
@@ -301,7 +301,7 @@ def found(site: Site, models: list[np.ndarray], hospital: str) -> float:
 
 def model(site: Site) -> np.ndarray:
     """The newest model, as anybody can fetch it."""
-    with site.base.open_tuned(site.receiver.store.weights(site.receiver.release().name)) as file:
+    with site.base.open_weights(site.receiver.store.weights(site.receiver.release().name)) as file:
         return file.read("rest.values")
 
 
@@ -313,7 +313,7 @@ def test_a_hospital_that_joins_alone_can_be_computed_only_if_the_policy_keeps_no
     site.send("west")
     models.append(model(site))
     waits = site.clients["west"].describe().policies[0].waiting_for
-    assert ("waiting for company: west, until 1 other hospital sent something new" in waits) is (together == 2)
+    assert ("waiting for a cohort: west, until a new vector arrives from 1 other hospital" in waits) is (together == 2)
     site.come_by("north")
     assert site.receiver.release().hospitals == HOSPITALS, "one more hospital has come by"
     assert least < found(site, [*models, model(site)], "west") < most
@@ -349,9 +349,11 @@ def test_of_three_hospitals_the_one_that_withdraws_costs_the_model_until_the_oth
     models = [model(site)]
     site.clients["west"].withdraw()
     site.receiver.reconcile()
-    with pytest.raises(NotReady, match="asked for new vectors: north, south, as the old ones would give away who left"):
+    with pytest.raises(
+        NotReady, match="asked for new vectors: north, south, as the old ones would reveal a withdrawn vector"
+    ):
         site.clients["north"].describe_release()
-    assert "waiting for company: north" in site.come_by("north")
+    assert "waiting for a cohort: north" in site.come_by("north")
     assert "is Ready" in site.come_by("south")
     assert site.receiver.release().hospitals == ("north", "south")
     assert found(site, [*models, model(site)], "west") < 0.85

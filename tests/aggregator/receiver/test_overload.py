@@ -15,10 +15,10 @@ import pytest
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.errors import Denied, NotReady, ProtocolError, TryAgain
-from datavector.wire.error_status import MESSAGE, read_error
+from datavector.wire.error_status import MESSAGE_TRAILER, error_from_status
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.integration.processes import until
-from tests.serving import Serving, announce, write_tau
+from tests.serving import Serving, announce, write_random_vector
 
 Hold = Callable[..., None]
 
@@ -77,7 +77,7 @@ def test_a_full_receiver_is_tried_again_and_has_room_for_withdrawals(
     start_receiver, small_base, connect, hold, tmp_path
 ):
     receiver = start_receiver(small_base, calls=2)
-    path = write_tau(tmp_path / "tau", small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
     upload(connect(receiver.address), path, announce(path, small_base))
     hold(receiver, "south", calls=2)
     until(lambda: running(receiver) == 2, "a full receiver")
@@ -123,7 +123,7 @@ def test_a_name_of_a_megabyte_is_no_line_of_a_megabyte(receiver, connect, caplog
 def test_announcing_and_withdrawing_leaves_no_more_than_two_records(receiver, connect, small_base, tmp_path):
     client: Client = connect(receiver.address)
     for seed in range(5):
-        path = write_tau(tmp_path / "tau", small_base, seed=seed)
+        path = write_random_vector(tmp_path / "tau", small_base, seed=seed)
         client.begin_upload(announce(path, small_base))
         assert len(client.withdraw().vectors) >= 1
     left = [path for path in receiver.store.root.rglob("*") if path.is_file() and path.name.endswith("json")]
@@ -138,7 +138,7 @@ def test_a_site_that_sends_without_end_fills_no_disk(receiver, connect, small_ba
 
 
 def test_what_a_site_says_steers_no_terminal_and_looks_like_no_other_line():
-    error = read_error(
-        grpc.StatusCode.ABORTED, "", [("datavector-error", "TryAgain"), (MESSAGE, b"a\x1b[2J\ndelivered")]
+    error = error_from_status(
+        grpc.StatusCode.ABORTED, "", [("datavector-error", "TryAgain"), (MESSAGE_TRAILER, b"a\x1b[2J\ndelivered")]
     )
     assert error.message == "a [2J delivered"

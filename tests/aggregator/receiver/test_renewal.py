@@ -169,7 +169,7 @@ def test_what_cannot_be_used_is_logged_once_and_what_was_there_stays(
     said = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     assert len(said) == 1
     assert reason in said[0]
-    assert "those before them stay in use" in said[0]
+    assert "the previous ones stay in use" in said[0]
     issue_aggregator(old, server_names=["localhost"])
     mount.update(old)
     assert shown(receiver, old) == der(old / "aggregator.crt")
@@ -196,7 +196,7 @@ def test_a_certificate_that_expires_soon_is_told_of_before(start_receiver, small
     receiver = start_receiver(
         small_base, certificate=certificate, key=certificate.with_suffix(".key"), ca=old / "ca.crt"
     )
-    until(lambda: f"{certificate} ends in " in caplog.text, "the warning")
+    until(lambda: f"{certificate} expires in " in caplog.text, "the warning")
     registry = receiver.receiver.metrics.registry
     value = registry.get_sample_value("datavector_certificate_expiry_timestamp_seconds")
     assert value == pytest.approx((utc_now() + timedelta(days=13.5)).timestamp(), abs=60)

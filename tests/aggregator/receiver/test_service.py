@@ -16,14 +16,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from agent.transport.client import Client, inside
+from agent.transport.client import Client, safe_join
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger, read_ledger
 from agent.transport.upload import upload
 from aggregator.receiver.service import REMOVED_METHODS
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import FILES
+from datavector.artifacts.base_model import DISTRIBUTED_FILES
 from datavector.errors import (
     ArtifactError,
     CertificateError,
@@ -39,9 +39,9 @@ from datavector.errors import (
     WrongHospital,
 )
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
-from datavector.pki.certificate import read_report
+from datavector.pki.certificate import parse_certificate
 from datavector.utils.fs import sha256_file
-from datavector.wire.upload_chunks import CHUNK, frame_chunk
+from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     FetchRequest,
     FileInfo,
@@ -51,7 +51,7 @@ from datavector.wire.v1.exchange_pb2 import (
     UploadRequest,
 )
 from tests.integration.processes import until
-from tests.serving import announce, make_settings, make_store, policy_of, serve, write_tau
+from tests.serving import announce, make_settings, make_store, policy_for_base, serve, write_random_vector
 
 
 def version(policy, base, *, phase, name="small-0123456789", ready_at=None):
@@ -84,11 +84,11 @@ def test_an_agent_of_b_with_the_certificate_of_a_stops_before_it_dials(connect, 
 
 
 def test_what_a_sends_is_as_even_where_it_meant_b(receiver, connect, small_base, tmp_path):
-    path = write_tau(tmp_path / "tau", small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
     delivery = upload(connect(receiver.address, "north"), path, announce(path, small_base))
     assert delivery.vector.startswith("north-")
     assert connect(receiver.address, "south").withdraw().vectors == []
-    assert receiver.records.vectors()[0].granted
+    assert receiver.records.vectors()[0].has_consent
 
 
 def foreign_client(tmp_path, authority, receiver, *, trust_domain="datavector.local"):
@@ -139,7 +139,7 @@ def test_an_expired_certificate_of_the_aggregator_is_told_with_this_machines_tim
     start_receiver, small_base, connect, authority, tmp_path, monkeypatch
 ):
     certificate = issue_aggregator(shutil.copytree(authority, tmp_path / "old"), server_names=["localhost"], days=-1)
-    monkeypatch.setattr("datavector.pki.certificate.require_current", lambda *_, **__: None)  # else none starts
+    monkeypatch.setattr("datavector.pki.certificate.require_valid_at", lambda *_, **__: None)  # else none starts
     receiver = start_receiver(small_base, certificate=certificate, key=certificate.with_suffix(".key"))
     with pytest.raises(CertificateError, match=r"server at .* expired on .* valid from .* clock, if \d{4}-.* is wrong"):
         connect(receiver.address).describe()
@@ -155,7 +155,7 @@ def test_another_trust_domain_of_the_same_authority_is_refused(
     start_receiver, small_base, connect, authority, tmp_path, monkeypatch
 ):
     other = shutil.copytree(authority, tmp_path / "other")
-    monkeypatch.setattr("datavector.pki.authority._authority_domain", lambda *_: "other.example")
+    monkeypatch.setattr("datavector.pki.authority._trust_domain", lambda *_: "other.example")
     certificate = issue_aggregator(other, server_names=["localhost"])
     tls = {"certificate": certificate, "key": certificate.with_suffix(".key")}
     receiver = start_receiver(small_base, trust_domain="other.example", **tls)
@@ -202,7 +202,7 @@ def test_nothing_leaves_for_a_server_that_is_not_this_collaborations_aggregator(
     receiver = start_receiver(small_base, trust_domain="other.example", **tls)
     ledger = Ledger(tmp_path / "ledger.jsonl")
     credentials = CertificateFiles(authority / "north.crt", authority / "north.key", both)
-    path = write_tau(tmp_path / "tau", small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
     with Client(receiver.address, credentials, ledger=ledger, patience_seconds=0) as client:
         for send in (client.withdraw, lambda: upload(client, path, announce(path, small_base))):
             with pytest.raises(CertificateError, match=r"names spiffe://other\.example/aggregator"):
@@ -216,11 +216,11 @@ def test_nothing_leaves_for_a_server_that_is_not_this_collaborations_aggregator(
 )
 def test_a_name_from_the_aggregator_never_leads_out_of_its_folder(tmp_path, name):
     with pytest.raises(ProtocolError, match="names a file"):
-        inside(tmp_path, name)
+        safe_join(tmp_path, name)
 
 
 def test_plain_names_from_the_aggregator_are_joined(tmp_path):
-    assert inside(tmp_path, "1/model.onnx") == tmp_path / "1" / "model.onnx"
+    assert safe_join(tmp_path, "1/model.onnx") == tmp_path / "1" / "model.onnx"
 
 
 def channel_credentials(authority, name):
@@ -315,7 +315,7 @@ def test_without_a_certificate_nobody_gets_in(receiver, authority):
 
 def test_vectors_of_old_agents_which_tell_no_classes_are_merged(receiver, connect, small_base, tmp_path):
     for seed, hospital in enumerate(("north", "south")):
-        path = write_tau(tmp_path / hospital, small_base, seed=seed)
+        path = write_random_vector(tmp_path / hospital, small_base, seed=seed)
         info = announce(path, small_base)
         info.ClearField("class_counts")
         assert upload(connect(receiver.address, hospital), path, info).sent
@@ -349,7 +349,7 @@ def test_the_deny_list_is_read_again_when_it_changes(start_receiver, small_base,
     with pytest.raises(Denied, match="deny list"):
         client.describe()
     assert connect(receiver.address, "south").describe().hospital == "south"
-    serial = read_report((authority / "south.crt").read_bytes()).serial
+    serial = parse_certificate((authority / "south.crt").read_bytes()).serial
     replace(denied, f"serial=0{serial.upper()}")  # as openssl prints it
     assert client.describe().hospital == "north"
     with pytest.raises(Denied):
@@ -358,7 +358,7 @@ def test_the_deny_list_is_read_again_when_it_changes(start_receiver, small_base,
 
 @pytest.mark.parametrize("form", ["{}", "sha256:{}", "with colons"])
 def test_the_deny_list_may_have_fingerprints(start_receiver, small_base, connect, tmp_path, authority, form):
-    fingerprint = read_report((authority / "south.crt").read_bytes()).fingerprint
+    fingerprint = parse_certificate((authority / "south.crt").read_bytes()).fingerprint
     with_colons = ":".join(re.findall("..", fingerprint.upper()))  # as openssl prints it
     (tmp_path / "denied").write_text(with_colons if form == "with colons" else form.format(fingerprint))
     receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
@@ -421,11 +421,11 @@ def test_an_upload_of_a_hospital_that_is_denied_meanwhile_ends_within_seconds(
         info = announce(path, large_base)
         yield UploadRequest(open=UploadOpen(vector=info)).SerializeToString()
         with path.open("rb") as file:
-            yield frame_chunk(file.read(CHUNK))
+            yield serialize_chunk(file.read(CHUNK_BYTES))
         denied.write_text("north")
         over.wait()  # nothing more comes
 
-    path = write_tau(tmp_path / "tau", large_base)
+    path = write_random_vector(tmp_path / "tau", large_base)
     with pytest.raises(Denied, match="'north' or its certificate is on the deny list"):
         client.send_upload(endless())
     over.set()
@@ -435,7 +435,7 @@ def test_an_upload_of_a_hospital_that_is_denied_meanwhile_ends_within_seconds(
 
 
 def test_describe_names_policies_bases_and_what_they_wait_for(receiver, connect, small_base):
-    waiting = policy_of(small_base).model_copy(update={"status": PolicyStatus(waiting_for="2 hospitals")})
+    waiting = policy_for_base(small_base).model_copy(update={"status": PolicyStatus(waiting_for="2 hospitals")})
     receiver.registry.save(waiting)
     receiver.publish()
     policy = next(policy for policy in connect(receiver.address).describe().policies if policy.name == "small")
@@ -443,7 +443,7 @@ def test_describe_names_policies_bases_and_what_they_wait_for(receiver, connect,
     assert policy.waiting_for == "2 hospitals"
     assert {info.name: info.sha256 for info in policy.base_files} == {
         name: sha256_file(small_base.path / name)
-        for name in FILES  # hospitals have no use for its graph
+        for name in DISTRIBUTED_FILES  # hospitals have no use for its graph
     }
 
 
@@ -531,7 +531,7 @@ def test_a_reader_may_fetch_releases_and_nothing_else(receiver, connect, small_b
     assert "reader=serving method=Fetch file=1/model.onnx version=small-1" in caplog.text
     assert not reader.begin_visit("small").version, "it is only told which of its releases were revoked"
 
-    tau = write_tau(tmp_path / "tau", small_base)
+    tau = write_random_vector(tmp_path / "tau", small_base)
     weights = FileInfo(name="weights.safetensors", size=1, sha256="0" * 64)
     for forbidden in (
         lambda: upload(reader, tau, announce(tau, small_base)),

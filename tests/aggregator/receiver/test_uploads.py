@@ -30,7 +30,7 @@ from datavector.errors import (
     TryAgain,
     WrongLayout,
 )
-from datavector.wire.upload_chunks import CHUNK, frame_chunk
+from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     SentVector,
     UploadFinal,
@@ -41,18 +41,18 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 from tests.integration.processes import until
-from tests.serving import announce, make_base, make_store, write_tau
+from tests.serving import announce, make_base, make_store, write_random_vector
 
 
 @pytest.fixture
 def vector(small_base, tmp_path):
-    path = write_tau(tmp_path / "tau.safetensors", small_base)
+    path = write_random_vector(tmp_path / "tau.safetensors", small_base)
     return path.read_bytes(), announce(path, small_base)
 
 
 @pytest.fixture
 def large_vector(large_base, tmp_path):
-    path = write_tau(tmp_path / "large.safetensors", large_base)
+    path = write_random_vector(tmp_path / "large.safetensors", large_base)
     return path.read_bytes(), announce(path, large_base)
 
 
@@ -64,8 +64,8 @@ def final(info):
     return UploadRequest(final=UploadFinal(size=info.size, sha256=info.sha256)).SerializeToString()
 
 
-def chunks(data, size=CHUNK):
-    return [frame_chunk(data[begin : begin + size]) for begin in range(0, len(data), size)]
+def chunks(data, size=CHUNK_BYTES):
+    return [serialize_chunk(data[begin : begin + size]) for begin in range(0, len(data), size)]
 
 
 class OpenUpload:
@@ -126,7 +126,7 @@ def test_a_stream_that_ends_without_its_final_record_commits_nothing_and_keeps_w
 
 def test_a_truncated_vector_is_refused_and_removed(receiver, connect, vector):
     data, info = vector
-    with pytest.raises(ArtifactError, match="announced were"):
+    with pytest.raises(ArtifactError, match="the sender announced"):
         connect(receiver.address).send_upload(iter([opening(info), *chunks(data[:-4]), final(info)]))
     assert not receiver.store.upload("north", info.sha256).exists()
 
@@ -151,7 +151,7 @@ def test_a_vector_that_is_not_finite_is_refused_with_what_to_do(receiver, connec
 def test_another_architectures_vector_of_the_same_length_is_refused_at_its_header(receiver, connect, vector, tmp_path):
     data, info = vector
     other = make_base(tmp_path / "other", name="other")
-    foreign = write_tau(tmp_path / "foreign", other).read_bytes()
+    foreign = write_random_vector(tmp_path / "foreign", other).read_bytes()
     assert len(foreign) == len(data)
     with pytest.raises(WrongLayout, match="header"):
         connect(receiver.address).send_upload(iter([opening(info), *chunks(foreign), final(info)]))
@@ -190,7 +190,9 @@ def test_an_announcement_that_makes_no_sense_is_refused(receiver, connect, vecto
         connect(receiver.address).begin_upload(VectorInfo(**(said | change)))
 
 
-@pytest.mark.parametrize("first", [b"", b"\xff\xff", frame_chunk(b"data"), UploadRequest(final={}).SerializeToString()])
+@pytest.mark.parametrize(
+    "first", [b"", b"\xff\xff", serialize_chunk(b"data"), UploadRequest(final={}).SerializeToString()]
+)
 def test_a_stream_that_does_not_begin_with_its_announcement_is_refused(receiver, connect, first):
     with pytest.raises(ProtocolError):
         connect(receiver.address).send_upload(iter([first]))
@@ -233,7 +235,7 @@ def divided(data, sizes):
     """Chunks of these sizes, then one with the rest."""
     pieces = []
     for size in (*sizes, len(data)):
-        pieces.append(frame_chunk(data[:size]))
+        pieces.append(serialize_chunk(data[:size]))
         data = data[size:]
     return pieces
 
@@ -262,11 +264,11 @@ def forget(receiver, blob):
 def test_a_new_stream_takes_over_from_one_that_stalls(receiver, connect, large_vector):
     data, info = large_vector
     stalled = OpenUpload(connect(receiver.address), info)
-    stalled.send(*chunks(data[: 3 * CHUNK]))
-    until_stored(receiver, "north", info, 3 * CHUNK)
+    stalled.send(*chunks(data[: 3 * CHUNK_BYTES]))
+    until_stored(receiver, "north", info, 3 * CHUNK_BYTES)
     client = connect(receiver.address)
     offset = client.begin_upload(info).offset
-    assert offset == 3 * CHUNK
+    assert offset == 3 * CHUNK_BYTES
     assert isinstance(stalled.end(), TryAgain)
     assert "took over" in stalled.ended_by.message
     client.send_upload(iter([opening(info, offset), *chunks(data[offset:]), final(info)]))
@@ -284,9 +286,9 @@ def test_a_silent_stream_is_ended_and_its_bytes_are_kept(start_receiver, small_b
     data, info = large_vector
     receiver = start_receiver(small_base, large_base, idle_timeout_seconds=1)
     silent = OpenUpload(connect(receiver.address), info)
-    silent.send(*chunks(data[:CHUNK]))
+    silent.send(*chunks(data[:CHUNK_BYTES]))
     assert "nothing arrived for 1 seconds" in silent.end().message
-    assert connect(receiver.address).begin_upload(info).offset == CHUNK
+    assert connect(receiver.address).begin_upload(info).offset == CHUNK_BYTES
 
 
 def test_two_hospitals_upload_at_once_and_both_are_kept_apart(receiver, connect, large_vector):
@@ -305,9 +307,11 @@ def test_two_hospitals_upload_at_once_and_both_are_kept_apart(receiver, connect,
 
 def test_a_hospital_may_have_only_so_many_open_uploads(start_receiver, small_base, connect, tmp_path):
     receiver = start_receiver(small_base, uploads_per_hospital=1)
-    first, second = (announce(write_tau(tmp_path / str(seed), small_base, seed=seed), small_base) for seed in (1, 2))
+    first, second = (
+        announce(write_random_vector(tmp_path / str(seed), small_base, seed=seed), small_base) for seed in (1, 2)
+    )
     running = OpenUpload(connect(receiver.address), first)
-    running.send(frame_chunk(b""))
+    running.send(serialize_chunk(b""))
     until_stored(receiver, "north", first, 0)
     with pytest.raises(QuotaExceeded, match="1 open uploads"):
         connect(receiver.address).begin_upload(second)
@@ -317,10 +321,10 @@ def test_a_hospital_may_have_only_so_many_open_uploads(start_receiver, small_bas
 def test_an_abandoned_upload_gives_way_to_a_new_one(start_receiver, small_base, connect, tmp_path):
     receiver = start_receiver(small_base, uploads_per_hospital=1)
     client = connect(receiver.address)
-    vectors = [write_tau(tmp_path / str(seed), small_base, seed=seed) for seed in (1, 2)]
+    vectors = [write_random_vector(tmp_path / str(seed), small_base, seed=seed) for seed in (1, 2)]
     first, second = (announce(path, small_base) for path in vectors)
     with pytest.raises(TryAgain):
-        client.send_upload(iter([opening(first), frame_chunk(vectors[0].read_bytes()[:100])]))
+        client.send_upload(iter([opening(first), serialize_chunk(vectors[0].read_bytes()[:100])]))
     data = vectors[1].read_bytes()
     client.send_upload(iter([opening(second), *chunks(data), final(second)]))
     assert not receiver.store.upload("north", first.sha256).exists()
@@ -330,7 +334,7 @@ def test_a_hospital_may_have_only_so_many_vectors(start_receiver, small_base, co
     receiver = start_receiver(small_base, vectors_per_hospital=1)
     client = connect(receiver.address)
     for seed in (1, 2):
-        path = write_tau(tmp_path / str(seed), small_base, seed=seed)
+        path = write_random_vector(tmp_path / str(seed), small_base, seed=seed)
         info = announce(path, small_base, sequence=seed)
         if seed == 1:
             client.send_upload(iter([opening(info), *chunks(path.read_bytes()), final(info)]))
@@ -345,7 +349,7 @@ def test_vectors_that_came_while_the_clock_was_ahead_do_not_count_as_of_today(
     client = connect(receiver.address)
 
     def send(seed):
-        path = write_tau(tmp_path / str(seed), small_base, seed=seed)
+        path = write_random_vector(tmp_path / str(seed), small_base, seed=seed)
         info = announce(path, small_base, sequence=seed)
         client.send_upload(iter([opening(info), *chunks(path.read_bytes()), final(info)]))
 
@@ -367,7 +371,7 @@ def test_a_vector_that_a_newer_one_has_replaced_is_refused_with_what_to_do(
 ):
     client = connect(receiver.address)
     client.send_upload(whole(vector))
-    path = write_tau(tmp_path / "newer", small_base, seed=2)
+    path = write_random_vector(tmp_path / "newer", small_base, seed=2)
     newer = announce(path, small_base, sequence=2)
     client.send_upload(whole((path.read_bytes(), newer)))
     data, info = vector
@@ -383,7 +387,7 @@ def test_a_vector_that_is_older_than_the_last_one_is_refused_before_it_is_sent(
     receiver, connect, small_base, vector, tmp_path
 ):
     client = connect(receiver.address)
-    path = write_tau(tmp_path / "newer", small_base, seed=2)
+    path = write_random_vector(tmp_path / "newer", small_base, seed=2)
     client.send_upload(whole((path.read_bytes(), announce(path, small_base, sequence=2))))
     _, info = vector
     assert info.sequence == 1
@@ -409,8 +413,8 @@ def test_a_vector_whose_file_was_lost_or_damaged_is_taken_again(receiver, connec
 def test_a_withdrawal_ends_what_is_on_its_way_and_it_is_never_taken_again(receiver, connect, large_vector):
     data, info = large_vector
     running = OpenUpload(connect(receiver.address), info)
-    running.send(*chunks(data[:CHUNK]))
-    until_stored(receiver, "north", info, CHUNK)
+    running.send(*chunks(data[:CHUNK_BYTES]))
+    until_stored(receiver, "north", info, CHUNK_BYTES)
     (name,) = connect(receiver.address).withdraw().vectors
     assert isinstance(running.end(), AlreadyWithdrawn)
     assert_withdrawn(receiver, connect, info, name)
@@ -420,7 +424,7 @@ def test_a_withdrawal_finds_a_vector_whose_link_was_cut(receiver, connect, large
     data, info = large_vector
     client = connect(receiver.address)
     with pytest.raises(TryAgain):
-        client.send_upload(iter([opening(info), *chunks(data[:CHUNK])]))
+        client.send_upload(iter([opening(info), *chunks(data[:CHUNK_BYTES])]))
     (name,) = client.withdraw().vectors
     assert_withdrawn(receiver, connect, info, name)
 
@@ -431,7 +435,7 @@ def test_a_withdrawal_that_is_said_again_finds_what_has_arrived_of_its_vectors_a
     data, info = large_vector
     client = connect(receiver.address)
     with pytest.raises(TryAgain):
-        client.send_upload(iter([opening(info), *chunks(data[:CHUNK])]))
+        client.send_upload(iter([opening(info), *chunks(data[:CHUNK_BYTES])]))
     client.begin_upload(vector[1])
     sent = [SentVector(base_digest=info.base_digest, sha256=info.sha256)]
     (name,) = client.unary("Withdraw", WithdrawRequest(sent=sent, only_sent=True), WithdrawReply).vectors
@@ -466,12 +470,12 @@ def assert_withdrawn(receiver, connect, info, name):
 def test_a_withdrawal_from_one_base_leaves_uploads_for_another(receiver, connect, small_base, large_vector, vector):
     data, info = large_vector
     running = OpenUpload(connect(receiver.address), info)
-    running.send(*chunks(data[:CHUNK]))
-    until_stored(receiver, "north", info, CHUNK)
+    running.send(*chunks(data[:CHUNK_BYTES]))
+    until_stored(receiver, "north", info, CHUNK_BYTES)
     client = connect(receiver.address)
     client.begin_upload(vector[1])
     assert len(client.withdraw(small_base.digest).vectors) == 1
-    running.send(*chunks(data[CHUNK:]), final(info))
+    running.send(*chunks(data[CHUNK_BYTES:]), final(info))
     assert running.end() is None
     assert [record.granted for record in receiver.records.vectors()] == [True]
 
@@ -495,13 +499,13 @@ def test_a_crash_between_rename_and_record_is_mended_by_the_next_try(receiver, c
     assert reply.committed
     assert [stored.name for stored in receiver.records.vectors()] == [reply.vector]
     assert not receiver.store.upload("north", info.sha256).exists()
-    assert receiver.woken == 1
+    assert receiver.wake_count == 1
 
 
 def test_what_a_crash_left_goes_when_the_hospital_sends_something_else(start_receiver, small_base, connect, tmp_path):
     receiver = start_receiver(small_base, uploads_per_hospital=1)
     client = connect(receiver.address)
-    first, second = (write_tau(tmp_path / str(seed), small_base, seed=seed) for seed in (1, 2))
+    first, second = (write_random_vector(tmp_path / str(seed), small_base, seed=seed) for seed in (1, 2))
     left = announce(first, small_base)
     left_by_a_crash(receiver.store, client, left, first.read_bytes())
     client.send_upload(whole((second.read_bytes(), announce(second, small_base))))
@@ -531,7 +535,7 @@ def test_a_vector_that_a_crash_left_counts_for_the_quota(start_receiver, small_b
     receiver = start_receiver(small_base, vectors_per_hospital=1)
     client = connect(receiver.address)
     client.send_upload(whole(vector))
-    path = write_tau(tmp_path / "left", small_base, seed=2)
+    path = write_random_vector(tmp_path / "left", small_base, seed=2)
     info = announce(path, small_base, sequence=2)
     path.rename(receiver.store.blob("north", info.sha256))
     with pytest.raises(QuotaExceeded, match="has 1 vectors stored"):
@@ -627,7 +631,7 @@ def test_a_vector_for_which_there_is_no_room_is_refused_before_it_is_sent_and_th
     assert (room.status, room.reason) == ("False", "DiskFull")
     assert (
         policy.status.waiting_for
-        == f"{room.message}; 0 of 2 hospitals; waiting for 2 more; north called, and sent nothing yet"
+        == f"{room.message}; 0 of 2 hospitals; waiting for 2 more; north connected, but sent nothing yet"
     )
     assert "enlarge its volume" in room.message
 

@@ -15,12 +15,12 @@ from pydantic import Field, ValidationError
 from aggregator.cluster.registry import KINDS
 from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
 from aggregator.resources.common import Condition as StatusCondition
-from aggregator.resources.common import Metadata, Part, Resource
+from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
 from aggregator.resources.version import Phase
 from tests import check_crds
 from tests.aggregator.resources.test_older import OLDER_POLICY
-from tests.aggregator.samples import BASE, SITE_HEAD, START, evaluation, policy, vector, version, visit
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, version, visit
 from tests.cluster.aggregation import Namespace
 from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.kstatus import kstatus
@@ -37,7 +37,7 @@ POLICY = policy()
 SEEN = POLICY.model_copy(update={"status": PolicyStatus(observed_generation=1)})
 VERSION = version(POLICY, NORTH, SOUTH, visits={"north": visit("north"), "south": visit("south")})
 READY = VERSION.with_phase(
-    Phase.READY, now=START, ready_at=START, head=SITE_HEAD, evaluation=evaluation(north=False, west=True)
+    Phase.READY, now=START, ready_at=START, head=PROVISIONAL_HEAD, evaluation=evaluation(north=False, west=True)
 )
 BASE_MODEL = BaseModelResource(
     metadata=Metadata(name="lite0"),
@@ -213,7 +213,7 @@ def test_the_fields_of_a_status_have_no_defaults(kind):
     assert [path for path, field in fields(status) if "default" in field] == []
 
 
-class Ratio(Part):
+class Ratio(FrozenModel):
     above_zero: float = Field(gt=0, description="A number.")
 
 
@@ -226,7 +226,7 @@ class Measured(Resource):
     status: Ratio | None = None
 
 
-class Even(Part):
+class Even(FrozenModel):
     number: int = Field(multiple_of=2)
 
 

@@ -13,7 +13,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.errors import ConfigError
-from tests.aggregator.samples import SITE_HEAD, START, at, policy, vector, version, visit
+from tests.aggregator.samples import PROVISIONAL_HEAD, START, at, policy, vector, version, visit
 
 HEAD = "apiVersion: datavector.dev/v1alpha1\nkind: MergePolicy\nmetadata: {name: brain}\n"
 MINIMAL = HEAD + "spec: {baseModelRef: lite0}\n"
@@ -46,23 +46,23 @@ def test_a_file_may_hold_several_policies(tmp_path):
 @pytest.mark.parametrize(
     ("spec", "says"),
     [
-        ("{baseModelRef: b, historyLimits: 3}", "spec.historyLimits is no field here; did you mean historyLimit?"),
+        ("{baseModelRef: b, historyLimits: 3}", "spec.historyLimits is not a known field; did you mean historyLimit?"),
         (
             "{baseModelRef: b, job: {tolerations: [{operater: Exists}]}}",
-            "spec.job.tolerations.0.operater is no field here; did you mean operator?",
+            "spec.job.tolerations.0.operater is not a known field; did you mean operator?",
         ),
-        ("{baseModelRef: b, method: {nam: sum}}", "spec.method.nam is no field here; did you mean name?"),
+        ("{baseModelRef: b, method: {nam: sum}}", "spec.method.nam is not a known field; did you mean name?"),
         (
             "{baseModelRef: b, trigger: {minHospital: 3}}",
-            "spec.trigger.minHospital is no field here; did you mean minHospitals?",
+            "spec.trigger.minHospital is not a known field; did you mean minHospitals?",
         ),
         (
             "{baseModelRef: b, trigger: {min_hospitals: 3}}",
-            "spec.trigger.min_hospitals is no field here; did you mean minHospitals?",
+            "spec.trigger.min_hospitals is not a known field; did you mean minHospitals?",
         ),
         (
             "{baseModelRef: b, minHospitals: 3}",
-            "spec.minHospitals is no field here; did you mean spec.trigger.minHospitals?",
+            "spec.minHospitals is not a known field; did you mean spec.trigger.minHospitals?",
         ),
         (
             "{baseModelRef: b, trigger: {quietPeriodSeconds: 5, maxWaitSeconds: 4}}",
@@ -127,7 +127,7 @@ def test_a_file_that_is_not_there_is_named(tmp_path):
             vector("north"),
             vector("south"),
             phase=Phase.READY,
-            head=SITE_HEAD,
+            head=PROVISIONAL_HEAD,
             visits={"north": visit("north"), "south": visit("south")},
         ),
     ],

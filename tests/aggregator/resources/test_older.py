@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import World
-from aggregator.control.revocation import revocations
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.revocation import revoke_affected
 from aggregator.control.status import with_policy_status
 from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice
@@ -69,20 +69,20 @@ def test_an_older_ready_version_stays_ready_until_one_of_the_same_vectors_takes_
     found = ModelVersion.parse(old_version())
     assert (found.status.phase, found.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(found.dump()) == found
-    world = World(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
+    world = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
     (created,) = plan_policy(world, at(1e6))
-    assert created.version.vectors == found.vectors
+    assert created.version.vectors == found.vector_names
 
 
 def test_a_withdrawal_revokes_an_older_version():
-    (revoked,) = revocations({NORTH.spec.artifact.digest}, [ModelVersion.parse(old_version())], START)
+    (revoked,) = revoke_affected({NORTH.spec.artifact.digest}, [ModelVersion.parse(old_version())], START)
     assert revoked.status.phase is Phase.REVOKED
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Measuring", "Calibrating", "Restoring", "Evaluating", "Releasing"])
 def test_an_older_version_that_was_being_made_gives_way(phase):
     found = ModelVersion.parse(old_version(phase))
-    world = World(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
+    world = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
     overtaken, _ = plan_policy(world, at(1e6))
     assert (overtaken.resource.name, overtaken.resource.status.phase) == (found.name, Phase.SUPERSEDED)
 
@@ -98,9 +98,9 @@ def test_a_vector_that_was_released_by_hand_counts_as_accepted():
         {"type": "Quarantined", "status": "True", "reason": "OutOfLine", "message": "too long",
          "lastTransitionTime": "2029-12-01T00:00:00Z"}
     ]  # fmt: skip
-    assert DataVector.parse(content).quarantine == "too long"
+    assert DataVector.parse(content).quarantine_reason == "too long"
     content["spec"]["released"] = True
-    assert DataVector.parse(content).quarantine == ""
+    assert DataVector.parse(content).quarantine_reason == ""
 
 
 OLDER_POLICY = """
@@ -122,7 +122,7 @@ def test_a_policy_may_keep_what_it_had_and_says_what_is_ignored(tmp_path):
     (tmp_path / "policy.yaml").write_text(OLDER_POLICY)
     (found,) = load_policies(tmp_path / "policy.yaml")
     found.spec.method.check()
-    said = with_policy_status(World(found, BASE), START).condition("Ready")
+    said = with_policy_status(PolicyState(found, BASE), START).condition("Ready")
     assert said.message == (
         "ignored, and can be removed: spec.calibration, spec.evaluation, spec.head, spec.export, "
         "spec.method.candidates, spec.job.parallelism"
@@ -131,13 +131,15 @@ def test_a_policy_may_keep_what_it_had_and_says_what_is_ignored(tmp_path):
 
 
 def test_without_a_method_the_base_models_own_is_taken():
-    names = [World(policy(method=name), BASE, (NORTH, SOUTH)).wanted.name for name in ("auto", "scaled-sum")]
+    names = [
+        PolicyState(policy(method=name), BASE, (NORTH, SOUTH)).desired_version.name for name in ("auto", "scaled-sum")
+    ]
     assert names[0] == names[1], "that of base models that do not say one"
     transformer = replace(BASE, recipe=Recipe(method="mean"))
-    assert World(policy(method="auto"), transformer, (NORTH, SOUTH)).wanted.spec.method.name == "mean"
+    assert PolicyState(policy(method="auto"), transformer, (NORTH, SOUTH)).desired_version.spec.method.name == "mean"
     unnamed = policy(method="auto")
     unnamed = unnamed.model_copy(
         update={"spec": unnamed.spec.model_copy(update={"method": MethodChoice(parameters={"scale": 2})})}
     )
-    assert unnamed.ignored == "ignored, and can be removed: spec.method.parameters"
-    assert World(unnamed, BASE, (NORTH, SOUTH)).wanted.name == names[0]
+    assert unnamed.ignored_fields_notice == "ignored, and can be removed: spec.method.parameters"
+    assert PolicyState(unnamed, BASE, (NORTH, SOUTH)).desired_version.name == names[0]

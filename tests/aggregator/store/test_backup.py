@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from aggregator.embedded.main import open_registry
-from aggregator.resources.common import LONG_AGO
+from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.version import Phase
-from aggregator.store.backup import BackupRepository, copied_at, restore, save
+from aggregator.store.backup import BackupRepository, last_backup_timestamp, restore, save
 from aggregator.store.backup_layout import format_backup_time
 from aggregator.store.backup_target import TargetError
 from aggregator.store.files import STORE_MARKER, Store, lock_store
@@ -34,7 +34,7 @@ def store(tmp_path: Path) -> Store:
     vectors = [vector(name) for name in ("north", "south")]
     both = version(policy(), *vectors, phase=Phase.READY)
     for each in vectors:
-        path = made.blob(*each.file)
+        path = made.blob(*each.blob_key)
         path.parent.mkdir()
         path.write_text(each.name)
         path.chmod(0o600)
@@ -69,10 +69,10 @@ def withdraw(store: Store, hospital: str, *, forgotten: bool) -> None:
     """
     view = View.read(store.root)
     taken = next(each for each in view.vectors if each.spec.hospital == hospital)
-    Inbox(store.root).withdraw(Withdrawal.of(taken, at(9)))
+    Inbox(store.root).withdraw(Withdrawal.from_vector(taken, at(9)))
     revoked = tuple(each.with_phase(Phase.REVOKED, now=at(9)) for each in view.versions)
     view.model_copy(update={"versions": () if forgotten else revoked}).write(store.root)
-    store.erase_blob(*taken.file)
+    store.erase_blob(*taken.blob_key)
     for each in revoked:
         store.erase_version(each.name)
 
@@ -89,7 +89,7 @@ def test_a_store_comes_back_as_it_was(store, place, tmp_path):
     assert contents(tmp_path / "again") == contents(store.root)
     assert (tmp_path / "again" / "blobs").stat().st_mode & 0o777 == 0o700
     restored = Store(tmp_path / "again", read_only=True)
-    assert restored.came_back_at() > LONG_AGO, "hospitals get time to withdraw again"
+    assert restored.recovered_at() > UNIX_EPOCH, "hospitals get time to withdraw again"
     registry = open_registry(restored.root)
     assert [each.name for each in registry.vectors()] == [each.name for each in View.read(store.root).vectors]
     registry.close()
@@ -140,7 +140,7 @@ def test_a_copy_killed_before_it_tidied_leaves_that_to_the_next(store, place):
 
 def test_what_only_waits_to_be_erased_is_in_no_copy(store, place):
     taken = next(each for each in View.read(store.root).vectors if each.spec.hospital == "north")
-    Inbox(store.root).withdraw(Withdrawal.of(taken, at(9)))
+    Inbox(store.root).withdraw(Withdrawal.from_vector(taken, at(9)))
     copy = BackupRepository(place, create=True).save(store.root, keep=MONTH)
     assert not [path for path in copy.files if path.startswith(("blobs/north", "versions"))]
     assert [path for path in copy.files if path.startswith("blobs/south")]
@@ -205,7 +205,7 @@ def test_of_the_days_before_one_copy_stays_and_always_the_newest(store, place):
     forget_tidying(store)
     newest = backup.save(store.root, keep=MONTH)
     assert backup.names() == [older[3], older[5], newest.name]
-    assert copied_at(store.root) == pytest.approx(time.time(), abs=60)
+    assert last_backup_timestamp(store.root) == pytest.approx(time.time(), abs=60)
 
 
 def test_a_restore_that_was_interrupted_goes_on_and_names_what_is_lost(store, place, tmp_path):
@@ -232,8 +232,8 @@ def test_a_new_store_does_not_take_the_place_of_the_lost_one(store, place, tmp_p
     new = Store(tmp_path / "new")
     with pytest.raises(UsageError, match=r"has backups of a store other than .*restore them with `datavector restore`"):
         BackupRepository(place, create=True).save(new.root, keep=MONTH)
-    assert copied_at(new.root) == (new.root / STORE_MARKER).stat().st_mtime, "it was never copied"
-    assert copied_at(store.root) == pytest.approx(time.time(), abs=60)
+    assert last_backup_timestamp(new.root) == (new.root / STORE_MARKER).stat().st_mtime, "it was never copied"
+    assert last_backup_timestamp(store.root) == pytest.approx(time.time(), abs=60)
     with pytest.raises(UsageError, match="is not empty"):
         BackupRepository(place, create=True).restore(new.root)
 
@@ -304,7 +304,7 @@ def test_a_store_that_was_started_by_accident_is_restored_and_keeps_its_withdraw
     save(place, store.root, keep_days=30)
     new = Store(tmp_path / "new")
     open_registry(new.root).close()
-    Inbox(new.root).withdraw(Withdrawal.of(vector("north"), at(9)))
+    Inbox(new.root).withdraw(Withdrawal.from_vector(vector("north"), at(9)))
     with lock_store(new.root):
         restore(place, new.root, at=None, if_empty=True)
         assert not new.blobs(), "an aggregator runs on it"
@@ -327,7 +327,7 @@ def test_a_store_in_use_is_never_replaced(store, place, small_base, tmp_path):
 
 def add_blob(store: Store, hospital: str, size: int) -> bytes:
     content = os.urandom(size)
-    path = store.blob(*vector(hospital).file)
+    path = store.blob(*vector(hospital).blob_key)
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(content)
     return content

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.store.deny_list import DENIED, follow_list, lift, parse_list, read_deny_list
+from aggregator.store.deny_list import DENY_LIST_FILE, lift_denial, parse_deny_list, read_deny_list, sync_deny_list
 from aggregator.store.files import Store
 from datavector.errors import UsageError
 
@@ -54,15 +54,15 @@ def test_every_form_of_an_entry_counts_whatever_stands_around_it(tmp_path):
         (tmp_path / "denied").write_bytes(text.encode(drawn.choice(ENCODINGS)))
         found = read_deny_list(tmp_path / "denied")
         assert {meant, "south", *(other for _, other in others)} <= found.entries, text
-        assert not found.unclear, text
+        assert not found.invalid_lines, text
 
 
 def test_a_small_serial_number_of_openssl_means_no_other_certificate():
-    assert parse_list("Serial Number: 4660 (0x1234)").entries == {"serial=1234"}
-    assert parse_list("serial=10").entries == {"serial=10"}
-    assert parse_list("Serial Number: 10 00").entries == {"serial=1000"}
-    assert parse_list("hospital/10, reader=20").entries == {"10", "20"}
-    assert parse_list("a1 b2").entries == {"a1", "b2", "serial=a1b2"}
+    assert parse_deny_list("Serial Number: 4660 (0x1234)").entries == {"serial=1234"}
+    assert parse_deny_list("serial=10").entries == {"serial=10"}
+    assert parse_deny_list("Serial Number: 10 00").entries == {"serial=1000"}
+    assert parse_deny_list("hospital/10, reader=20").entries == {"10", "20"}
+    assert parse_deny_list("a1 b2").entries == {"a1", "b2", "serial=a1b2"}
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_small_serial_number_of_openssl_means_no_other_certificate():
     ],
 )
 def test_a_line_that_means_nobody_is_named(line):
-    assert parse_list(f"south\n{line}").unclear[0].startswith("line 2: ")
+    assert parse_deny_list(f"south\n{line}").invalid_lines[0].startswith("line 2: ")
 
 
 def test_a_list_of_a_gigabyte_is_refused_at_once(tmp_path):
@@ -101,48 +101,48 @@ def store(tmp_path: Path) -> Path:
 
 
 def denied(store: Path) -> frozenset[str]:
-    return read_deny_list(store / DENIED).entries
+    return read_deny_list(store / DENY_LIST_FILE).entries
 
 
 def test_who_was_on_the_list_stays_denied_until_somebody_lifts_it(store):
-    assert follow_list(store, parse_list("north\nsouth")) == set()
-    assert follow_list(store, parse_list("south")) == {"north"}  # as after a rollback
+    assert sync_deny_list(store, parse_deny_list("north\nsouth")) == set()
+    assert sync_deny_list(store, parse_deny_list("south")) == {"north"}  # as after a rollback
     assert denied(store) == {"north", "south"}
     with pytest.raises(UsageError, match="'south' is still on the list"):
-        lift(store, "south")
+        lift_denial(store, "south")
     with pytest.raises(UsageError, match="has no denial of 'west'"):
-        lift(store, "west")
-    lift(store, "NORTH")
+        lift_denial(store, "west")
+    lift_denial(store, "NORTH")
     assert denied(store) == {"south"}
-    assert follow_list(store, parse_list("south")) == set()
+    assert sync_deny_list(store, parse_deny_list("south")) == set()
 
 
 def test_the_list_of_an_older_version_is_remembered(store):
-    (store / DENIED).write_text("north  # left the trial")
-    assert follow_list(store, parse_list("")) == {"north"}
+    (store / DENY_LIST_FILE).write_text("north  # left the trial")
+    assert sync_deny_list(store, parse_deny_list("")) == {"north"}
 
 
 def test_a_first_list_must_be_clear_and_a_later_one_lets_nobody_in(store):
     with pytest.raises(UsageError, match="line 1: 'nörth'"):
-        follow_list(store, parse_list("nörth"))
-    assert not (store / DENIED).exists()  # so everybody is denied
-    follow_list(store, parse_list("north"))
-    follow_list(store, parse_list("nörth\nsouth"))
+        sync_deny_list(store, parse_deny_list("nörth"))
+    assert not (store / DENY_LIST_FILE).exists()  # so everybody is denied
+    sync_deny_list(store, parse_deny_list("north"))
+    sync_deny_list(store, parse_deny_list("nörth\nsouth"))
     assert denied(store) == {"north", "south"}
 
 
 def test_a_list_that_a_power_cut_has_emptied_lets_nobody_in_and_is_written_again(store):
-    follow_list(store, parse_list("north"))
-    (store / DENIED).write_bytes(b"")
+    sync_deny_list(store, parse_deny_list("north"))
+    (store / DENY_LIST_FILE).write_bytes(b"")
     with pytest.raises(ValueError, match="it is empty"):
         denied(store)
-    follow_list(store, parse_list("north"))
+    sync_deny_list(store, parse_deny_list("north"))
     assert denied(store) == {"north"}
 
 
 def test_a_lift_opens_no_store_whose_list_is_lost(store):
-    follow_list(store, parse_list("north"))
-    follow_list(store, parse_list(""))
-    (store / DENIED).unlink()
-    lift(store, "north")
-    assert not (store / DENIED).exists()
+    sync_deny_list(store, parse_deny_list("north"))
+    sync_deny_list(store, parse_deny_list(""))
+    (store / DENY_LIST_FILE).unlink()
+    lift_denial(store, "north")
+    assert not (store / DENY_LIST_FILE).exists()

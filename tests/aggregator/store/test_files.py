@@ -14,11 +14,17 @@ from hypothesis import strategies as st
 
 from aggregator.store.base_model_import import import_base
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import DESCRIPTION, GRAPH, REFERENCE, WEIGHTS
-from datavector.artifacts.reference_images import Reference, load_reference
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, REFERENCE_FILE
+from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.errors import BaseModelError, NotFound
-from datavector.evaluation.patient_counts import Counts, Flow, Trial, count_answers, count_groups
-from datavector.head.ridge import FeatureSums, sum_features
+from datavector.evaluation.patient_counts import (
+    EvaluationResults,
+    PatientEvaluation,
+    PatientFlow,
+    evaluate_logits,
+    evaluate_subgroups,
+)
+from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.utils.fs import write_json
 from tests.damage import damages
 from tests.serving import make_base
@@ -36,25 +42,33 @@ def test_a_base_is_imported_once_and_found_by_name_and_digest(store, small_base)
     first, second = store.import_base(small_base.path), store.import_base(small_base.path)
     assert first == second
     assert store.base(small_base.digest).path == store.base(small_base.name).path == first.path
-    assert sorted(path.name for path in first.path.iterdir()) == [DESCRIPTION, WEIGHTS, GRAPH]
+    assert sorted(path.name for path in first.path.iterdir()) == [
+        BASE_DESCRIPTION_FILE,
+        BASE_WEIGHTS_FILE,
+        BASE_GRAPH_FILE,
+    ]
 
 
 def test_nothing_but_the_artifact_is_copied(store, small_base, tmp_path):
     source = shutil.copytree(small_base.path, tmp_path / "source")
     (source / "notes.txt").write_text("private")
-    assert sorted(path.name for path in store.import_base(source).path.iterdir()) == [DESCRIPTION, WEIGHTS, GRAPH]
+    assert sorted(path.name for path in store.import_base(source).path.iterdir()) == [
+        BASE_DESCRIPTION_FILE,
+        BASE_WEIGHTS_FILE,
+        BASE_GRAPH_FILE,
+    ]
 
 
 def test_an_import_that_was_cut_short_is_not_there_and_is_mended_by_the_next(store, small_base):
     target = store.import_base(small_base.path).path
-    (target / DESCRIPTION).unlink()
+    (target / BASE_DESCRIPTION_FILE).unlink()
     assert store.bases() == []
     assert store.import_base(small_base.path).digest == small_base.digest
 
 
 def test_an_altered_base_is_not_imported(store, small_base, tmp_path):
     source = shutil.copytree(small_base.path, tmp_path / "source")
-    (source / WEIGHTS).write_bytes((source / WEIGHTS).read_bytes()[:-1] + b"!")
+    (source / BASE_WEIGHTS_FILE).write_bytes((source / BASE_WEIGHTS_FILE).read_bytes()[:-1] + b"!")
     with pytest.raises(BaseModelError, match="altered"):
         store.import_base(source)
     assert store.bases() == []
@@ -62,29 +76,29 @@ def test_an_altered_base_is_not_imported(store, small_base, tmp_path):
 
 def test_a_base_without_a_graph_is_imported_and_a_person_is_told_what_to_run(store, small_base, tmp_path):
     source = shutil.copytree(small_base.path, tmp_path / "source")
-    (source / GRAPH).unlink()
+    (source / BASE_GRAPH_FILE).unlink()
     assert store.import_base(source).digest == small_base.digest
-    with pytest.raises(BaseModelError, match=f"has no {GRAPH}.*`datavector base graph {source}`"):
+    with pytest.raises(BaseModelError, match=f"has no {BASE_GRAPH_FILE}.*`datavector base graph {source}`"):
         import_base(source, store.root)
 
 
 def test_importing_a_base_again_brings_its_new_graph(store, small_base, tmp_path):
     store.import_base(small_base.path)
     source = shutil.copytree(small_base.path, tmp_path / "source")
-    (source / GRAPH).write_bytes(b"of another opset")
-    assert (store.import_base(source).path / GRAPH).read_bytes() == b"of another opset"
+    (source / BASE_GRAPH_FILE).write_bytes(b"of another opset")
+    assert (store.import_base(source).path / BASE_GRAPH_FILE).read_bytes() == b"of another opset"
 
 
 def test_the_images_that_taught_a_base_come_with_it_for_the_aggregators_user_alone(store, tmp_path):
     images = np.zeros((2, 8, 8, 3), dtype=np.uint8)
-    reference = Reference(images, np.arange(2), np.array([True, False]))
+    reference = ReferenceImages(images, np.arange(2), np.array([True, False]))
     source = make_base(tmp_path / "base", reference=reference).path
     imported = store.import_base(source)
-    assert stat.S_IMODE((imported.path / REFERENCE).stat().st_mode) == 0o600
+    assert stat.S_IMODE((imported.path / REFERENCE_FILE).stat().st_mode) == 0o600
     assert load_reference(imported).labels.tolist() == [0, 1]
-    assert store.base_file(imported.digest, REFERENCE) is None, "hospitals do not get them"
-    (source / REFERENCE).unlink()
-    with pytest.raises(BaseModelError, match=f"has no {REFERENCE}"):
+    assert store.base_file(imported.digest, REFERENCE_FILE) is None, "hospitals do not get them"
+    (source / REFERENCE_FILE).unlink()
+    with pytest.raises(BaseModelError, match=f"has no {REFERENCE_FILE}"):
         store.import_base(source)
 
 
@@ -96,7 +110,7 @@ def test_an_unknown_base_names_those_there_are(store, small_base):
 
 def test_a_base_that_cannot_be_read_is_named_once_and_holds_up_no_other(store, small_base, caplog):
     store.import_base(small_base.path)
-    other = store.root / "bases" / "0" / DESCRIPTION
+    other = store.root / "bases" / "0" / BASE_DESCRIPTION_FILE
     other.parent.mkdir()
     other.write_text("{}")
     for _ in range(2):
@@ -106,9 +120,9 @@ def test_a_base_that_cannot_be_read_is_named_once_and_holds_up_no_other(store, s
 
 def test_only_the_files_of_the_artifact_are_handed_out(store, small_base):
     store.import_base(small_base.path)
-    assert store.base_file(small_base.digest, WEIGHTS).is_file()
+    assert store.base_file(small_base.digest, BASE_WEIGHTS_FILE).is_file()
     assert store.base_file(small_base.digest, "../../registry.sqlite") is None
-    assert store.base_file("sha256:" + "0" * 64, WEIGHTS) is None
+    assert store.base_file("sha256:" + "0" * 64, BASE_WEIGHTS_FILE) is None
 
 
 # --- Names
@@ -127,7 +141,7 @@ def test_a_name_that_is_not_plain_becomes_no_path(store, method, name):
     with pytest.raises(NotFound):
         store.upload(name, "0" * 64)
     with pytest.raises(NotFound):
-        store.base_file(f"sha256:{name}", WEIGHTS)
+        store.base_file(f"sha256:{name}", BASE_WEIGHTS_FILE)
 
 
 @given(st.text(max_size=20))
@@ -147,25 +161,25 @@ def test_whatever_the_name_a_path_stays_below_the_store(name):
 # --- What hospitals that came by left
 
 
-def some_sums() -> FeatureSums:
-    return sum_features(np.random.default_rng(0).normal(size=(9, 3)), np.arange(9) % 2, 2)
+def some_sums() -> FeatureStatistics:
+    return compute_feature_statistics(np.random.default_rng(0).normal(size=(9, 3)), np.arange(9) % 2, 2)
 
 
 def test_sums_come_back_to_the_last_bit_and_their_digest_tells_them_from_others(store):
     left = some_sums()
-    store.save_sums("b0dy", "st.mary", left)
+    store.save_feature_statistics("b0dy", "st.mary", left)
     found = store.sums("b0dy", "st.mary")
     assert all(np.array_equal(value, getattr(found, name)) for name, value in vars(left).items())
-    store.save_sums("b0dy", "north", replace(left, second=2 * left.second))
+    store.save_feature_statistics("b0dy", "north", replace(left, second=2 * left.second))
     assert set(store.visits("b0dy")) == {"st.mary", "north"}
     assert len({visit.digest for visit in store.visits("b0dy").values()}) == 2
 
 
 def test_the_directions_of_a_network_are_kept_until_its_visits_are_erased(store):
     assert store.directions("b0dy") is None
-    store.save_directions("b0dy", directions := np.eye(2, 5, dtype=np.float32))
-    store.save_sums("b0dy", "north", some_sums())
-    store.save_sums("0ther", "north", some_sums())
+    store.save_projection("b0dy", directions := np.eye(2, 5, dtype=np.float32))
+    store.save_feature_statistics("b0dy", "north", some_sums())
+    store.save_feature_statistics("0ther", "north", some_sums())
     assert np.array_equal(store.directions("b0dy"), directions)
     store.erase_visits("b0dy")
     assert (store.directions("b0dy"), store.visits("b0dy"), store.visited()) == (None, {}, {"0ther"})
@@ -173,12 +187,12 @@ def test_the_directions_of_a_network_are_kept_until_its_visits_are_erased(store)
 
 def test_trials_come_back_by_hospital(store):
     labels, logits = np.arange(6) % 2, np.random.default_rng(0).normal(size=(6, 2))
-    groups = count_groups(labels, logits, [], [{"sex": "female"}] * 6, 1)
-    left = Trial(count_answers(labels, logits), groups, {"labels": "two readers"}, untouched=False)
+    groups = evaluate_subgroups(labels, logits, [], [{"sex": "female"}] * 6, 1)
+    left = PatientEvaluation(evaluate_logits(labels, logits), groups, {"labels": "two readers"}, untouched=False)
     assert store.evaluators("brain-1") == frozenset()
-    store.save_trial("brain-1", "north", left)
+    store.save_evaluation("brain-1", "north", left)
     assert store.evaluators("brain-1") == {"north"}
-    found = store.trials("brain-1")["north"]
+    found = store.load_evaluations("brain-1")["north"]
     for kind in ("confusion", "bins", "scores"):
         assert np.array_equal(getattr(found.counts, kind), getattr(left.counts, kind))
     assert np.array_equal(found.groups["sex", "female"], groups["sex", "female"])
@@ -187,30 +201,32 @@ def test_trials_come_back_by_hospital(store):
 
 def test_patients_of_rare_classes_are_kept(store):
     labels = np.repeat([0, 1, 2], [9, 3, 3])
-    left = Trial(count_answers(labels, np.eye(3)[labels], fewest=5), flow=Flow(40, 15, 0))
-    store.save_trial("brain-1", "north", left)
-    found = store.trials("brain-1")["north"]
+    left = PatientEvaluation(evaluate_logits(labels, np.eye(3)[labels], min_patients=5), flow=PatientFlow(40, 15, 0))
+    store.save_evaluation("brain-1", "north", left)
+    found = store.load_evaluations("brain-1")["north"]
     assert (found.flow, found.counts.patients) == (left.flow, 15)
-    for name, values in vars(left.counts.rest).items():
+    for name, values in vars(left.counts.rare_classes).items():
         assert np.array_equal(getattr(found.counts.rest, name), values)
 
 
 def test_counts_of_older_software_are_a_trial(store):
     content = {"confusion": [[3, 0], [1, 2]], "bins": [[0.0, 0.0, 0.0]] * 10}
     write_json(store.root / "versions/brain-1/evaluations/north.json", content)
-    found = store.trials("brain-1")["north"]
+    found = store.load_evaluations("brain-1")["north"]
     assert (found.counts.patients, found.counts.scores, found.untouched) == (6, None, False)
 
 
 def test_a_hospital_is_asked_again_for_what_a_power_cut_has_damaged_of_it(store):
-    store.save_trial("brain-1", "north", Trial(Counts(np.eye(2, dtype=np.int64), np.zeros((2, 3)))))
-    store.save_sums("b0dy", "north", some_sums())
-    store.save_directions("b0dy", np.eye(2, 5, dtype=np.float32))
+    store.save_evaluation(
+        "brain-1", "north", PatientEvaluation(EvaluationResults(np.eye(2, dtype=np.int64), np.zeros((2, 3))))
+    )
+    store.save_feature_statistics("b0dy", "north", some_sums())
+    store.save_projection("b0dy", np.eye(2, 5, dtype=np.float32))
     store.write_report("brain-1", {"outliers": {}})
     for file in [path for path in store.root.rglob("*") if path.suffix in (".json", ".npy")]:
         for damage in damages(file):
             assert store.report("brain-1") in (None, {"outliers": {}}), damage
-            if store.trials("brain-1") == {}:
+            if store.load_evaluations("brain-1") == {}:
                 assert store.evaluators("brain-1") == frozenset(), damage
             if file.parent.name == "b0dy" and file.suffix == ".json":
                 with pytest.raises(FileNotFoundError, match="they will be requested again"):
@@ -296,11 +312,11 @@ def test_what_a_killed_writer_left_is_removed_but_no_finished_file(store):
 def test_a_policys_name_leads_to_its_release_and_is_no_version_of_its_own(store):
     for name in ("brain-1", "brain-2", "skin"):
         store.release(name).mkdir()
-    store.name_releases({"brain": "brain-1", "skin": "brain-2"})
+    store.link_releases({"brain": "brain-1", "skin": "brain-2"})
     assert store.release("brain").readlink().name == "brain-1"
     assert not store.release("skin").is_symlink(), "a version has that name"
-    store.name_releases({"brain": "brain-2"})
+    store.link_releases({"brain": "brain-2"})
     assert store.release("brain").readlink().name == "brain-2"
     assert store.versions() == {"brain-1", "brain-2", "skin"}
-    store.name_releases({})
+    store.link_releases({})
     assert not store.release("brain").is_symlink()

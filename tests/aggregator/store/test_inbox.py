@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from aggregator.control.reconciler import Reconciler
-from aggregator.embedded.jobs import ChildJobs
+from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.store.files import Store
-from aggregator.store.inbox import VIEW, Inbox, View, Withdrawal
+from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import ApiRejected, ApiUnavailable, UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 from tests.aggregator.samples import BASE, at, policy, vector, version
@@ -50,7 +50,7 @@ def consents(side: ResourceView | SqliteRegistry) -> dict[str, str]:
 
 
 def reconcile(store: Store, registry: SqliteRegistry) -> None:
-    Reconciler(store, registry, ChildJobs(store.root)).reconcile()
+    Reconciler(store, registry, SubprocessJobRunner(store.root)).reconcile()
 
 
 def waiting(store: Store) -> set[str]:
@@ -69,7 +69,7 @@ def test_a_vector_counts_at_once_and_gets_its_object(store, registry):
 
 def test_a_site_without_a_policy_has_a_view_which_its_receiver_waits_for(store, registry):
     reconcile(store, registry)
-    assert (store.root / VIEW).is_file()
+    assert (store.root / VIEW_FILE).is_file()
 
 
 def test_what_arrived_is_there_after_a_restart_whether_or_not_anybody_reconciles(store):
@@ -124,15 +124,15 @@ def test_no_object_brings_a_withdrawn_vector_back(store, registry, way):
 
 def test_a_backup_that_is_unpacked_beside_the_receiver_counts_bit_by_bit(store, registry):
     records, ready = ResourceView(store.root), version(policy(), NORTH, SOUTH, phase=Phase.READY)
-    said = Withdrawal.of(NORTH, at(0)).model_copy(update={"only_said": True})
+    said = Withdrawal.from_vector(NORTH, at(0)).model_copy(update={"only_said": True})
     Inbox(store.root).withdraw(said)
     assert records.revoked_among([ready.name]) == [], "a new site does not know better"
     whole = View(vectors=(SOUTH,), versions=(ready,)).model_dump_json(by_alias=True, exclude_none=True)
-    (store.root / VIEW).write_text(whole[:100])
+    (store.root / VIEW_FILE).write_text(whole[:100])
     assert records.versions() == []
-    (store.root / VIEW).write_text(whole)
+    (store.root / VIEW_FILE).write_text(whole)
     assert records.revoked_among([ready.name]) == [ready.name]
-    Inbox(store.root).withdraw(Withdrawal.of(SOUTH, at(0)))
+    Inbox(store.root).withdraw(Withdrawal.from_vector(SOUTH, at(0)))
     assert consents(records) == {"south-1": "Withdrawn"}
     View().write(store.root)
     assert records.revoked_among([ready.name]) == [ready.name], "its object has ended, and the withdrawal has not"
@@ -224,7 +224,7 @@ def test_a_hospital_cannot_take_back_in_advance_what_another_will_send(store, re
     reconcile(store, registry)
     reconcile(store, registry)
     assert consents(registry) == {"south-1": "Granted"}
-    assert [each.granted for each in ResourceView(store.root).vectors()] == [True]
+    assert [each.has_consent for each in ResourceView(store.root).vectors()] == [True]
     records.withdraw("south", WithdrawRequest())
     assert records.blocking_withdrawal("west", said.sha256), "the site has seen it now"
 
@@ -236,7 +236,7 @@ def test_what_an_older_receiver_had_not_told_the_cluster_is_taken_over(store):
         (outbox / f"{each.name}.json").write_text(json.dumps(each.dump()))
     (outbox / "damaged.json").write_text("{")
     with pytest.raises(UsageError, match="damaged"):
-        inbox.take_over_outbox(at(9))
+        inbox.migrate_outbox(at(9))
     assert (inbox.read(NORTH.name), inbox.names()) == (NORTH, {NORTH.name})
     assert inbox.withdrawn().keys() == {SOUTH.spec.artifact.digest}
     assert list(outbox.iterdir()) == [outbox / "damaged.json"]

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from datavector.artifacts.base_model import (
-    DESCRIPTION,
-    FILES,
+    BASE_DESCRIPTION_FILE,
+    DISTRIBUTED_FILES,
     BaseModel,
     Input,
     Origin,
     Recipe,
-    is_statistic,
+    is_batchnorm_statistic,
     save_base,
 )
 from datavector.errors import BaseModelError, UsageError
@@ -47,10 +47,12 @@ def base(tmp_path: Path) -> BaseModel:
 
 def rewrite_description(path: Path, **changes: object) -> None:
     """Change keys of base.json (None removes one), and update its digest."""
-    content = {**json.loads((path / DESCRIPTION).read_text()), **changes}
+    content = {**json.loads((path / BASE_DESCRIPTION_FILE).read_text()), **changes}
     content = {key: value for key, value in content.items() if key != "digest" and value is not None}
     (path / "canonical").write_bytes(canonical_json(content))
-    (path / DESCRIPTION).write_text(json.dumps({**content, "digest": f"sha256:{sha256_file(path / 'canonical')}"}))
+    (path / BASE_DESCRIPTION_FILE).write_text(
+        json.dumps({**content, "digest": f"sha256:{sha256_file(path / 'canonical')}"})
+    )
 
 
 def test_an_artifact_comes_back_as_it_was_saved(base):
@@ -71,8 +73,8 @@ def test_a_base_of_0d774f8_says_nothing_of_training_and_is_trained_as_before(bas
 
 def test_a_base_that_is_trained_in_part_has_a_format_that_older_software_refuses(tmp_path):
     base = save(tmp_path / "part", trained=("head",), recipe=Recipe(4, 1e-4, "mean"))
-    assert json.loads((base.path / DESCRIPTION).read_text())["format"] == "datavector-base/4"
-    assert (list(base.tuned_layout.by_name), base.recipe.epochs) == (["head.weight"], 4)
+    assert json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["format"] == "datavector-base/4"
+    assert (list(base.trainable_layout.by_name), base.recipe.epochs) == (["head.weight"], 4)
     changed = base.with_weights(tmp_path / "changed", {"head.weight": np.ones((2, 3), np.float32)})
     assert (changed.trained, changed.recipe) == (base.trained, base.recipe)
 
@@ -96,7 +98,7 @@ def test_equal_artifacts_have_equal_digests_wherever_they_are(base, tmp_path):
         {"classes": ("dog", "cat")},
         {"head_seed": 8},
         {"input": Input(33, INPUT.mean, INPUT.std)},
-        {"taught": {"images": {"cat": 9, "dog": 11}}},
+        {"reference_summary": {"images": {"cat": 9, "dog": 11}}},
     ],
     ids=lambda change: next(iter(change)),
 )
@@ -111,7 +113,7 @@ def test_the_weights_are_in_the_digest(base, tmp_path):
     assert save(tmp_path / "other", tensors=tensors).digest != base.digest
 
 
-@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("name", DISTRIBUTED_FILES)
 def test_an_altered_or_missing_file_is_refused(base, name):
     path = base.path / name
     whole = path.read_bytes()
@@ -134,7 +136,7 @@ def test_another_artifact_than_the_one_asked_for_is_refused(base):
 
 @pytest.mark.parametrize("text", ["[]", "null", "3", "{}", "{", '"x"', "\ud800".encode("utf-8", "surrogatepass")])
 def test_a_description_that_is_none_is_refused(base, text):
-    (base.path / DESCRIPTION).write_bytes(text if isinstance(text, bytes) else text.encode())
+    (base.path / BASE_DESCRIPTION_FILE).write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(BaseModelError):
         BaseModel.load(base.path)
 
@@ -165,10 +167,10 @@ def test_a_description_with_a_fitting_digest_but_wrong_content_is_refused(base, 
 def test_a_base_of_format_1_opens_under_its_digest_and_sees_images_as_it_did(base):
     seen = {"size": 32, "mean": [0.5, 0.4, 0.3], "std": [0.2] * 3}
     rewrite_description(base.path, format="datavector-base/1", input=seen, taught=None)
-    digest = json.loads((base.path / DESCRIPTION).read_text())["digest"]
+    digest = json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["digest"]
     loaded = BaseModel.load(base.path, digest=digest)
     assert loaded.input == replace(INPUT, values="colour", fit="stretch", mirror="both")
-    assert (loaded.classes, loaded.taught) == (base.classes, {})
+    assert (loaded.classes, loaded.reference_summary) == (base.classes, {})
 
 
 @pytest.mark.parametrize(
@@ -178,7 +180,7 @@ def test_a_base_of_format_1_opens_under_its_digest_and_sees_images_as_it_did(bas
             {"format": "datavector-base/8"},
             "datavector-base/8, .* reads datavector-base/7 at most; .*a newer DataVector",
         ),
-        ({"format": "datavector-base/12", "needs": "7.1"}, "it is whole, and needs DataVector 7.1 or newer"),
+        ({"format": "datavector-base/12", "needs": "7.1"}, "it is intact, and needs DataVector 7.1 or newer"),
         ({"format": "datavector-base/2"}, "has the format 'datavector-base/2', and this software reads"),
     ],
 )
@@ -232,7 +234,7 @@ def test_the_layout_of_vectors_names_the_base(base):
 
 
 def test_statistics_are_told_from_weights():
-    assert is_statistic("bn.running_mean")
-    assert is_statistic("bn.running_var")
-    assert not is_statistic("bn.weight")
-    assert not is_statistic("running_mean.bias")
+    assert is_batchnorm_statistic("bn.running_mean")
+    assert is_batchnorm_statistic("bn.running_var")
+    assert not is_batchnorm_statistic("bn.weight")
+    assert not is_batchnorm_statistic("running_mean.bias")

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning
+from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
 from datavector.errors import UsageError
 
-FULL = full_fine_tuning(any_orientation=True)
+FULL = full_fine_tuning_recipe(any_orientation=True)
 
 
 @pytest.mark.parametrize("recipe", [Recipe(), LAST_BLOCKS_RECIPE, FULL])

@@ -8,16 +8,16 @@ import torch
 from safetensors.torch import save_file
 from torch.nn import functional
 
-from datavector.backbones.factory import build, create_base, preprocess
+from datavector.backbones.factory import build_model, create_base, preprocess
 from datavector.errors import BaseModelError, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.training.inference import run_inference
-from tests.datavector.training.dinov2 import ARCHITECTURE, FORM, published, small_dinov2
+from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE, register_tiny_dinov2, transformers_state_dict
 
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch):
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
 
 
 def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tensor:
@@ -32,7 +32,7 @@ def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tens
         )
 
     def heads(name, values):
-        return linear(name, values).unflatten(-1, (FORM.heads, -1)).transpose(1, 2)
+        return linear(name, values).unflatten(-1, (TINY_SHAPE.heads, -1)).transpose(1, 2)
 
     name = "embeddings.patch_embeddings.projection"
     patches = functional.conv2d(images, state[f"{name}.weight"], state[f"{name}.bias"], stride=14)
@@ -40,10 +40,12 @@ def original(state: dict[str, torch.Tensor], images: torch.Tensor) -> torch.Tens
     before = math.isqrt(positions.shape[1] - 1)
     grid = positions[:, 1:].unflatten(1, (before, before)).permute(0, 3, 1, 2)
     grid = functional.interpolate(grid, (side, side), mode="bicubic", align_corners=False)
-    tokens = torch.cat([positions[:, :1] + state["embeddings.cls_token"], torch.zeros(1, side**2, FORM.width)], dim=1)
+    tokens = torch.cat(
+        [positions[:, :1] + state["embeddings.cls_token"], torch.zeros(1, side**2, TINY_SHAPE.width)], dim=1
+    )
     tokens = tokens.repeat(len(images), 1, 1)
     tokens[:, 1:] = (patches + grid).flatten(2).transpose(1, 2)
-    for index in range(FORM.blocks):
+    for index in range(TINY_SHAPE.blocks):
         layer = f"encoder.layer.{index}"
         seen = norm(f"{layer}.norm1", tokens)
         query, key, value = (heads(f"{layer}.attention.attention.{part}", seen) for part in ("query", "key", "value"))
@@ -69,7 +71,7 @@ def with_authors_names(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor
         ):  # fmt: skip
             name = name.replace(theirs, ours)
         renamed_state[name] = tensor
-    for index in range(FORM.blocks):
+    for index in range(TINY_SHAPE.blocks):
         for kind in ("weight", "bias"):
             parts = [
                 renamed_state.pop(f"blocks.{index}.attention.attention.{part}.{kind}")
@@ -88,10 +90,10 @@ def make(path, **changes):
 @pytest.mark.parametrize("blocks", [2, None], ids=["folded LayerScale", "full fine-tuning"])
 @pytest.mark.parametrize("renamed", [dict, with_authors_names], ids=["transformers", "authors"])
 def test_features_are_those_of_the_original(tmp_path, renamed, blocks):
-    state = published()
+    state = transformers_state_dict()
     save_file(renamed(state), tmp_path / "w.safetensors")
     base = make(tmp_path / "base", weights=tmp_path / "w.safetensors", blocks=blocks)
-    network, features = build(base), []
+    network, features = build_model(base), []
     network.heads.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0]))
     images = torch.randint(0, 256, (3, 3, 42, 42), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     seen = preprocess(images, base.input)
@@ -99,7 +101,7 @@ def test_features_are_those_of_the_original(tmp_path, renamed, blocks):
         logits = network(seen)
         torch.testing.assert_close(features[0], original(state, seen), rtol=0, atol=1e-4)
         torch.testing.assert_close(network(network.embed(seen)), logits)
-    assert (base.head, base.features) == ("heads.head", 2 * FORM.width)
+    assert (base.head, base.features) == ("heads.head", 2 * TINY_SHAPE.width)
 
 
 @pytest.mark.slow
@@ -110,7 +112,7 @@ def test_the_published_weights_give_the_features_that_transformers_computes(tmp_
         pytest.skip(error.message)
     pattern = torch.arange(3 * 126 * 126) * 7919 % 251
     images = pattern.reshape(1, 3, 126, 126).to(torch.uint8)
-    features = run_inference(build(base), base, images).features[0]
+    features = run_inference(build_model(base), base, images).features[0]
     expected = torch.tensor([0.335601, 1.280845, 1.236952, 0.468300, 1.035701, -0.062042])  # of its version 5
     torch.testing.assert_close(features[[0, 100, 383, 384, 500, 767]], expected, rtol=0, atol=1e-4)
     assert base.origin.licence == "apache-2.0"
@@ -119,14 +121,14 @@ def test_the_published_weights_give_the_features_that_transformers_computes(tmp_
 def test_the_last_blocks_are_trained_and_nothing_before_them(tmp_path):
     base = make(tmp_path, weights="random", blocks=1)
     parts = ("encoder.layers.encoder_layer_2.", "encoder.ln.", "heads.head.")
-    assert list(base.tuned_layout.by_name) == [name for name in base.layout.by_name if name.startswith(parts)]
-    learning = {name for name, parameter in build(base).named_parameters() if parameter.requires_grad}
-    assert learning == set(base.tuned_layout.by_name)
+    assert list(base.trainable_layout.by_name) == [name for name in base.layout.by_name if name.startswith(parts)]
+    learning = {name for name, parameter in build_model(base).named_parameters() if parameter.requires_grad}
+    assert learning == set(base.trainable_layout.by_name)
 
 
 def test_by_default_all_but_the_embedding_and_layer_scale_is_trained(tmp_path):
     base = make(tmp_path, weights="random", blocks=None)
-    frozen = base.layout.by_name.keys() - base.tuned_layout.by_name.keys()
+    frozen = base.layout.by_name.keys() - base.trainable_layout.by_name.keys()
     scales = {f"encoder.layers.encoder_layer_{block}.scale_{branch}" for block in range(3) for branch in (1, 2)}
     assert frozen == {"class_token", "conv_proj.weight", "conv_proj.bias", "encoder.pos_embedding", *scales}
     description = json.loads((tmp_path / "base.json").read_text())
@@ -143,7 +145,7 @@ def test_by_default_all_but_the_embedding_and_layer_scale_is_trained(tmp_path):
     ids=["blocks", "multi-label", "multi-image"],
 )
 def test_other_base_models_keep_the_formats_and_recipes_that_older_agents_read(tmp_path, changes, number):
-    assert make(tmp_path, weights="random", **changes).caches_tokens
+    assert make(tmp_path, weights="random", **changes).caches_activations
     description = json.loads((tmp_path / "base.json").read_text())
     assert description["format"] == f"datavector-base/{number}"
     assert description["recipe"].keys() == {"epochs", "learning_rate", "method"}
@@ -155,7 +157,7 @@ def test_only_images_without_an_up_and_down_are_rotated_freely(tmp_path, mirror,
 
 
 def test_patches_are_dropped_in_training_only_and_the_class_token_never(tmp_path):
-    network = build(make(tmp_path, weights="random", blocks=None, size=56))
+    network = build_model(make(tmp_path, weights="random", blocks=None, size=56))
     images = torch.randn(1, 3, 56, 56).expand(2, -1, -1, -1)
     every = network.embed(images)
     some = network.train().embed(images)
@@ -179,14 +181,16 @@ def test_what_the_network_cannot_do_is_told(tmp_path, changes, says):
 
 
 def test_register_tokens_alone_are_refused(tmp_path):
-    save_file(with_authors_names(published()) | {"reg_token": torch.zeros(1, 4, 24)}, tmp_path / "w.safetensors")
+    save_file(
+        with_authors_names(transformers_state_dict()) | {"reg_token": torch.zeros(1, 4, 24)}, tmp_path / "w.safetensors"
+    )
     with pytest.raises(BaseModelError, match=r"unexpected: 1 tensor \(reg_token\)"):
         make(tmp_path / "base", weights=tmp_path / "w.safetensors")
 
 
 @pytest.mark.parametrize("library", ["transformers", "timm", "authors"])
 def test_fine_tuned_and_training_checkpoints_give_the_published_backbone(tmp_path, library):
-    state = published()
+    state = transformers_state_dict()
     head = torch.ones(5, 24)
     if library == "transformers":
         saved = {f"dinov2.{name}": tensor for name, tensor in state.items()} | {"classifier.weight": head}
@@ -202,9 +206,9 @@ def test_fine_tuned_and_training_checkpoints_give_the_published_backbone(tmp_pat
 
 
 def test_weights_of_another_form_are_refused_and_leave_nothing(tmp_path):
-    state = published()
+    state = transformers_state_dict()
     del state["encoder.layer.2.norm1.weight"]
-    state["embeddings.register_tokens"] = torch.zeros(1, 4, FORM.width)
+    state["embeddings.register_tokens"] = torch.zeros(1, 4, TINY_SHAPE.width)
     save_file(state, tmp_path / "w.safetensors")
     with pytest.raises(BaseModelError, match=r"missing: 1 tensor \(.*ln_1.weight\); unexpected: 1 .*register_tokens"):
         make(tmp_path / "base", weights=tmp_path / "w.safetensors")

@@ -9,11 +9,11 @@ from torchvision import models
 
 from datavector.backbones.factory import (
     batchnorm_modules,
-    build,
+    build_model,
     create_base,
     export_tensors,
     list_architectures,
-    load_file,
+    load_weights,
     preprocess,
 )
 from datavector.errors import BaseModelError, UsageError, WrongLayout
@@ -52,7 +52,7 @@ def test_every_family_becomes_an_artifact_and_a_network_again_whose_head_is_its_
     tmp_path, architecture, size
 ):
     base = make(tmp_path, architecture=architecture, size=size)
-    network = build(base)
+    network = build_model(base)
     tensors = export_tensors(network)
     assert list(tensors) == [spec.name for spec in base.layout.tensors]
     with base.open() as file:
@@ -76,7 +76,7 @@ def test_a_last_layer_of_another_kind_is_no_head(tmp_path, architecture):
 
 def test_pretrained_weights_stay_and_only_the_head_is_new(tmp_path, state):
     torch.save(state, tmp_path / "w.pth")
-    tensors = export_tensors(build(make(tmp_path / "base", weights=tmp_path / "w.pth")))
+    tensors = export_tensors(build_model(make(tmp_path / "base", weights=tmp_path / "w.pth")))
     assert tensors["fc.weight"].shape == (3, 1024)
     assert not tensors["fc.bias"].any()
     body = [name for name in tensors if not name.startswith("fc.")]
@@ -178,7 +178,7 @@ def test_the_seed_alone_decides_the_head(tmp_path, state):
 
 def test_the_head_is_the_one_that_it_always_was(tmp_path):
     """A base made elsewhere from the same seed must not differ: values fixed once, compared for ever."""
-    head = export_tensors(build(make(tmp_path, seed=0)))["fc.weight"]
+    head = export_tensors(build_model(make(tmp_path, seed=0)))["fc.weight"]
     np.testing.assert_allclose(head[0, :3], [-0.00023396, 0.01676389, -0.02572014], atol=1e-7)
 
 
@@ -187,13 +187,13 @@ def test_building_leaves_the_global_generator_alone(tmp_path):
     torch.manual_seed(3)
     expected = torch.rand(4)
     torch.manual_seed(3)
-    build(base)
+    build_model(base)
     assert torch.equal(torch.rand(4), expected)
 
 
 def test_two_networks_of_a_base_share_nothing(tmp_path):
     base = make(tmp_path)
-    one, two = build(base), build(base)
+    one, two = build_model(base), build_model(base)
     before = export_tensors(two)
     with torch.no_grad():
         for tensor in one.state_dict().values():
@@ -207,7 +207,9 @@ def test_densenet_weights_with_the_old_names_are_understood(tmp_path):
     old = {name.replace(".norm1.", ".norm.1.").replace(".conv2.", ".conv.2."): state[name] for name in state}
     assert old.keys() != state.keys()
     torch.save(old, tmp_path / "w.pth")
-    tensors = export_tensors(build(make(tmp_path / "base", architecture="densenet121", weights=tmp_path / "w.pth")))
+    tensors = export_tensors(
+        build_model(make(tmp_path / "base", architecture="densenet121", weights=tmp_path / "w.pth"))
+    )
     name = "features.denseblock1.denselayer1.norm1.weight"
     assert np.array_equal(tensors[name], state[name].numpy())
 
@@ -273,9 +275,9 @@ def test_images_become_what_torchvision_would_make_of_them(tmp_path):
 
 def test_other_weights_can_be_loaded_from_a_file(tmp_path):
     one, two = make(tmp_path / "1", seed=1), make(tmp_path / "2", seed=2)
-    network, expected = build(one), export_tensors(build(two))
-    load_file(network, two, two.path / "base.safetensors")
+    network, expected = build_model(one), export_tensors(build_model(two))
+    load_weights(network, two, two.path / "base.safetensors")
     assert all(np.array_equal(expected[name], tensor) for name, tensor in export_tensors(network).items())
     other = make(tmp_path / "3", classes=("a", "b", "c", "d"))
     with pytest.raises(WrongLayout, match=r"2 tensors do not match the network, first fc\.bias"):
-        load_file(network, other, other.path / "base.safetensors")
+        load_weights(network, other, other.path / "base.safetensors")

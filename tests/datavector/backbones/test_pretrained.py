@@ -45,12 +45,12 @@ def test_a_folder_says_whose_weights_it_has_and_how_they_see_images(folder):
     ],
 )
 def test_a_licence_that_forbids_what_people_do_here_or_that_nobody_knows_is_told(licence, says):
-    assert says in Origin("PAGE", licence).caution
-    assert bool(says) == bool(Origin("PAGE", licence).caution)
+    assert says in Origin("PAGE", licence).licence_warning
+    assert bool(says) == bool(Origin("PAGE", licence).licence_warning)
 
 
 def test_random_weights_and_those_of_older_base_models_need_no_warning():
-    assert Origin().caution == ""
+    assert Origin().licence_warning == ""
 
 
 @pytest.mark.parametrize(

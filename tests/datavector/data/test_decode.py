@@ -193,6 +193,6 @@ def test_a_compression_that_is_not_read_is_named(paint: Paint) -> None:
 def test_an_absent_file_is_refused_and_named_to_who_asked_for_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(names, "_told", True)
+    monkeypatch.setattr(names, "_paths_are_shown", True)
     with pytest.raises(UnreadableData, match=r"absent\.png cannot be decoded \(No such file or directory\)"):
         decode(tmp_path / "absent.png", COLOUR)

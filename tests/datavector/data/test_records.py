@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits, require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
@@ -19,15 +19,15 @@ from datavector.utils import names
 LABELS = st.sampled_from("abc")
 
 
-def hospital(labels: list[str], *, groups: list[str] | None = None, root: str = "/data") -> list[Record]:
+def hospital(labels: list[str], *, groups: list[str] | None = None, root: str = "/data") -> list[ImageRecord]:
     groups = groups or [""] * len(labels)
     return [
-        Record(Path(root, label, f"{number}.png"), (label,), "", group)
+        ImageRecord(Path(root, label, f"{number}.png"), (label,), "", group)
         for number, (label, group) in enumerate(zip(labels, groups, strict=True))
     ]
 
 
-def share(records: list[Record], split: str) -> Counter[str]:
+def share(records: list[ImageRecord], split: str) -> Counter[str]:
     return Counter(record.label for record in records if record.split == split)
 
 
@@ -51,8 +51,8 @@ def test_each_class_gives_its_share_to_validation() -> None:
 def test_a_validation_split_that_the_hospital_made_stands() -> None:
     records = [
         *hospital(["a", "b"] * 10),
-        Record(Path("/data/v.png"), ("a",), "val"),
-        Record(Path("/t.png"), ("b",), "test"),
+        ImageRecord(Path("/data/v.png"), ("a",), "val"),
+        ImageRecord(Path("/t.png"), ("b",), "test"),
     ]
     split = assign_splits(records, validation=0.5, seed=0)
     assert share(split, "val") == {"a": 1}
@@ -61,7 +61,7 @@ def test_a_validation_split_that_the_hospital_made_stands() -> None:
 
 
 def test_images_for_testing_never_validate() -> None:
-    records = [Record(Path(f"/data/{n}.png"), ("ab"[n % 2],), "test" if n < 20 else "train") for n in range(40)]
+    records = [ImageRecord(Path(f"/data/{n}.png"), ("ab"[n % 2],), "test" if n < 20 else "train") for n in range(40)]
     split = assign_splits(records, validation=0.5, seed=0)
     assert [record for record in split if record.split == "test"] == sorted(records[:20])
 
@@ -82,7 +82,9 @@ def test_the_choice_depends_neither_on_where_the_images_lie_nor_on_their_order()
 
 def test_the_choice_of_a_seed_is_the_same_in_every_release() -> None:
     records = hospital(["a", "b"] * 6)
-    records += [Record(Path(f"/data/c/Größe {number}.png"), ("c",), "", f"patient {number % 3}") for number in range(9)]
+    records += [
+        ImageRecord(Path(f"/data/c/Größe {number}.png"), ("c",), "", f"patient {number % 3}") for number in range(9)
+    ]
     split = assign_splits(records, validation=0.25, seed=0)
     chosen = [record.path.relative_to("/data").as_posix() for record in split if record.split == "val"]
     assert chosen[:4] == ["a/10.png", "a/8.png", "b/5.png", "b/7.png"]
@@ -91,13 +93,13 @@ def test_the_choice_of_a_seed_is_the_same_in_every_release() -> None:
 
 def test_names_that_are_no_utf_8_are_split_like_others() -> None:
     records = [
-        Record(Path(os.fsdecode(b"/data/M\xfcller-%d.png" % number)), ("ab"[number % 2],)) for number in range(20)
+        ImageRecord(Path(os.fsdecode(b"/data/M\xfcller-%d.png" % number)), ("ab"[number % 2],)) for number in range(20)
     ]
     assert share(assign_splits(records, validation=0.2, seed=0), "val") == {"a": 2, "b": 2}
 
 
 def test_relative_and_absolute_paths_can_be_mixed() -> None:
-    records = [Record(Path("scan.png"), ("a",)), Record(Path("/data/scan.png"), ("a",))]
+    records = [ImageRecord(Path("scan.png"), ("a",)), ImageRecord(Path("/data/scan.png"), ("a",))]
     assert len(assign_splits(records, validation=0.5, seed=0)) == 2
 
 
@@ -192,22 +194,24 @@ def labelled(folder: Path, *labels: str) -> Path:
 
 def test_labels_are_mapped_to_classes_and_an_empty_class_leaves_images_out(tmp_path: Path) -> None:
     folder = labelled(tmp_path, "MEL", "no melanoma", "_unsorted", "nevus")
-    table = Table(labels={"mel": "melanoma", "no melanoma": "nevus", "_unsorted": ""})
+    table = ManifestOptions(labels={"mel": "melanoma", "no melanoma": "nevus", "_unsorted": ""})
     assert [record.label for record in read_records(folder, table)] == ["melanoma", "nevus", "nevus"]
     with pytest.raises(DataError, match=r"data\.labels leaves out every image"):
-        read_records(folder, Table(labels=dict.fromkeys(("MEL", "no melanoma", "_unsorted", "nevus"), "")))
+        read_records(folder, ManifestOptions(labels=dict.fromkeys(("MEL", "no melanoma", "_unsorted", "nevus"), "")))
 
 
 def test_a_label_to_leave_out_that_no_image_has_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    read_records(labelled(tmp_path, "melanoma", "nevus", "_Unsorted"), Table(labels={"melenoma": "", "_unsorted": ""}))
+    read_records(
+        labelled(tmp_path, "melanoma", "nevus", "_Unsorted"), ManifestOptions(labels={"melenoma": "", "_unsorted": ""})
+    )
     assert caplog.messages == ["data.labels leaves out 'melenoma', and no image has that label"]
 
 
 def test_case_and_blanks_make_no_other_class_unless_the_base_model_says_so(tmp_path: Path) -> None:
     folder = labelled(tmp_path, "Melanoma", "no  Tumor", "no-tumor")
-    found = read_records(folder, Table(classes=Classes(("melanoma", "no tumor"))))
+    found = read_records(folder, ManifestOptions(classes=Classes(("melanoma", "no tumor"))))
     assert [record.label for record in found] == ["melanoma", "no tumor", "no-tumor"]
-    found = read_records(folder, Table(classes=Classes(("melanoma", "MELANOMA"))))
+    found = read_records(folder, ManifestOptions(classes=Classes(("melanoma", "MELANOMA"))))
     assert found[0].label == "Melanoma"
 
 
@@ -234,15 +238,15 @@ def test_many_labels_that_the_base_lacks_may_be_patients_and_are_not_named() -> 
 # --- Patients who never teach a model -------------------------------------------------------------------------
 
 
-def kept_apart(records: list[Record], **options: float) -> set[Record]:
+def kept_apart(records: list[ImageRecord], **options: float) -> set[ImageRecord]:
     split = assign_splits(records, **{"validation": 0.2, "seed": 0, "test": 0.2, **options})  # type: ignore[arg-type]
     return {record for record in split if record.split == "test"}
 
 
-def patients(label: str, count: int, folder: str = "here") -> list[Record]:
+def patients(label: str, count: int, folder: str = "here") -> list[ImageRecord]:
     """Two images each."""
     return [
-        Record(Path(f"/{folder}/{label}/{number}-{view}.png"), (label,), "", f"{label} {number}")
+        ImageRecord(Path(f"/{folder}/{label}/{number}-{view}.png"), (label,), "", f"{label} {number}")
         for number in range(count)
         for view in "ab"
     ]
@@ -273,11 +277,13 @@ def test_a_class_with_few_patients_and_a_table_with_a_test_split_stay_as_they_ar
 
 
 def test_what_may_be_a_patients_name_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(names, "_logged", True)
+    monkeypatch.setattr(names, "_labels_are_redacted", True)
     folders = "naevus", "MEL", "melanoma in situ", "Mueller^Hans 1956", "Schmidt^Eva 1949"
     with pytest.raises(DataError) as raised:
-        require_known_labels([Record(Path("1.png"), (label,)) for label in folders], Classes(("melanoma", "nevus")))
+        require_known_labels(
+            [ImageRecord(Path("1.png"), (label,)) for label in folders], Classes(("melanoma", "nevus"))
+        )
     assert "the model has no class 'MEL', 'melanoma in situ', 'naevus', 2 other labels (5 images)" in str(raised.value)
     with pytest.raises(DataError, match="has no class for 1 label") as raised:
-        require_known_labels([Record(Path("1.png"), ("Mueller^Hans 1956",))], Classes(("melanoma", "nevus")))
+        require_known_labels([ImageRecord(Path("1.png"), ("Mueller^Hans 1956",))], Classes(("melanoma", "nevus")))
     assert "Hans" not in str(raised.value)

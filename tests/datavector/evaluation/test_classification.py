@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from datavector.evaluation.classification import (
     ClassMetrics,
     accuracy,
+    accuracy_margins,
     balanced_accuracy,
     calibration_error,
     confusion_matrix,
-    margins,
-    per_class,
-    reliability,
+    per_class_metrics,
+    reliability_bins,
 )
-from datavector.evaluation.roc import coarse
+from datavector.evaluation.roc import quantize_scores
 
 PAIRS = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), min_size=1)
 
@@ -35,7 +35,7 @@ def test_a_known_table_gives_known_metrics() -> None:
     table = np.array([[8, 2, 0], [1, 3, 0], [0, 0, 0]])
     assert accuracy(table) == 11 / 14
     assert balanced_accuracy(table) == pytest.approx((0.8 + 0.75) / 2)
-    first, second, third = per_class(table)
+    first, second, third = per_class_metrics(table)
     assert first == ClassMetrics(sensitivity=0.8, specificity=0.75, support=10)
     assert second == ClassMetrics(sensitivity=0.75, specificity=0.8, support=4)
     assert math.isnan(third.sensitivity)
@@ -71,7 +71,7 @@ def test_metrics_equal_their_definitions(pairs: list[tuple[int, int]]) -> None:
     ]
     assert accuracy(table) == pytest.approx(np.mean([label == prediction for label, prediction in pairs]))
     assert balanced_accuracy(table) == pytest.approx(np.mean(recalls))
-    for kind, metrics in enumerate(per_class(table)):
+    for kind, metrics in enumerate(per_class_metrics(table)):
         others = [prediction != kind for label, prediction in pairs if label != kind]
         if others:
             assert metrics.specificity == pytest.approx(np.mean(others))
@@ -79,17 +79,19 @@ def test_metrics_equal_their_definitions(pairs: list[tuple[int, int]]) -> None:
 
 def test_reliability_counts_images_hits_and_confidence_by_bin():
     probabilities = [[0.95, 0.05], [0.55, 0.45], [0.1, 0.9], [1.0, 0.0]]
-    bins = reliability([0, 1, 1, 1], probabilities)
-    assert bins[9].tolist() == pytest.approx([3, 2, coarse([0.95, 0.9, 1]).sum()])
+    bins = reliability_bins([0, 1, 1, 1], probabilities)
+    assert bins[9].tolist() == pytest.approx([3, 2, quantize_scores([0.95, 0.9, 1]).sum()])
     assert bins[5].tolist() == pytest.approx([1, 0, 0.55], abs=0.03)
     assert bins[:, 0].sum() == 4
     assert calibration_error(bins) == pytest.approx((abs(2 - 2.85) + 0.55) / 4, abs=0.01)
-    assert math.isnan(calibration_error(reliability([], np.zeros((0, 2)))))
+    assert math.isnan(calibration_error(reliability_bins([], np.zeros((0, 2)))))
 
 
 def test_margins_are_binomial_and_few_images_give_no_certainty():
     table = np.array([[8, 2, 0], [1, 3, 0], [0, 0, 0]])
     errors = [share * (1 - share) / images for share, images in ((10 / 14, 10), (5 / 8, 4), (13 / 18, 14))]
-    assert margins(table) == pytest.approx((1.96 * errors[2] ** 0.5, 1.96 * (errors[0] + errors[1]) ** 0.5 / 2))
-    assert margins(np.diag([5, 5]))[1] > 0.1 > margins(np.diag([500, 500]))[1] > 0
-    assert all(map(math.isfinite, margins(np.zeros((3, 3), np.int64))))
+    assert accuracy_margins(table) == pytest.approx(
+        (1.96 * errors[2] ** 0.5, 1.96 * (errors[0] + errors[1]) ** 0.5 / 2)
+    )
+    assert accuracy_margins(np.diag([5, 5]))[1] > 0.1 > accuracy_margins(np.diag([500, 500]))[1] > 0
+    assert all(map(math.isfinite, accuracy_margins(np.zeros((3, 3), np.int64))))

@@ -8,19 +8,19 @@ import numpy as np
 import pytest
 
 from datavector.evaluation.roc import (
-    BINS,
-    CALIBRATED,
-    EDGES,
-    FEWEST,
+    BIN_EDGES,
+    MAX_CALIBRATION_ERROR,
+    MIN_PATIENTS,
+    SCORE_BINS,
+    apply_calibration,
     at_threshold,
     auroc,
-    calibrate,
-    calibrated,
-    count_scores,
-    elsewhere,
+    auroc_prediction_interval,
+    fit_calibration,
     mean_auroc,
     operating_points,
-    share,
+    score_histograms,
+    wilson_estimate,
 )
 
 
@@ -33,7 +33,7 @@ def drawn(having: int, without: int, *, apart: float = 2.0, seed: int = 0) -> tu
 
 def histograms(labels: np.ndarray, scores: np.ndarray) -> np.ndarray:
     """Those of the class 1: patients without and with it."""
-    return count_scores(labels, np.stack([1 - scores, scores], axis=1), 2)[1]
+    return score_histograms(labels, np.stack([1 - scores, scores], axis=1), 2)[1]
 
 
 def area(labels: np.ndarray, scores: np.ndarray) -> float:
@@ -43,11 +43,11 @@ def area(labels: np.ndarray, scores: np.ndarray) -> float:
 
 
 def test_patients_are_counted_by_class_and_score():
-    found = count_scores([0, 1, 1], [[0.9, 0.1], [0.9, 0.1], [0.0, 1.0]], 2)
-    assert found.shape == (2, 2, BINS)
+    found = score_histograms([0, 1, 1], [[0.9, 0.1], [0.9, 0.1], [0.0, 1.0]], 2)
+    assert found.shape == (2, 2, SCORE_BINS)
     assert found.sum(axis=2).tolist() == [[2, 1], [1, 2]]
     assert (found[1, 1, 0], found[1, 1, -1]) == (0, 1)
-    assert found[1, 1, np.searchsorted(EDGES, 0.1, "right")] == 1
+    assert found[1, 1, np.searchsorted(BIN_EDGES, 0.1, "right")] == 1
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -70,15 +70,15 @@ def test_the_truth_is_in_19_of_20_intervals(having: int, without: int):
 
 
 def test_a_perfect_answer_about_few_patients_is_not_certain():
-    found = auroc(*histograms(*drawn(FEWEST, 40, apart=20)))
+    found = auroc(*histograms(*drawn(MIN_PATIENTS, 40, apart=20)))
     assert found is not None
     assert found.value == found.high == 1
     assert 0.6 < found.low < 0.8
-    assert share(10, 10).low < 0.75
+    assert wilson_estimate(10, 10).low < 0.75
 
 
 def test_too_few_patients_have_no_figure():
-    few = histograms(*drawn(FEWEST - 1, 100))
+    few = histograms(*drawn(MIN_PATIENTS - 1, 100))
     assert auroc(*few) is None
     assert operating_points(*few) == {}
     assert mean_auroc(few[None]) is None
@@ -96,7 +96,7 @@ def test_thresholds_reach_what_they_are_chosen_for():
     assert points["screening"].threshold < points["confirming"].threshold < points["specificity98"].threshold
     for point in points.values():
         assert at_threshold(*table, point.threshold) == point
-    higher = EDGES[np.searchsorted(EDGES, points["screening"].threshold) + 1]
+    higher = BIN_EDGES[np.searchsorted(BIN_EDGES, points["screening"].threshold) + 1]
     assert at_threshold(*table, higher).sensitivity.value < 0.95
 
 
@@ -114,7 +114,7 @@ def test_a_surer_yes_never_has_more_false_alarms_however_good_the_model():
 
 def test_an_interval_holds_the_share_that_it_is_of():
     for whole in range(1, 200):
-        for found in (share(0, whole), share(whole, whole)):
+        for found in (wilson_estimate(0, whole), wilson_estimate(whole, whole)):
             assert found.low <= found.value <= found.high
 
 
@@ -130,26 +130,26 @@ def hospitals(prevalences: list[float], patients: int = 400, sure: float = 2.0) 
 
 
 def test_calibrated_scores_are_the_shares_of_patients_who_have_the_class():
-    found = calibrate(hospitals([0.3] * 4))
+    found = fit_calibration(hospitals([0.3] * 4))
     assert found is not None
     assert found.slope == pytest.approx(1 / 2, abs=0.08)
-    assert calibrated(1 / (1 + np.exp(-2.0)), *found[:2]) == pytest.approx(1 / (1 + np.exp(-1.0)), abs=0.05)
+    assert apply_calibration(1 / (1 + np.exp(-2.0)), *found[:2]) == pytest.approx(1 / (1 + np.exp(-1.0)), abs=0.05)
     assert found.gap is not None
-    assert found.gap < CALIBRATED
+    assert found.gap < MAX_CALIBRATION_ERROR
 
 
 def test_nothing_is_called_calibrated_where_hospitals_differ_or_are_few():
-    differing, few = calibrate(hospitals([0.04, 0.3, 0.7, 0.1])), calibrate(hospitals([0.3] * 2))
+    differing, few = fit_calibration(hospitals([0.04, 0.3, 0.7, 0.1])), fit_calibration(hospitals([0.3] * 2))
     assert differing is not None
     assert differing.gap is not None
-    assert differing.gap > CALIBRATED, "what a score means depends on how many have the class"
+    assert differing.gap > MAX_CALIBRATION_ERROR, "what a score means depends on how many have the class"
     assert few is not None
     assert few.gap is None
-    assert calibrate(hospitals([0.02] * 4, patients=100)) is None
+    assert fit_calibration(hospitals([0.02] * 4, patients=100)) is None
 
 
 def test_where_a_class_is_told_without_an_error_its_probabilities_stay_finite():
-    found = calibrate([histograms(*drawn(40, 40, apart=20, seed=seed)) for seed in range(3)])
+    found = fit_calibration([histograms(*drawn(40, 40, apart=20, seed=seed)) for seed in range(3)])
     assert found is not None
     assert np.isfinite(found).all()
 
@@ -157,12 +157,12 @@ def test_where_a_class_is_told_without_an_error_its_probabilities_stay_finite():
 def test_another_hospital_may_differ_as_much_as_those_that_tried_it():
     alike = [histograms(*drawn(100, 400, seed=seed)) for seed in range(6)]
     different = [histograms(*drawn(100, 400, apart=apart, seed=9)) for apart in (0.5, 1, 1.5, 2, 2.5, 3)]
-    narrow, wide = elsewhere(alike), elsewhere(different)
+    narrow, wide = auroc_prediction_interval(alike), auroc_prediction_interval(different)
     assert narrow is not None
     assert wide is not None
     assert narrow[1] - narrow[0] < 0.15 < 0.4 < wide[1] - wide[0]
-    assert elsewhere(alike[:3]) is None, "three hospitals tell nothing about a fourth"
-    assert elsewhere([*alike[:3], histograms(*drawn(3, 100))]) is None
+    assert auroc_prediction_interval(alike[:3]) is None, "three hospitals tell nothing about a fourth"
+    assert auroc_prediction_interval([*alike[:3], histograms(*drawn(3, 100))]) is None
 
 
 @pytest.mark.parametrize(("places", "spread"), [(4, 0.0), (6, 0.38), (10, 0.78)])
@@ -173,7 +173,9 @@ def test_a_new_hospital_lies_in_19_of_20_intervals(places: int, spread: float):
         truths = 1 / (1 + np.exp(-random.normal(np.log(9), spread, places + 1)))
         apart = np.sqrt(2) * np.array([NormalDist().inv_cdf(truth) for truth in truths])
         seeds = random.integers(2**32, size=places)
-        found = elsewhere([histograms(*drawn(25, 95, apart=d, seed=s)) for d, s in zip(apart, seeds, strict=False)])
+        found = auroc_prediction_interval(
+            [histograms(*drawn(25, 95, apart=d, seed=s)) for d, s in zip(apart, seeds, strict=False)]
+        )
         assert found is not None
         inside += found[0] <= truths[-1] <= found[1]
     assert inside > 180

@@ -8,22 +8,22 @@ import numpy as np
 import pytest
 import torch
 
-from agent.training.evaluation_visit import sum_answers
-from datavector.case_pooling import join_logits
-from datavector.data import Decoded, Record
+from agent.training.evaluation_visit import compute_disclosable_statistics
+from datavector.case_pooling import pool_logits
+from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.head.linear import (
-    Layer,
-    apart,
-    counts_apart,
+    LinearHead,
     features_by_label,
-    labels_apart,
-    level,
+    fit_bias_offsets,
+    one_vs_rest_classes,
+    one_vs_rest_counts,
+    one_vs_rest_labels,
 )
-from datavector.head.ridge import sum_values
+from datavector.head.ridge import compute_row_statistics
 from datavector.labels import Classes, count_labels, multilabel_classes
-from datavector.training.inference import Answers
-from datavector.wire.evaluation_visits import from_sums_message, to_sums_message
+from datavector.training.inference import ModelOutputs
+from datavector.wire.evaluation_visits import from_statistics_message, to_statistics_message
 
 DIAGNOSES = Classes("abc", pictures=8)
 FINDINGS = multilabel_classes("ab", pictures=8)
@@ -44,14 +44,16 @@ def draw(classes: Classes, cases: int, seed: int = 0) -> tuple[np.ndarray, np.nd
 @pytest.mark.parametrize("classes", [DIAGNOSES, FINDINGS], ids=["diagnoses", "findings"])
 def test_a_layer_from_sums_of_cases_finds_the_pictures_that_decide(classes: Classes) -> None:
     features, labels = draw(classes, 90)
-    sizes, of = (SIZE,) * 90, apart(classes)
+    sizes, of = (SIZE,) * 90, one_vs_rest_classes(classes)
     zeros = np.zeros((len(of), FEATURES), np.float32)
-    nothing = layer = Layer(zeros, zeros[:, 0], classes)
+    nothing = layer = LinearHead(zeros, zeros[:, 0], classes)
     for _ in range(3):
-        values = features_by_label(features, labels_apart(labels, classes), sizes, layer.logits(features), classes)
-        layer = nothing.solved(sum_values(*values, len(of)), strength=0.1)
+        values = features_by_label(
+            features, one_vs_rest_labels(labels, classes), sizes, layer.logits(features), classes
+        )
+        layer = nothing.refit(compute_row_statistics(*values, len(of)), penalty=0.1)
     others, truth = draw(classes, 300, seed=1)
-    found = join_logits(layer.logits(others), (SIZE,) * 300, several=classes.is_multilabel)
+    found = pool_logits(layer.logits(others), (SIZE,) * 300, is_multilabel=classes.is_multilabel)
     answers = found[:, 1::2] > found[:, ::2] if classes.is_multilabel else found.argmax(axis=1)
     assert (answers == truth).mean() > 0.95
     mean = features.reshape(90, SIZE, -1).mean(axis=1)
@@ -61,7 +63,7 @@ def test_a_layer_from_sums_of_cases_finds_the_pictures_that_decide(classes: Clas
 def test_a_layer_comes_back_as_it_was() -> None:
     random = np.random.default_rng(0)
     layer = random.normal(size=(3, 5)).astype(np.float32), random.normal(size=3).astype(np.float32)
-    for one, other in zip(Layer.from_network(*layer, DIAGNOSES).to_network(), layer, strict=True):
+    for one, other in zip(LinearHead.from_network(*layer, DIAGNOSES).to_network(), layer, strict=True):
         np.testing.assert_array_equal(one, other)
 
 
@@ -69,16 +71,16 @@ def test_a_layer_comes_back_as_it_was() -> None:
 def test_the_site_takes_what_a_hospital_sums(classes: Classes) -> None:
     features, labels = draw(classes, 60)
     labels[:3] = 2 if not classes.is_multilabel else labels[:3]
-    records = tuple(Record(Path(str(number)), (), group=str(number // 2)) for number in range(60))
-    images = Decoded(torch.empty(0), torch.from_numpy(labels), records, (), (SIZE,) * 60)
+    records = tuple(ImageRecord(Path(str(number)), (), group=str(number // 2)) for number in range(60))
+    images = DecodedImages(torch.empty(0), torch.from_numpy(labels), records, (), (SIZE,) * 60)
     logits = torch.from_numpy(features[:, : len(classes)])
     announced = count_labels(labels, len(classes))
     directions = np.eye(4, FEATURES, dtype=np.float32)
-    answers = Answers(logits, torch.from_numpy(features), logits)
-    there, sums = sum_answers(answers, images, directions, classes, announced > 0, 5)
-    taken = from_sums_message(to_sums_message(sums), 4, counts_apart(announced.tolist(), classes))
+    answers = ModelOutputs(logits, torch.from_numpy(features), logits)
+    there, sums = compute_disclosable_statistics(answers, images, directions, classes, announced > 0, 5)
+    taken = from_statistics_message(to_statistics_message(sums), 4, one_vs_rest_counts(announced.tolist(), classes))
     assert there == 60
-    assert taken.counts.tolist() == sums.counts.tolist() == counts_apart(announced.tolist(), classes)
+    assert taken.counts.tolist() == sums.counts.tolist() == one_vs_rest_counts(announced.tolist(), classes)
     assert len(taken.counts) == 2 * len(classes.output_names)
 
 
@@ -86,6 +88,6 @@ def test_a_class_that_few_pictures_show_is_named_as_often_as_it_is_there() -> No
     random, labels = np.random.default_rng(0), np.arange(60) % 2
     logits = random.normal(size=(60, 2)).astype(np.float32)
     logits[:, 1] += 2 * labels - 3
-    found = logits + level(logits, labels, 2)
+    found = logits + fit_bias_offsets(logits, labels, 2)
     assert abs(softmax(found, 2)[:, 1].sum() - 30) < 0.1
     assert (found.argmax(axis=1) == labels).mean() > (logits.argmax(axis=1) == labels).mean()

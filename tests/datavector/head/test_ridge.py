@@ -3,15 +3,15 @@ import pytest
 
 from datavector.errors import ArtifactError, DataVectorError, WrongLayout
 from datavector.head.ridge import (
-    FeatureSums,
-    add_directions,
-    add_sums,
-    choose_directions,
-    count_directions,
-    solvable,
-    solve_head,
-    sum_features,
-    weigh_sums,
+    FeatureStatistics,
+    cap_participant_weights,
+    choose_projection,
+    compute_feature_statistics,
+    count_head_dimensions,
+    extend_projection,
+    is_solvable,
+    pool_statistics,
+    solve_ridge_head,
 )
 
 CLASSES, FEATURES = 3, 6
@@ -25,11 +25,11 @@ def hospital(seed, images=40, classes=(0, 1, 2)):
 
 
 def sums_of(features, labels):
-    return sum_features(features, labels, CLASSES)
+    return compute_feature_statistics(features, labels, CLASSES)
 
 
 def pool(places):
-    return add_sums(weigh_sums(places, CLASSES))
+    return pool_statistics(cap_participant_weights(places, CLASSES))
 
 
 def random_head(seed=1, features=FEATURES):
@@ -38,7 +38,7 @@ def random_head(seed=1, features=FEATURES):
 
 
 def solve(given, strength=1.0, head=None):
-    return solve_head(given, *(head or random_head()), strength=strength)
+    return solve_ridge_head(given, *(head or random_head()), penalty=strength)
 
 
 def answers(head, features):
@@ -59,7 +59,7 @@ def test_sums_of_several_hospitals_are_those_of_all_their_images():
 
 def test_a_hospital_that_claims_a_thousand_times_its_images_weighs_no_more_than_all_others():
     honest, liar = [sums_of(*hospital(seed)) for seed in (1, 2)], sums_of(*hospital(3, images=30))
-    claimed = FeatureSums(1000 * liar.counts, 1000 * liar.sums, 1000 * liar.second)
+    claimed = FeatureStatistics(1000 * liar.counts, 1000 * liar.sums, 1000 * liar.second)
     found, others = pool([*honest, claimed]), pool(honest)
     assert found.counts.sum() == pytest.approx(2 * others.counts.sum())
     np.testing.assert_allclose(found.second - others.second, liar.second * 80 / 30)
@@ -70,9 +70,9 @@ def test_a_finding_that_few_hospitals_know_is_not_taught_by_the_largest_alone():
     random = np.random.default_rng(0)
     labels = np.array([[0, 1] * 50, [-1] * 100]).T  # one finding is known, the other is not
     both = np.where(labels == -1, labels[:, :1], labels)
-    small = sum_features(random.normal(size=(100, 5)), both, 4)
-    large = sum_features(random.normal(size=(400, 5)), np.repeat(labels, 4, axis=0), 4)
-    found = weigh_sums([small, small, large], 2)
+    small = compute_feature_statistics(random.normal(size=(100, 5)), both, 4)
+    large = compute_feature_statistics(random.normal(size=(400, 5)), np.repeat(labels, 4, axis=0), 4)
+    found = cap_participant_weights([small, small, large], 2)
     assert [each.counts.tolist() for each in found] == [[50, 50, 50, 50], [50, 50, 50, 50], [100, 100, 0, 0]]
     np.testing.assert_allclose(found[0].second, small.second)
     np.testing.assert_allclose(found[2].second, large.second / 2)
@@ -81,12 +81,12 @@ def test_a_finding_that_few_hospitals_know_is_not_taught_by_the_largest_alone():
 def test_sums_that_do_not_belong_together_are_refused():
     good = sums_of(*hospital(1))
     with pytest.raises(WrongLayout):
-        FeatureSums(good.counts[:2], good.sums, good.second)
+        FeatureStatistics(good.counts[:2], good.sums, good.second)
     with pytest.raises(WrongLayout, match="negative"):
-        FeatureSums(-good.counts, good.sums, good.second)
+        FeatureStatistics(-good.counts, good.sums, good.second)
     with pytest.raises(ArtifactError, match="NaN or infinity"):
-        FeatureSums(good.counts, good.sums * np.nan, good.second)
-    for places in ([], [good, sum_features(np.ones((3, 5)), [0, 1, 2], CLASSES)]):
+        FeatureStatistics(good.counts, good.sums * np.nan, good.second)
+    for places in ([], [good, compute_feature_statistics(np.ones((3, 5)), [0, 1, 2], CLASSES)]):
         with pytest.raises(DataVectorError, match="missing, or from different models"):
             pool(places)
 
@@ -97,14 +97,14 @@ def test_sums_that_do_not_belong_together_are_refused():
 def test_directions_are_first_those_of_the_sites_head_then_the_strongest_of_the_hospitals():
     site, strong, weak = np.eye(12, dtype=np.float32)[:3], np.eye(12)[5], np.eye(12)[7]
     hospitals = [site + np.outer([1, -1, 0], 3 * strong + weak), site + np.outer([1, -1, 0], 3 * strong - weak)]
-    found = choose_directions(site, [each.astype(np.float32) for each in hospitals], 9, len(site))
+    found = choose_projection(site, [each.astype(np.float32) for each in hospitals], 9, len(site))
     assert found.dtype == np.float32
     assert found.shape == (4, 12)  # three classes differ in two directions, and nobody knows more than these
     np.testing.assert_allclose(found @ found.T, np.eye(4), atol=1e-6)
     centred = site - site.mean(axis=0)
     np.testing.assert_allclose(centred @ found[:2].T @ found[:2], centred, atol=1e-6)
     np.testing.assert_allclose(np.abs(found[2:] @ np.stack([strong, weak]).T), np.eye(2), atol=1e-6)
-    np.testing.assert_array_equal(choose_directions(site, hospitals, 3, len(site)), found[:3])
+    np.testing.assert_array_equal(choose_projection(site, hospitals, 3, len(site)), found[:3])
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_directions_are_first_those_of_the_sites_head_then_the_strongest_of_the_
     ],
 )
 def test_half_of_the_hospitals_have_images_for_all_directions(images, classes, directions):
-    assert count_directions(images, classes - 1) == directions
+    assert count_head_dimensions(images, classes - 1) == directions
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_there_are_as_many_more_directions_as_leave_nobody_out(images, site, dir
     random = np.random.default_rng(0)
     first = np.eye(24, 128, dtype=np.float32)
     features = random.normal(size=(site, 128)).astype(np.float32) * np.linspace(1, 2, 128, dtype=np.float32)
-    found = add_directions(first, features, images)
+    found = extend_projection(first, features, images)
     assert found.shape == (directions, 128)
     np.testing.assert_array_equal(found[:24], first)
     np.testing.assert_allclose(found @ found.T, np.eye(directions), atol=1e-5)
@@ -152,9 +152,11 @@ def test_a_head_in_the_directions_that_matter_is_the_one_in_all():
     centres, labels = random.normal(0, 2, (CLASSES, 3)), np.arange(60) % CLASSES
     features = (centres[labels] + random.normal(size=(60, 3))) @ directions
     weight, bias = random_head(features=40)
-    whole = solve_head(sums_of(features, labels), weight, bias, strength=1.0)
+    whole = solve_ridge_head(sums_of(features, labels), weight, bias, penalty=1.0)
     few = sums_of(features @ directions.T, labels)
-    small = solve_head(few, (weight @ directions.T).astype(np.float32), bias, strength=3 / 40)  # of the mean variance
+    small = solve_ridge_head(
+        few, (weight @ directions.T).astype(np.float32), bias, penalty=3 / 40
+    )  # of the mean variance
     found = answers((small[0] @ directions, small[1]), features)
     np.testing.assert_allclose(found, answers(whole, features), atol=1e-4)
 
@@ -216,7 +218,9 @@ def test_halfway_between_the_classes_as_much_of_the_other_heads_answers_stays_as
     features, labels = hospital(1, images=300)
     centre = np.mean([features[labels == each].mean(axis=0) for each in range(CLASSES)], axis=0)
     none, half, whole = (
-        answers(solve_head(sums_of(features, labels), *random_head(), strength=1.0, kept=kept), centre)
+        answers(
+            solve_ridge_head(sums_of(features, labels), *random_head(), penalty=1.0, prior_bias_fraction=kept), centre
+        )
         for kept in (0, 0.5, 1)
     )
     np.testing.assert_allclose(none, 0, atol=1e-4)
@@ -243,7 +247,7 @@ def test_a_class_that_nobody_gave_is_answered_as_by_the_other_head(rows):
 
 def test_images_of_one_class_alone_make_no_head():
     given = sums_of(*hospital(1, classes=(2,)))
-    assert not solvable(given, len(given.counts))
+    assert not is_solvable(given, len(given.counts))
     with pytest.raises(DataVectorError, match="cover 1 of 3 classes"):
         solve(given)
 

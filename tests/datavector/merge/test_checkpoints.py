@@ -316,7 +316,7 @@ def test_the_command_merges_and_compares(files):
     ("arguments", "code", "says"),
     [
         (["--method", "tise"], 2, "did you mean 'ties'"),
-        (["--method", "regmean"], 2, "there is no merge method 'regmean' any more"),
+        (["--method", "regmean"], 2, "the merge method 'regmean' has been removed"),
         (["--method", "ties", "--param", "densty=0.2"], 2, "did you mean 'density'"),
         (["--param", "scale"], 2, "not name=number"),
     ],

@@ -10,7 +10,7 @@ from hypothesis.extra import numpy as npst
 
 from datavector.artifacts.safetensors_io import TensorSpec
 from datavector.errors import ConfigError, DataVectorError
-from datavector.merge import MergeInput, choose, method_names
+from datavector.merge import MergeInput, configure_method, method_names
 from datavector.merge.methods.model_stock import interpolation_ratios
 from datavector.merge.methods.rescaled_mean import rescaling_factor
 from datavector.merge.methods.ties import kth_largest_magnitude
@@ -168,7 +168,7 @@ def test_what_dare_keeps_is_rescaled_and_depends_on_the_seed_and_the_vector_alon
 )
 def test_a_parameter_out_of_range_is_refused(method, parameters):
     with pytest.raises(ConfigError, match="number from"):
-        choose(method, parameters)
+        configure_method(method, parameters)
 
 
 @pytest.mark.parametrize("method", method_names())

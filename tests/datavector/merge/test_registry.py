@@ -2,14 +2,14 @@ import numpy as np
 import pytest
 
 from datavector.errors import ConfigError
-from datavector.merge import choose, method
-from datavector.merge.vector_set import Block, Cohort
+from datavector.merge import configure_method, method
+from datavector.merge.vector_set import Block, VectorSet
 
 BLOCK = np.array([[1, 2], [3, 5]], dtype=np.float32)
 
 
 def merged(name, **parameters):
-    return choose(name, parameters).bind(Cohort((), ()))(Block(BLOCK))
+    return configure_method(name, parameters).bind(VectorSet((), ()))(Block(BLOCK))
 
 
 def test_a_parameter_reaches_its_method():
@@ -18,15 +18,15 @@ def test_a_parameter_reaches_its_method():
 
 def test_an_unknown_parameter_is_refused_with_the_nearest_one():
     with pytest.raises(ConfigError, match="did you mean 'scale'"):
-        choose("sum", {"scael": 1})
+        configure_method("sum", {"scael": 1})
     with pytest.raises(ConfigError, match="no parameters"):
-        choose("mean", {"scale": 1})
+        configure_method("mean", {"scale": 1})
 
 
 @pytest.mark.parametrize("value", ["1", True, None, float("nan"), float("inf")])
 def test_a_value_that_is_no_finite_number_is_refused(value):
     with pytest.raises(ConfigError, match=r"sum\.scale"):
-        choose("sum", {"scale": value})
+        configure_method("sum", {"scale": value})
 
 
 def test_two_methods_of_one_name_are_a_mistake():

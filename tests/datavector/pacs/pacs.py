@@ -16,11 +16,11 @@ from pynetdicom.association import Association
 from pynetdicom.sop_class import KeyObjectSelectionDocumentStorage, StudyRootQueryRetrieveInformationModelFind
 
 from datavector.errors import TryAgain
-from datavector.pacs.listener import answer_studies
+from datavector.pacs.listener import run_listener
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings
 from datavector.release.predict import Model
-from datavector.serving.model_pool import Models, ServedModel
+from datavector.serving.model_pool import ModelPool, ServedModel
 
 SOP_CLASSES = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)
 STORED = (0x0000, 0x0001, 0x0107, 0x0111, 0x0116, 0xB000, 0xB006, 0xB007)
@@ -121,11 +121,13 @@ def associate(settings: ArchiveSettings, *contexts: tuple[str, Sequence[str]]) -
 
 
 @asynccontextmanager
-async def running(settings: ArchiveSettings, release: Path, models: Models | None = None) -> AsyncIterator[Models]:
+async def running(
+    settings: ArchiveSettings, release: Path, models: ModelPool | None = None
+) -> AsyncIterator[ModelPool]:
     """Run a DICOM listener with a model, as `datavector serve` does."""
-    models = models or Models()
+    models = models or ModelPool()
     models.activate(ServedModel("brain", release, Model.open(release, None)))
-    task = asyncio.create_task(answer_studies(settings, models))
+    task = asyncio.create_task(run_listener(settings, models))
     await asyncio.sleep(0)
     try:
         yield models

@@ -11,7 +11,7 @@ from pydicom import Dataset
 from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.pacs import listener as node
-from datavector.pacs.study_spool import Results
+from datavector.pacs.study_spool import ResultLog
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import deliver, mark, running, values
 
@@ -41,7 +41,7 @@ async def test_a_lasting_status_for_one_object_ends_the_study_with_the_other_sto
         await deliver(archive, listener, scan())
     assert archive.modalities() == stored
     assert len(archive.attempts) <= 3
-    (line,) = Results(listener.folder).answers()
+    (line,) = ResultLog(listener.folder).latest_records()
     assert line.state == "sent"
 
 
@@ -57,7 +57,7 @@ async def test_a_passing_failure_is_retried_for_that_object_alone(
         await deliver(archive, listener, scan())
     assert archive.modalities() == ["OT", "SR"]
     assert len(archive.attempts) == 5
-    assert len(Results(listener.folder).path.read_text().splitlines()) == 2
+    assert len(ResultLog(listener.folder).path.read_text().splitlines()) == 2
 
 
 async def test_a_pacs_that_stays_full_is_given_up(archive, listener, release, scan: Scan, monkeypatch):
@@ -75,11 +75,11 @@ async def test_a_refused_page_comes_with_the_next_transfer(archive, listener, re
     archive.open()
     async with running(listener, release):
         await deliver(archive, listener, scan())
-        assert [line.state for line in Results(listener.folder).answers()] == [state]
+        assert [line.state for line in ResultLog(listener.folder).latest_records()] == [state]
         archive.status = lambda _: 0
         await deliver(archive, listener, scan())
     assert archive.modalities() == ["OT", "SR"]
-    assert [len(line.objects) for line in Results(listener.folder).answers()] == [2]
+    assert [len(line.objects) for line in ResultLog(listener.folder).latest_records()] == [2]
 
 
 @pytest.mark.parametrize("status", [0x0110, ABORT])
@@ -96,7 +96,7 @@ async def test_a_page_that_was_given_up_stays_revocable_and_comes_with_the_next_
         ):
             archive.status = response
             await deliver(archive, listener, scan())
-            (line,) = Results(listener.folder).answers()
+            (line,) = ResultLog(listener.folder).latest_records()
             assert (line.state, len(line.objects), archive.modalities()) == (state, 2, stored)
 
 
@@ -112,7 +112,7 @@ async def answered_version(archive, listener, release, scan: Scan) -> str:
     archive.open()
     async with running(listener, release):
         await deliver(archive, listener, scan())
-    return Results(listener.folder).answers()[0].version
+    return ResultLog(listener.folder).latest_records()[0].version
 
 
 @pytest.mark.parametrize("status", [0x0122, 0xA772, 0xC000, ABORT])
@@ -123,7 +123,7 @@ async def test_the_revocation_page_arrives_although_the_rejection_note_is_refuse
     archive.status = respond("KO", status)
     await asyncio.to_thread(mark, listener, version)
     assert archive.modalities() == ["OT", "OT", "SR"]
-    assert [line.state for line in Results(listener.folder).answers()] == ["revoked"]
+    assert [line.state for line in ResultLog(listener.folder).latest_records()] == ["revoked"]
 
 
 @pytest.mark.parametrize(("modality", "status"), [("KO", 0xA700), ("OT", 0xA700), ("OT", 0xA900)])
@@ -134,7 +134,7 @@ async def test_a_revocation_that_is_repeated_adds_each_object_once(
     archive.status = respond(modality, status, times=1)
     for state in ("sent", "revoked"):
         await asyncio.to_thread(mark, listener, version)
-        assert [line.state for line in Results(listener.folder).answers()] == [state]
+        assert [line.state for line in ResultLog(listener.folder).latest_records()] == [state]
     assert archive.modalities() == ["KO", "OT", "OT", "SR"]
 
 

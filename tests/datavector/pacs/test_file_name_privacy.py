@@ -22,9 +22,9 @@ from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
 from datavector.release.predict import Model, predict
-from datavector.serving.model_pool import Models, ServedModel
+from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
-from datavector.utils.names import tell_names
+from datavector.utils.names import show_file_paths
 from tests.datavector.release.samples import INPUT
 from tests.dicom import write_dicom
 
@@ -37,7 +37,7 @@ CORONAL = [1, 0, 0, 0, 0, -1]
 @pytest.fixture(autouse=True)
 def paths_in_messages() -> None:
     """Messages name files by their paths, as in `datavector predict`."""
-    tell_names()
+    show_file_paths()
 
 
 def write_slice(folder: Path, number: int, position: int | None = None, **elements: object) -> Path:
@@ -101,8 +101,8 @@ def assert_anonymous(first: Result, second: Result) -> None:
         assert not [part for name in NAMES for part in name.split("_") if part in text]
 
 
-def serve(release: Path) -> Models:
-    models = Models()
+def serve(release: Path) -> ModelPool:
+    models = ModelPool()
     models.activate(ServedModel("brain", release, Model.open(release, None)))
     return models
 

@@ -18,8 +18,8 @@ from datavector.pacs import listener as nodes
 from datavector.pacs.predictions import StudyPrediction
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings, Tls
-from datavector.pacs.study_spool import Line, Results, open_spool
-from datavector.serving.model_pool import Models, ServedModel
+from datavector.pacs.study_spool import ResultLog, ResultRecord, open_spool
+from datavector.serving.model_pool import ModelPool, ServedModel
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import PRIVATE_SOP_CLASS, expire_quiet_period, mark, running, until, waiting
 from tests.datavector.release.samples import CLASSES, release_of
@@ -44,7 +44,7 @@ async def test_a_study_gets_one_answer_however_often_it_is_sent_and_nothing_stay
         assert await asyncio.to_thread(archive.send, settings, [back])
         assert waiting(settings) == []
     assert {each.StudyInstanceUID for each in archive.answers()} == {"1.2.3"}
-    assert [line.state for line in Results(settings.folder).answers()] == ["sent"]
+    assert [line.state for line in ResultLog(settings.folder).latest_records()] == ["sent"]
 
 
 async def test_an_answer_waits_for_an_archive_that_is_away(archive, settings, release, scan: Scan, monkeypatch, caplog):
@@ -63,8 +63,8 @@ async def test_an_answer_that_was_on_its_way_comes_into_the_archive_once(
         raise OSError("the power is gone")
 
     archive.open()
-    add = Results.add
-    monkeypatch.setattr(Results, "add", lambda self, line: end() if line.state == "sent" else add(self, line))
+    add = ResultLog.add
+    monkeypatch.setattr(ResultLog, "add", lambda self, line: end() if line.state == "sent" else add(self, line))
     async with running(settings, release):
         await asyncio.to_thread(archive.send, settings, scan())
         await until(lambda: len(archive.answers()) == 2)
@@ -74,7 +74,7 @@ async def test_an_answer_that_was_on_its_way_comes_into_the_archive_once(
         await until(lambda: not waiting(settings))
     assert {each.SOPInstanceUID for each in archive.answers()} == first
     assert len(first) == 2
-    (line,) = Results(settings.folder).answers()
+    (line,) = ResultLog(settings.folder).latest_records()
     assert line.state == "sent"
     assert {line.time[:16].replace("T", " ") in each.SeriesDescription for each in archive.answers()} == {True}
 
@@ -99,14 +99,14 @@ async def test_what_comes_late_is_answered_with_the_rest(archive, settings, rele
         await asyncio.to_thread(archive.send, settings, [first])
         await asyncio.to_thread(archive.send, settings, others)
         await until(lambda: expire_quiet_period(settings) or (archive.answers() and not waiting(settings)))
-    assert len(Results(settings.folder).answers()) == 1
+    assert len(ResultLog(settings.folder).latest_records()) == 1
 
 
 async def test_what_comes_while_a_study_is_answered_is_part_of_the_only_answer(archive, settings, release, scan: Scan):
     archive.open()
     first, *others = scan(pictures=4)
 
-    class Slow(Models):
+    class Slow(ModelPool):
         async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
             found = await super().classify_study(study, settings)
             if len(waiting(settings)) == 1:
@@ -192,9 +192,11 @@ async def test_results_of_a_revoked_model_are_marked_once(archive, settings, rel
         for study in ("1.2.3", "1.2.4"):
             await asyncio.to_thread(archive.send, settings, scan(study))
         await until(lambda: len(archive.answers()) == 4 and not waiting(settings))
-    results = Results(settings.folder)
-    (version,) = {line.version for line in results.answers()}
-    results.add(Line("2026-01-01T00:00:00+00:00", version, "1.2.5", "", [["1.2", "1.3", "1.4"]]))  # deleted since
+    results = ResultLog(settings.folder)
+    (version,) = {line.version for line in results.latest_records()}
+    results.add(
+        ResultRecord("2026-01-01T00:00:00+00:00", version, "1.2.5", "", [["1.2", "1.3", "1.4"]])
+    )  # deleted since
     written = {each.SOPInstanceUID for each in archive.answers()}
     said = await asyncio.to_thread(mark, settings, version)
     assert sorted(said[:2]) == ["1.2.3 is marked", "1.2.4 is marked"]
@@ -219,7 +221,7 @@ async def test_a_revoked_model_answers_no_more(archive, settings, release, scan:
     async with running(settings, release):
         await asyncio.to_thread(archive.send, settings, scan())
         await until(lambda: archive.answers() and not waiting(settings))
-        (line,) = Results(settings.folder).answers()
+        (line,) = ResultLog(settings.folder).latest_records()
         await asyncio.to_thread(lambda: list(revoke(settings, line.version)))
         await asyncio.to_thread(archive.send, settings, scan("1.2.4"))
         await until(lambda: f"the results of {line.version} were revoked" in caplog.text)
@@ -227,11 +229,11 @@ async def test_a_revoked_model_answers_no_more(archive, settings, release, scan:
 
 
 def test_half_a_line_spoils_none_after_it(tmp_path: Path):
-    results = Results(tmp_path)
-    line = Line("2026-01-01T00:00:00+00:00", "brain-1", "1.2.3", "", [["1.2", "1.3", "1.4"]])
+    results = ResultLog(tmp_path)
+    line = ResultRecord("2026-01-01T00:00:00+00:00", "brain-1", "1.2.3", "", [["1.2", "1.3", "1.4"]])
     results.path.write_text('{"format": "datavector-results/1", "time": "20')
     results.add(line)
-    assert results.answers() == [line]
+    assert results.latest_records() == [line]
 
 
 async def test_tls_asks_both_sides_for_a_certificate(archive, settings, release, scan: Scan, pair: tuple[Path, Path]):

@@ -10,7 +10,7 @@ from pydicom import dcmread
 from pydicom.uid import EnhancedSRStorage, SecondaryCaptureImageStorage
 
 from datavector.labels import Classes
-from datavector.pacs.study_spool import Line, Results, digest, open_spool
+from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, open_spool
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import associate, deliver, running, settle, uids, values
 from tests.datavector.release.samples import CLASSES, release_of
@@ -73,7 +73,9 @@ async def test_a_study_that_0_13_answered_gets_no_score_from_late_images(archive
     asked = digest([digest(["1.2.3"]), *names])
     listener.folder.mkdir()
     (listener.folder / ".datavector-archive").touch()
-    Results(listener.folder).add(Line("2026-01-01T00:00:00+00:00", "old", "1.2.3", asked, [["1", "2", "3"]], "sent"))
+    ResultLog(listener.folder).add(
+        ResultRecord("2026-01-01T00:00:00+00:00", "old", "1.2.3", asked, [["1", "2", "3"]], "sent")
+    )
     async with running(listener, release):
         await deliver(archive, listener, paths[2:], paths[2:])
         assert archive.scored() == []

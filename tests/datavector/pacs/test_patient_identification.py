@@ -13,7 +13,7 @@ from pydicom import Dataset, dcmread
 
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result
-from datavector.pacs.study_spool import Results
+from datavector.pacs.study_spool import ResultLog
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import deliver, mark, running, values
 from tests.datavector.release.samples import INPUT
@@ -106,7 +106,7 @@ async def test_a_revocation_identifies_the_patient_as_the_pacs_does(archive, lis
     archive.open()
     async with running(listener, release):
         await deliver(archive, listener, [path := with_text(scan, None, "Größe".encode())])
-    await asyncio.to_thread(mark, listener, Results(listener.folder).answers()[0].version)
+    await asyncio.to_thread(mark, listener, ResultLog(listener.folder).latest_records()[0].version)
     assert archive.modalities() == ["KO", "OT", "OT", "SR"]
     for dataset in archive.answers():
         assert "SpecificCharacterSet" not in dataset

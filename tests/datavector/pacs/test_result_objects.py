@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from pydicom import Dataset, dcmread
 
-from datavector.data import Images
+from datavector.data import ImageDataset
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
@@ -110,6 +110,6 @@ def test_the_next_model_never_looks_at_an_answer(asked: SamplePrediction, tmp_pa
     folder = asked.images[0][0].parent
     for name, each in build_result([asked], replace(INPUT, size=64), NOW)._asdict().items():
         each.save_as(folder / f"{name}.dcm", enforce_file_format=True)
-    found = Images.find([folder], Classes(CLASSES, pictures=5))
-    assert sorted(found.pictures) == sorted(asked.images)
-    assert found.left_out == ["Left out: 2 model's answers."]
+    found = ImageDataset.from_case_files([folder], Classes(CLASSES, pictures=5))
+    assert sorted(found.image_refs) == sorted(asked.images)
+    assert found.case_notes == ["Left out: 2 model's answers."]

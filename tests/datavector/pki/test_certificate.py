@@ -12,12 +12,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from datavector.errors import CertificateError, UsageError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_reader
 from datavector.pki.certificate import (
-    Bearer,
+    Identity,
     days_until,
     load_certificates,
     load_key,
+    parse_certificate,
     read_credentials,
-    read_report,
 )
 
 
@@ -37,13 +37,15 @@ def check(folder, name="north", **changes):
 
 
 def test_a_hospitals_certificate_names_it_in_the_trust_domain(folder):
-    identity = read_report((folder / "north.crt").read_bytes()).identity
-    assert identity == Bearer("trial.example", "hospital", "north")
+    identity = parse_certificate((folder / "north.crt").read_bytes()).identity
+    assert identity == Identity("trial.example", "hospital", "north")
     assert identity.uri == "spiffe://trial.example/hospital/north"
 
 
 def test_the_aggregators_certificate_names_no_hospital(folder):
-    assert read_report((folder / "aggregator.crt").read_bytes()).identity == Bearer("trial.example", "aggregator")
+    assert parse_certificate((folder / "aggregator.crt").read_bytes()).identity == Identity(
+        "trial.example", "aggregator"
+    )
 
 
 def test_a_good_certificate_is_reported_with_its_days(folder):
@@ -66,13 +68,13 @@ def test_a_certificate_counts_no_longer_than_its_authority(folder, tmp_path):
     paths, ca = (folder / "north.crt", folder / "north.key"), tmp_path / "ca.crt"
     ca.write_bytes(authority_until(folder, 3.5))
     found = read_credentials(*paths, ca)
-    assert (days_until(found.ends), found.report.days_left()) == (3, 89)
-    assert found.warning().startswith(f"{ca} expires in 3 days, on ")
+    assert (days_until(found.expires_at), found.report.days_left()) == (3, 89)
+    assert found.expiry_warning().startswith(f"{ca} expires in 3 days, on ")
     with pytest.raises(CertificateError, match=r"ca\.crt expired on .*; replace it with the CA's new certificate"):
         read_credentials(*paths, ca, now=datetime.now(UTC) + timedelta(days=4))
     ca.write_bytes(ca.read_bytes() + authority_until(folder, 50))  # while an authority is replaced, both are there
     found = read_credentials(*paths, ca)
-    assert (days_until(found.ends), found.warning()) == (49, "")
+    assert (days_until(found.expires_at), found.expiry_warning()) == (49, "")
 
 
 def test_private_keys_are_the_owners_only(folder):
@@ -87,7 +89,9 @@ def test_a_name_that_could_be_a_path_or_another_file_is_refused(folder, name):
 
 def test_a_reader_never_takes_the_place_of_a_hospital_of_its_name(folder):
     issue_reader(folder, "serving")
-    assert read_report((folder / "serving.crt").read_bytes()).identity.uri == "spiffe://trial.example/reader/serving"
+    assert (
+        parse_certificate((folder / "serving.crt").read_bytes()).identity.uri == "spiffe://trial.example/reader/serving"
+    )
     with pytest.raises(UsageError, match=r"north\.crt is the certificate of .*/hospital/north; choose another name"):
         issue_reader(folder, "north")
 
@@ -136,4 +140,4 @@ def test_a_missing_or_unreadable_file_is_named(folder, tmp_path, part):
 
 def test_a_certificate_that_names_nobody_is_refused(folder):
     with pytest.raises(CertificateError, match="URI SAN"):
-        read_report((folder / "ca.crt").read_bytes())
+        parse_certificate((folder / "ca.crt").read_bytes())

@@ -16,7 +16,7 @@ from datavector.errors import ArtifactError, CertificateError
 from datavector.pki import sealed_bundle
 from datavector.pki.authority import init_authority, issue_hospital
 from datavector.pki.certificate import load_certificates
-from datavector.pki.sealed_bundle import read_as_letter, read_letter, write_letter
+from datavector.pki.sealed_bundle import bundle_from_certificate, read_bundle, write_bundle
 
 Write = Callable[..., Path]
 
@@ -30,7 +30,7 @@ def write(authority: Path, tmp_path: Path) -> Write:
         path = tmp_path / f"{name}.letter"
         with (
             path.open("wb") as file,
-            write_letter(
+            write_bundle(
                 file, folder / f"{name}.crt", folder / f"{name}.key",
                 number=7, answers=3, to=SITE.public_key(), reply_to=SOUTH.public_key(),
             ) as seal,
@@ -44,19 +44,19 @@ def write(authority: Path, tmp_path: Path) -> Write:
 
 def test_a_letter_arrives_as_it_was_written(write: Write, authority: Path) -> None:
     path = write()
-    letter = read_letter(path, authority / "ca.crt")
-    assert (letter.bearer.hospital, letter.number, letter.answers) == ("south", 7, 3)
+    letter = read_bundle(path, authority / "ca.crt")
+    assert (letter.sender.hospital, letter.sequence, letter.acknowledged) == ("south", 7, 3)
     assert letter.reply_to == SOUTH.public_key()
-    assert letter.opens_with(SITE)
-    assert [*letter.parts(SITE)] == PARTS
+    assert letter.is_encrypted_for(SITE)
+    assert [*letter.decrypt_parts(SITE)] == PARTS
     assert b"a vector" not in path.read_bytes()
 
 
 def test_somebody_else_cannot_read_it(write: Write, authority: Path) -> None:
-    letter = read_letter(write(), authority / "ca.crt")
-    assert not letter.opens_with(SOUTH)
+    letter = read_bundle(write(), authority / "ca.crt")
+    assert not letter.is_encrypted_for(SOUTH)
     with pytest.raises(ArtifactError, match="encrypted for another recipient"):
-        next(letter.parts(SOUTH))
+        next(letter.decrypt_parts(SOUTH))
 
 
 def test_whatever_is_changed_or_cut_off_is_noticed(write: Write, authority: Path) -> None:
@@ -69,14 +69,14 @@ def test_whatever_is_changed_or_cut_off_is_noticed(write: Write, authority: Path
         for content in (whole[:place], whole[:place] + changed + whole[place + 1 :], whole + changed):
             path.write_bytes(content)
             with pytest.raises((ArtifactError, CertificateError)):
-                read_letter(path, authority / "ca.crt")
+                read_bundle(path, authority / "ca.crt")
 
 
 def test_sealed_parts_in_somebody_elses_letter_cannot_be_read(write: Write, authority: Path, monkeypatch) -> None:
     """North must not send south's vector as its own."""
-    letter = read_letter(write(), authority / "ca.crt")
+    letter = read_bundle(write(), authority / "ca.crt")
     with letter.path.open("rb") as file:
-        file.seek(letter.begin)
+        file.seek(letter.parts_offset)
         stolen = [*sealed_bundle._read_encrypted_parts(file)]
 
     class Stealing:
@@ -86,10 +86,10 @@ def test_sealed_parts_in_somebody_elses_letter_cannot_be_read(write: Write, auth
     with monkeypatch.context() as patched:
         patched.setattr(sealed_bundle, "SUITE", Stealing())
         path = write("north", parts=[b"0"])
-    copied = read_letter(path, authority / "ca.crt")
-    assert copied.bearer.hospital == "north"
+    copied = read_bundle(path, authority / "ca.crt")
+    assert copied.sender.hospital == "north"
     with pytest.raises(ArtifactError, match="encrypted for another recipient"):
-        next(copied.parts(SITE))
+        next(copied.decrypt_parts(SITE))
 
 
 def test_a_stranger_with_a_genuine_certificate_in_his_chain_is_none_of_us(
@@ -100,7 +100,7 @@ def test_a_stranger_with_a_genuine_certificate_in_his_chain_is_none_of_us(
     issue_hospital(folder, "south")
     genuine = load_certificates(authority / "south.crt")[0].public_bytes(Encoding.PEM)
     (folder / "south.crt").write_bytes((folder / "south.crt").read_bytes() + genuine)
-    for read, path in ((read_letter, write(folder=folder)), (read_as_letter, folder / "south.crt")):
+    for read, path in ((read_bundle, write(folder=folder)), (bundle_from_certificate, folder / "south.crt")):
         with pytest.raises(CertificateError, match=r"which is not a CA in ca.crt; do not trust it"):
             read(path, authority / "ca.crt")
 
@@ -115,7 +115,7 @@ def test_a_letter_counts_as_long_as_its_certificate(write: Write, authority: Pat
 
     monkeypatch.setattr(sealed_bundle, "datetime", Later)
     with pytest.raises(CertificateError, match="the certificate of this bundle expired on"):
-        read_letter(path, authority / "ca.crt")
+        read_bundle(path, authority / "ca.crt")
 
 
 @pytest.mark.parametrize("kind", ["rsa:2048", "ed25519"])
@@ -130,20 +130,20 @@ def test_certificates_of_other_authorities_sign_too(authority: Path, tmp_path: P
          "-keyout", tmp_path / "south.key", "-out", tmp_path / "south.crt"],
         check=True, capture_output=True,
     )  # fmt: skip
-    assert [*read_letter(write(folder=tmp_path), authority / "ca.crt").parts(SITE)] == PARTS
+    assert [*read_bundle(write(folder=tmp_path), authority / "ca.crt").decrypt_parts(SITE)] == PARTS
     with pytest.raises(CertificateError, match="has no P-256 key; have the hospital write the first bundle"):
-        read_as_letter(tmp_path / "south.crt", authority / "ca.crt")
+        bundle_from_certificate(tmp_path / "south.crt", authority / "ca.crt")
 
 
 def test_a_letter_of_countless_parts_is_refused(write: Write, authority: Path, monkeypatch) -> None:
     path = write(parts=[b""] * 9)
     monkeypatch.setattr(sealed_bundle, "MAX_PARTS", 9)
     with pytest.raises(ArtifactError):
-        read_letter(path, authority / "ca.crt")
+        read_bundle(path, authority / "ca.crt")
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"[]\n", b'{"format": 1}\n', b"\x00" * 100, b"x" * (1 << 17)])
 def test_what_is_no_letter_is_refused(tmp_path: Path, authority: Path, content: bytes) -> None:
     (tmp_path / "no.letter").write_bytes(content)
     with pytest.raises(ArtifactError):
-        read_letter(tmp_path / "no.letter", authority / "ca.crt")
+        read_bundle(tmp_path / "no.letter", authority / "ca.crt")

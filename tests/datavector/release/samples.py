@@ -14,11 +14,11 @@ from efficientnet_lite_pytorch import EfficientNet
 from torch import nn
 from torchvision.models import SwinTransformer, VisionTransformer
 
-from datavector.artifacts.base_model import BaseModel, Input, Seeing, Values, save_base
+from datavector.artifacts.base_model import BaseModel, Input, InputOptions, PixelType, save_base
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
-from datavector.release.evaluation import evaluate_site
+from datavector.release.evaluation import evaluate_reference_set
 from datavector.release.export import write_graph
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
@@ -41,7 +41,7 @@ def lineage(version: str = "brain-0123456789", **changes: object) -> Lineage:
         "weights_sha256": "1" * 64,
         "head": {"kind": "site", "hospitals": {}, "images": 100, "note": ""},
         "cohort": {"hospitals": ["north", "south"], "norms": [6.4, 5.9], "cosine": [[1.0, -0.14], [-0.14, 1.0]]},
-        "evaluation": evaluate_site(None),
+        "evaluation": evaluate_reference_set(None),
         **changes,
     }
 
@@ -77,7 +77,7 @@ def tiny() -> nn.Module:
     return settle(Tiny(), INPUT.size)
 
 
-def tiny_base(path: Path, **seeing: Unpack[Seeing]) -> BaseModel:
+def tiny_base(path: Path, **seeing: Unpack[InputOptions]) -> BaseModel:
     return base_of(path, tiny(), **seeing)
 
 
@@ -88,7 +88,7 @@ def base_of(
     size: int = INPUT.size,
     name: str = "tiny",
     classes: tuple[str, ...] = CLASSES,
-    **seeing: Unpack[Seeing],
+    **seeing: Unpack[InputOptions],
 ) -> BaseModel:
     return save_base(
         path,
@@ -120,7 +120,7 @@ def release_of(
     folder: Path,
     classes: Classes,
     *,
-    values: Values = "colour",
+    values: PixelType = "colour",
     percentiles: tuple[float, float] | None = None,
     **changes: object,
 ) -> Path:
@@ -137,7 +137,7 @@ def save_weights(path: Path, base: BaseModel, network: nn.Module) -> Path:
     return path
 
 
-def release_tiny(folder: Path, **seeing: Unpack[Seeing]) -> Path:
+def release_tiny(folder: Path, **seeing: Unpack[InputOptions]) -> Path:
     """A release of Tiny, in `folder / "release"`, and beside it its base model and weights."""
     base = tiny_base(folder / "base", **seeing)
     write_graph(base, tiny())

@@ -12,15 +12,15 @@ from pydicom.uid import SecondaryCaptureImageStorage, UltrasoundImageStorage
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import preprocess
-from datavector.case_pooling import join_logits, shares
-from datavector.data import Images, Record
+from datavector.case_pooling import pool_logits, pooling_weights
+from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
-from datavector.release import DESCRIPTION, MODEL
+from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.onnx_session import open_model
-from datavector.release.parity_probes import draw_probes
+from datavector.release.parity_probes import generate_probes
 from datavector.release.predict import Model, predict
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.datavector.release.test_predict import notice_bright
@@ -36,20 +36,22 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_batch_is_one_case(release: Path, tiny_release: Path) -> None:
     report = verify_release(release)
     assert report.ok, report.checks
-    images = draw_probes(INPUT)[0]
-    of_pictures = open_model(tiny_release / MODEL).run(["logits", "probabilities"], {"images": images})
-    model = open_model(release / MODEL)
+    images = generate_probes(INPUT)[0]
+    of_pictures = open_model(tiny_release / MODEL_FILE).run(["logits", "probabilities"], {"images": images})
+    model = open_model(release / MODEL_FILE)
     found = dict(zip([each.name for each in model.get_outputs()], model.run(None, {"images": images}), strict=True))
-    expected = join_logits(of_pictures[0], (len(images),), several=False)
+    expected = pool_logits(of_pictures[0], (len(images),), is_multilabel=False)
     np.testing.assert_allclose(found["logits"], expected, atol=1e-4)
     np.testing.assert_allclose(found["picture_probabilities"], of_pictures[1], atol=1e-5)
-    np.testing.assert_allclose(found["shares"], shares(of_pictures[0], (len(images),), several=False), atol=1e-4)
+    np.testing.assert_allclose(
+        found["shares"], pooling_weights(of_pictures[0], (len(images),), is_multilabel=False), atol=1e-4
+    )
     assert found["probabilities"].shape == (1, len(CLASSES))
     assert "max_batch_size: 0" in (release / "config.pbtxt").read_text()
 
 
 def test_predict_says_which_picture_decided(release: Path, tmp_path: Path) -> None:
-    for number, pixels in enumerate([*draw_probes(INPUT)[0], *draw_probes(INPUT)[1]]):
+    for number, pixels in enumerate([*generate_probes(INPUT)[0], *generate_probes(INPUT)[1]]):
         Image.fromarray(pixels).save(tmp_path / f"{number}.png")
     (found,) = predict(release, [tmp_path])
     assert [each["image"] for each in found["pictures"]] == [
@@ -60,14 +62,14 @@ def test_predict_says_which_picture_decided(release: Path, tmp_path: Path) -> No
     assert decided["share"] >= 1 / 5
     assert decided["image"] in {each["image"] for each in found["pictures"]}
     assert "5" in found["left_out"][0]
-    Frequencies("north", {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}).write(tmp_path.with_suffix(".json"))
+    Prevalence("north", {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}).write(tmp_path.with_suffix(".json"))
     (told,) = predict(release, [tmp_path], frequencies=tmp_path.with_suffix(".json"))
     assert told.pop("here")["label"] == CLASSES[2]
     assert told == found
 
 
 def test_older_software_is_told_which_version_it_needs(release: Path) -> None:
-    description = json.loads((release / DESCRIPTION).read_text(encoding="utf-8"))
+    description = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
     assert (description["format"], description["needs"]) == ("datavector-release/6", "0.8.0")
     assert description["pictures"] == 5
     base = json.loads((release.with_name("base") / "base.json").read_text())
@@ -83,7 +85,7 @@ def test_the_report_says_what_a_case_is(release: Path) -> None:
 def test_slices_that_are_named_one_by_one_are_one_case(release: Path, tmp_path: Path) -> None:
     for place in ("1.png", "2.png", "study/1.png"):
         (tmp_path / place).parent.mkdir(exist_ok=True)
-        Image.fromarray(draw_probes(INPUT)[0][len(place) % 3]).save(tmp_path / place)
+        Image.fromarray(generate_probes(INPUT)[0][len(place) % 3]).save(tmp_path / place)
     found = predict(release, [tmp_path / "1.png", tmp_path / "study", tmp_path / "2.png"])
     assert [len(each["pictures"]) for each in found] == [2, 1]
 
@@ -99,21 +101,27 @@ def test_clients_get_the_answer_that_the_network_gives_at_hospitals(tmp_path: Pa
     (found,) = predict(release, [folder])
     base = BaseModel.load(tmp_path / "base")
     others = tuple((folder / f"{number}.png", 0) for number in (1, 2, 3))
-    seen = Images([Record(folder / "0.png", CLASSES[:1], others=others)], base.classes).decoded(base.input)
+    seen = ImageDataset([ImageRecord(folder / "0.png", CLASSES[:1], extra_images=others)], base.classes).decode(
+        base.input
+    )
     network = train(tiny())
     logits = network(preprocess(seen.images, base.input)).detach().numpy()
-    expected = softmax(join_logits(logits, (4,), several=False), len(CLASSES))[0]
+    expected = softmax(pool_logits(logits, (4,), is_multilabel=False), len(CLASSES))[0]
     np.testing.assert_allclose([*found["probabilities"].values()], expected, atol=0.01)
 
 
 def judged(logits: list[list[float]], far: list[bool]) -> bool:
     """Whether a model with a threshold of .4 for each class takes a case with these logits to be unlike all."""
     given, sizes = np.array(logits, dtype=np.float32), (len(logits),)
-    labels, case = ("a", "b", "c"), join_logits(given, sizes, several=False)
+    labels, case = ("a", "b", "c"), pool_logits(given, sizes, is_multilabel=False)
     thresholds = {label: {"sensitivity95": 0.4} for label in labels}
-    model = Model(None, labels, INPUT, "scans-1", thresholds, pictures=8)
-    answers = {"logits": case, "probabilities": softmax(case, 3), "shares": shares(given, sizes, several=False)}
-    return model.is_unfamiliar({**answers, "unfamiliar": np.array(far, dtype=np.float32)[:, None]})
+    model = Model(None, labels, INPUT, "scans-1", thresholds, max_images=8)
+    answers = {
+        "logits": case,
+        "probabilities": softmax(case, 3),
+        "shares": pooling_weights(given, sizes, is_multilabel=False),
+    }
+    return model.is_ood({**answers, "unfamiliar": np.array(far, dtype=np.float32)[:, None]})
 
 
 @pytest.mark.parametrize(
@@ -148,7 +156,7 @@ def test_each_picture_says_whether_it_is_foreign(release: Path, tmp_path: Path) 
 def test_a_page_of_text_that_a_device_adds_is_no_view(release: Path, tmp_path: Path) -> None:
     of = {"StudyInstanceUID": "1.2", "Modality": "US"}
     for number in range(3):
-        pixels = draw_probes(INPUT)[0][number]
+        pixels = generate_probes(INPUT)[0][number]
         write_dicom(
             tmp_path / f"study/{number}", pixels, SeriesInstanceUID="1.2.1", SOPClassUID=UltrasoundImageStorage, **of
         )

@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from datavector.evaluation.patient_counts import Flow, Trial, count_answers
-from datavector.release.evaluation import add_hospitals, evaluate_site
+from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow, evaluate_logits
+from datavector.release.evaluation import add_hospital_results, evaluate_reference_set
 
 CLASSES = 4
 
@@ -20,17 +20,19 @@ def answers(patients: dict[int, int], seed: int, right: float = 2.0) -> tuple[np
     return labels, random.normal(right * np.eye(CLASSES)[labels], 1)
 
 
-def tried(patients: dict[int, int], seed: int = 0) -> Trial:
+def tried(patients: dict[int, int], seed: int = 0) -> PatientEvaluation:
     labels, logits = answers(patients, seed)
-    counts = count_answers(labels, logits, fewest=5)
-    return Trial(counts, flow=Flow(100, len(labels), len(labels) - counts.patients))
+    counts = evaluate_logits(labels, logits, min_patients=5)
+    return PatientEvaluation(counts, flow=PatientFlow(100, len(labels), len(labels) - counts.patients))
 
 
 def test_the_figures_of_a_place_are_those_of_all_its_patients():
     patients = {0: 40, 1: 20, 2: 3, 3: 4}
     labels, logits = answers(patients, 0)
     right = logits.argmax(axis=1) == labels
-    north = add_hospitals(evaluate_site(None), {"north": tried(patients)}, frozenset())["hospitals"]["north"]
+    north = add_hospital_results(evaluate_reference_set(None), {"north": tried(patients)}, frozenset())["hospitals"][
+        "north"
+    ]
     assert north["accuracy"] == pytest.approx(right.mean(), abs=1e-4)
     assert north["balancedAccuracy"] == pytest.approx(
         (right[labels == 0].mean() + right[labels == 1].mean()) / 2, abs=1e-4
@@ -40,7 +42,7 @@ def test_the_figures_of_a_place_are_those_of_all_its_patients():
 
 
 def test_one_class_has_no_balanced_accuracy_and_few_patients_of_others_are_left_out():
-    found = add_hospitals(evaluate_site(None), {"north": tried({0: 60, 1: 3})}, frozenset())
+    found = add_hospital_results(evaluate_reference_set(None), {"north": tried({0: 60, 1: 3})}, frozenset())
     north = found["hospitals"]["north"]
     assert (north["balancedAccuracy"], north["balancedMargin"], north["classes"], north["commonest"]) == (
         None,
@@ -54,7 +56,7 @@ def test_one_class_has_no_balanced_accuracy_and_few_patients_of_others_are_left_
 def test_each_hospitals_figures_at_the_thresholds_are_those_of_its_patients():
     patients = {"north": {0: 40, 1: 20, 2: 3, 3: 4}, "south": {0: 15, 1: 45, 2: 20}}
     trials = {name: tried(each, seed) for seed, (name, each) in enumerate(patients.items())}
-    found = add_hospitals(evaluate_site(None), trials, frozenset())
+    found = add_hospital_results(evaluate_reference_set(None), trials, frozenset())
     for seed, (name, each) in enumerate(patients.items()):
         labels, logits = answers(each, seed)
         scores = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
@@ -73,23 +75,23 @@ def test_each_hospitals_figures_at_the_thresholds_are_those_of_its_patients():
 
 def test_a_small_trial_does_not_end_the_alarms_that_clients_have():
     labels, logits = answers(dict.fromkeys(range(CLASSES), 15), 5)
-    site = evaluate_site(count_answers(labels, logits))
+    site = evaluate_reference_set(evaluate_logits(labels, logits))
     thresholds = [each["points"] for each in site["byClass"]]
     assert all(thresholds)
-    first = add_hospitals(site, {"north": tried(dict.fromkeys(range(CLASSES), 6))}, frozenset())
+    first = add_hospital_results(site, {"north": tried(dict.fromkeys(range(CLASSES), 6))}, frozenset())
     assert [each["points"] for each in first["byClass"]] == thresholds
     assert {each["pointsOf"] for each in first["byClass"]} == {"site"}
     more = {"north": tried(dict.fromkeys(range(CLASSES), 6)), "south": tried({0: 30, 1: 30}, 1)}
-    second = add_hospitals(first, more, frozenset())
+    second = add_hospital_results(first, more, frozenset())
     assert ["pointsOf" in each for each in second["byClass"]] == [False, False, True, True]
     assert second["byClass"][2]["points"] == thresholds[2]
 
 
 def test_a_class_has_no_more_recognised_patients_than_patients_beside_an_older_agent_which_counts_images():
     north = tried({0: 40, 1: 20})
-    older = Trial(replace(north.counts, scores=None))
+    older = PatientEvaluation(replace(north.counts, scores=None))
     alone, both = (
-        add_hospitals(evaluate_site(None), trials, frozenset())["byClass"]
+        add_hospital_results(evaluate_reference_set(None), trials, frozenset())["byClass"]
         for trials in ({"north": north}, {"north": north, "south": older})
     )
     assert [each["recognised"] for each in both] == [each["recognised"] for each in alone]
@@ -97,5 +99,9 @@ def test_a_class_has_no_more_recognised_patients_than_patients_beside_an_older_a
 
 def test_a_hospital_can_try_one_of_the_first_releases_which_have_no_figures_by_class():
     labels, logits = answers({0: 40, 1: 20}, 1)
-    first = {name: value for name, value in evaluate_site(count_answers(labels, logits)).items() if name != "byClass"}
-    assert add_hospitals(first, {"north": tried({0: 40, 1: 20})}, frozenset())["byClass"][0]["points"]
+    first = {
+        name: value
+        for name, value in evaluate_reference_set(evaluate_logits(labels, logits)).items()
+        if name != "byClass"
+    }
+    assert add_hospital_results(first, {"north": tried({0: 40, 1: 20})}, frozenset())["byClass"][0]["points"]

@@ -9,10 +9,10 @@ import onnx
 import pytest
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.release import MODEL, PROBES
+from datavector.release import MODEL_FILE, PROBES_FILE
 from datavector.release.onnx_graph import fill_graph, save_graph
 from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import compare, load_probes
+from datavector.release.parity_probes import compare_logits, load_probes
 
 PHOTOGRAPHS = ((1200, 1700), (1900, 1400), (3000, 4000))  # height, width
 
@@ -33,10 +33,12 @@ def photograph(height: int, width: int) -> np.ndarray:
 
 
 def test_a_release_reduces_images_as_its_network_learnt_it(tiny_release: Path, with_resize: Path) -> None:
-    assert "Resize" not in {node.op_type for node in onnx.load(tiny_release / MODEL).graph.node}
+    assert "Resize" not in {node.op_type for node in onnx.load(tiny_release / MODEL_FILE).graph.node}
     images = [photograph(*shape) for shape in (*PHOTOGRAPHS, (9, 300), (1, 1))]
     expected = onnx_logits(open_model(with_resize), images)
-    assert compare(expected, onnx_logits(open_model(tiny_release / MODEL), images)).max_abs_difference < 1e-4
+    assert (
+        compare_logits(expected, onnx_logits(open_model(tiny_release / MODEL_FILE), images)).max_abs_difference < 1e-4
+    )
 
 
 def test_openvino_answers_photographs_as_onnx_runtime_does(tiny_release: Path, with_resize: Path) -> None:
@@ -48,10 +50,10 @@ def test_openvino_answers_photographs_as_onnx_runtime_does(tiny_release: Path, w
         return [compiled({"images": each})[compiled.output("logits")] for each in images]
 
     images = [photograph(*shape) for shape in PHOTOGRAPHS]
-    expected = onnx_logits(open_model(tiny_release / MODEL), images)
-    assert compare(expected, ask(tiny_release / MODEL, images)).max_abs_difference < 1e-4
-    probes, stored = load_probes(tiny_release / PROBES)
-    assert compare(stored, ask(tiny_release / MODEL, probes)).difference_ok
-    assert not compare(stored, ask(with_resize, probes)).difference_ok, (
+    expected = onnx_logits(open_model(tiny_release / MODEL_FILE), images)
+    assert compare_logits(expected, ask(tiny_release / MODEL_FILE, images)).max_abs_difference < 1e-4
+    probes, stored = load_probes(tiny_release / PROBES_FILE)
+    assert compare_logits(stored, ask(tiny_release / MODEL_FILE, probes)).difference_ok
+    assert not compare_logits(stored, ask(with_resize, probes)).difference_ok, (
         "the probes show a runtime that reduces otherwise"
     )

@@ -18,10 +18,10 @@ from typer.testing import CliRunner
 
 from datavector.commands.main import command_line
 from datavector.errors import ReleaseError
-from datavector.release import MODEL
+from datavector.release import MODEL_FILE
 from datavector.release.predict import Model
-from datavector.serving.model_pool import Models
-from datavector.serving.release_watcher import Folder
+from datavector.serving.model_pool import ModelPool
+from datavector.serving.release_watcher import ReleaseWatcher
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 
@@ -112,25 +112,26 @@ def test_predict_always_logs_the_provider(gpu: Gpu, tiny_release: Path, image: P
     assert run_predict(tiny_release, image)[1].endswith(provider)
 
 
-async def test_serve_goes_on_when_its_gpu_fails_between_requests(gpu: Gpu, tiny_release: Path, image: Path, capsys):
-    models, content = Models(), image.read_bytes()  # noqa: ASYNC240
-    await Folder(tiny_release, None).look(models)
+async def test_serve_goes_on_when_its_gpu_fails_between_requests(gpu: Gpu, tiny_release: Path, image: Path, caplog):
+    caplog.set_level("INFO", "datavector")
+    models, content = ModelPool(), image.read_bytes()  # noqa: ASYNC240
+    await ReleaseWatcher(tiny_release, None).poll(models)
     expected = await models.classify(content)
     gpu.fails_at = "inference"
     assert [await models.classify(content), await models.classify(content)] == [expected, expected]
-    log = capsys.readouterr().out
+    log = caplog.text
     assert (log.count(CUDA), log.count(CPU)) == (1, 1)
 
 
 def test_a_wrong_input_does_not_cost_the_gpu(gpu: Gpu, tiny_release: Path):
     model = Model.open(tiny_release, None)
     with pytest.raises(InvalidArgument):
-        model.answer(np.zeros((1, 9, 9, 7), np.uint8))
+        model.run(np.zeros((1, 9, 9, 7), np.uint8))
     assert model.session.get_providers()[0] == CUDA
 
 
 def test_a_damaged_model_is_not_blamed_on_the_gpu(gpu: Gpu, tmp_path: Path):
-    (tmp_path / MODEL).parent.mkdir()
-    (tmp_path / MODEL).write_bytes(b"no model")
+    (tmp_path / MODEL_FILE).parent.mkdir()
+    (tmp_path / MODEL_FILE).write_bytes(b"no model")
     with pytest.raises(ReleaseError, match="cannot load"):
         Model.open(tmp_path, None)

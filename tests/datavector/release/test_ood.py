@@ -9,11 +9,11 @@ import onnx
 import pytest
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.release import MODEL, UNFAMILIAR, UNFAMILIAR_OUTPUT
-from datavector.release.onnx_graph import ask_graph
+from datavector.release import MODEL_FILE, OOD_OUTPUT_DECLARATION, OOD_SCORE
+from datavector.release.onnx_graph import extract_features
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import MIN_IMAGES, Familiar
-from datavector.release.parity_probes import draw_probes
+from datavector.release.ood import MIN_IMAGES, OodDetector
+from datavector.release.parity_probes import generate_probes
 from datavector.release.predict import Model
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
@@ -27,55 +27,55 @@ def draw(count: int, seed: int, shift: float = 0) -> np.ndarray:
 
 
 def test_what_is_like_the_sites_images_is_familiar_and_what_lies_elsewhere_is_not():
-    known = Familiar.learn(draw(60, 0))
+    known = OodDetector.fit(draw(60, 0))
     assert known
     assert np.mean(known.distances(draw(500, 1)) >= 1) < 0.02
     assert (known.distances(draw(500, 2, shift=1)) >= 1).all()
 
 
 def test_too_few_images_or_images_that_are_all_alike_do_not_say_what_is_far():
-    assert Familiar.learn(draw(MIN_IMAGES, 0))
-    assert Familiar.learn(draw(MIN_IMAGES - 1, 0)) is None
-    assert Familiar.learn(np.ones((50, 8), np.float32)) is None
+    assert OodDetector.fit(draw(MIN_IMAGES, 0))
+    assert OodDetector.fit(draw(MIN_IMAGES - 1, 0)) is None
+    assert OodDetector.fit(np.ones((50, 8), np.float32)) is None
 
 
 @pytest.fixture(scope="module")
-def familiar(base: BaseModel, weights: Path) -> Familiar:
+def familiar(base: BaseModel, weights: Path) -> OodDetector:
     pixels = np.random.default_rng(0).integers(100, 156, (40, INPUT.size, INPUT.size, 3), dtype=np.uint8)
-    known = Familiar.learn(ask_graph(base, weights, pixels))
+    known = OodDetector.fit(extract_features(base, weights, pixels))
     assert known
     return known
 
 
 @pytest.fixture(scope="module")
-def release(familiar: Familiar, base: BaseModel, weights: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def release(familiar: OodDetector, base: BaseModel, weights: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("familiar") / "release"
-    return write_release(folder, base=base, weights=weights, lineage=lineage(), familiar=familiar)
+    return write_release(folder, base=base, weights=weights, lineage=lineage(), ood_detector=familiar)
 
 
 def test_a_release_says_of_each_picture_how_far_it_is(
-    release: Path, familiar: Familiar, base: BaseModel, weights: Path
+    release: Path, familiar: OodDetector, base: BaseModel, weights: Path
 ) -> None:
     assert verify_release(release).ok
-    assert [each.name for each in open_model(release / MODEL).get_outputs()] == ["logits", "probabilities"]
+    assert [each.name for each in open_model(release / MODEL_FILE).get_outputs()] == ["logits", "probabilities"]
     session = Model.open(release, None).session
-    assert [each.name for each in session.get_outputs()] == ["logits", "probabilities", UNFAMILIAR]
+    assert [each.name for each in session.get_outputs()] == ["logits", "probabilities", OOD_SCORE]
     pictures = np.random.default_rng(1).integers(0, 256, (5, INPUT.size, INPUT.size, 3), dtype=np.uint8)
-    (found,) = session.run([UNFAMILIAR], {"images": pictures})
+    (found,) = session.run([OOD_SCORE], {"images": pictures})
     assert (found.dtype, found.shape) == (np.float32, (5, 1))
-    np.testing.assert_allclose(found[:, 0], familiar.distances(ask_graph(base, weights, pictures)), rtol=1e-3)
+    np.testing.assert_allclose(found[:, 0], familiar.distances(extract_features(base, weights, pictures)), rtol=1e-3)
 
 
 def test_the_bytes_that_make_it_an_output_are_those_that_onnx_writes() -> None:
-    output = onnx.helper.make_tensor_value_info(UNFAMILIAR, onnx.TensorProto.FLOAT, ["batch", 1])
+    output = onnx.helper.make_tensor_value_info(OOD_SCORE, onnx.TensorProto.FLOAT, ["batch", 1])
     written = onnx.ModelProto(graph=onnx.GraphProto(output=[output])).SerializeToString(deterministic=True)
-    assert written == UNFAMILIAR_OUTPUT
+    assert written == OOD_OUTPUT_DECLARATION
 
 
 def test_the_distance_is_a_number_for_any_picture_and_changes_no_answer(release: Path, tiny_release: Path) -> None:
     with_distance, without = (Model.open(each, None).session for each in (release, tiny_release))
     areas = [np.full((1, 1, 1, 3), value, np.uint8) for value in (0, 255)]
-    for images in (*draw_probes(INPUT), *areas):
+    for images in (*generate_probes(INPUT), *areas):
         logits, probabilities, distance = with_distance.run(None, {"images": images})
         assert np.isfinite(distance).all()
         for found, expected in zip((logits, probabilities), without.run(None, {"images": images}), strict=True):

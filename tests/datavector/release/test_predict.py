@@ -15,9 +15,9 @@ import pytest
 from PIL import Image
 
 from datavector.errors import ReleaseError
-from datavector.release import DESCRIPTION, MODEL
+from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.checksums import hash_files
-from datavector.release.parity_probes import draw_probes
+from datavector.release.parity_probes import generate_probes
 from datavector.release.predict import predict
 from datavector.release.signature import write_signature
 from tests.datavector.release.samples import CLASSES, INPUT
@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[3]
 def images(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Photographs of three shapes, as PNG files."""
     folder = tmp_path_factory.mktemp("images")
-    for number, batch in enumerate(draw_probes(INPUT)):
+    for number, batch in enumerate(generate_probes(INPUT)):
         Image.fromarray(batch[0]).save(folder / f"{number}.png")
     return sorted(folder.iterdir())
 
@@ -48,11 +48,11 @@ def test_an_image_gets_its_label_and_every_classs_probability(tiny_release: Path
 
 def learn(release: Path, *classes: dict[str, float]) -> Path:
     """Gives the classes of a release these thresholds, as trials at hospitals do."""
-    told = json.loads((release / DESCRIPTION).read_text(encoding="utf-8"))
+    told = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
     told["evaluation"]["byClass"] = [
         {"points": {name: {"threshold": value} for name, value in points.items()}} for points in classes
     ]
-    (release / DESCRIPTION).write_text(json.dumps(told), encoding="utf-8")
+    (release / DESCRIPTION_FILE).write_text(json.dumps(told), encoding="utf-8")
     return release
 
 
@@ -67,14 +67,14 @@ def test_a_class_whose_calibration_held_elsewhere_has_a_calibrated_probability(
     altered: Path, images: list[Path]
 ) -> None:
     assert next(predict(altered, images))["calibrated"] is None
-    told = json.loads((altered / DESCRIPTION).read_text(encoding="utf-8"))
+    told = json.loads((altered / DESCRIPTION_FILE).read_text(encoding="utf-8"))
     told["evaluation"]["byClass"] = [
         {"points": {}, "calibration": {"intercept": -1.0, "slope": 0.5, "gap": 0.049}},
         {"points": {}, "calibration": {"intercept": -1.0, "slope": 0.5, "gap": 0.05}},
         {"points": {}, "calibration": {"intercept": -1.0, "slope": 0.5, "gap": None}},
         {"points": {}, "calibration": None},
     ]
-    (altered / DESCRIPTION).write_text(json.dumps(told), encoding="utf-8")
+    (altered / DESCRIPTION_FILE).write_text(json.dumps(told), encoding="utf-8")
     answer = next(predict(altered, images))
     given = answer["probabilities"][CLASSES[0]]
     expected = 1 / (1 + math.exp(1 - 0.5 * math.log(given / (1 - given))))
@@ -84,7 +84,7 @@ def test_a_class_whose_calibration_held_elsewhere_has_a_calibrated_probability(
 def notice_bright(release: Path, copy: Path) -> Path:
     """A copy of a release, whose model takes bright images to be unlike all that it knows."""
     shutil.copytree(release, copy)
-    model = onnx.load(copy / MODEL)
+    model = onnx.load(copy / MODEL_FILE)
     nodes = """told (uint8[b,h,w,3] images) => (float[b,1] unfamiliar)
     <float middle = {128}, int64[2] shape = {-1, 1}> {
         values = Cast <to = 1> (images)
@@ -97,7 +97,7 @@ def notice_bright(release: Path, copy: Path) -> Path:
     model.graph.node.extend(graph.node)
     model.graph.initializer.extend(graph.initializer)
     model.graph.output.extend(graph.output)
-    onnx.save(model, copy / MODEL)
+    onnx.save(model, copy / MODEL_FILE)
     return copy
 
 
@@ -155,7 +155,7 @@ def test_a_file_whose_name_is_no_utf_8_is_classified_and_named(tiny_release: Pat
 
 
 def test_a_photograph_is_turned_upright(tiny_release: Path, tmp_path: Path) -> None:
-    upright = Image.fromarray(draw_probes(INPUT)[2][0])
+    upright = Image.fromarray(generate_probes(INPUT)[2][0])
     upright.save(tmp_path / "upright.png")
     exif = Image.Exif()
     exif[0x0112] = 6  # the camera was turned by 90 degrees
@@ -188,15 +188,15 @@ def test_a_signed_release_without_its_description_is_refused(altered: Path, auth
         altered, hash_files(altered), certificate=authority / "releases.crt", key=authority / "releases.key"
     )
     predict(altered, [], authority / "ca.crt")
-    (altered / DESCRIPTION).unlink()
+    (altered / DESCRIPTION_FILE).unlink()
     with pytest.raises(ReleaseError, match=r"release\.json cannot be read"):
         predict(altered, [], authority / "ca.crt")
 
 
 @pytest.mark.parametrize("damage", ['{"byClass": [{}]}', '{"byClass": null}', "[]"])
 def test_a_damaged_evaluation_is_not_blamed_on_the_model(altered: Path, damage: str) -> None:
-    told = json.loads((altered / DESCRIPTION).read_text(encoding="utf-8"))
-    (altered / DESCRIPTION).write_text(json.dumps({**told, "evaluation": json.loads(damage)}), encoding="utf-8")
+    told = json.loads((altered / DESCRIPTION_FILE).read_text(encoding="utf-8"))
+    (altered / DESCRIPTION_FILE).write_text(json.dumps({**told, "evaluation": json.loads(damage)}), encoding="utf-8")
     with pytest.raises(ReleaseError, match=r"release\.json is damaged"):
         predict(altered, [])
 

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.errors import UsageError
 from datavector.labels import Classes, encode_labels, multilabel_classes
 from datavector.release.predict import predict
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from tests.datavector.release.samples import CLASSES
 
 SKIN = Classes(("melanoma", "nevus", "vascular"))
@@ -33,7 +33,7 @@ def written(path: Path, **patients: int) -> Path:
 
 def test_a_common_class_becomes_probable_and_one_that_nobody_had_stays_possible():
     said = answer(melanoma=0.5, nevus=0.4, vascular=0.1)
-    told = Frequencies("outpatients", {"melanoma": 5, "nevus": 95, "vascular": 0}).tell(said)
+    told = Prevalence("outpatients", {"melanoma": 5, "nevus": 95, "vascular": 0}).adjust(said)
     here = told.pop("here")
     assert told == said, "the answer itself stays"
     odds = [0.5 * 5.5**0.5, 0.4 * 95.5**0.5, 0.1 * 0.5**0.5]
@@ -46,31 +46,31 @@ def test_a_common_class_becomes_probable_and_one_that_nobody_had_stays_possible(
 def test_each_finding_has_its_own_frequency_and_one_that_nobody_looked_for_is_unknown():
     patients = {"no effusion": 90, "effusion": 10, "no nodule": 0, "nodule": 0}
     said = {"findings": ["effusion"], "probabilities": {"effusion": 0.6, "nodule": 0.9}, "unfamiliar": None}
-    here = Frequencies("films", patients).tell(said)["here"]
+    here = Prevalence("films", patients).adjust(said)["here"]
     odds = 0.6 / 0.4 * (10.5 / 90.5) ** 0.5
     assert here["probabilities"] == {"effusion": pytest.approx(odds / (1 + odds)), "nodule": None}
     assert here["findings"] == []
 
 
 def test_nothing_is_probable_of_a_picture_that_the_model_does_not_know_or_that_has_no_answer():
-    told = Frequencies("outpatients", dict.fromkeys(SKIN, 1))
-    assert told.tell({**answer(melanoma=0.9, nevus=0.05, vascular=0.05), "unfamiliar": True})["here"] is None
-    assert told.tell({"image": "1.png", "error": "no image"}) == {"image": "1.png", "error": "no image"}
+    told = Prevalence("outpatients", dict.fromkeys(SKIN, 1))
+    assert told.adjust({**answer(melanoma=0.9, nevus=0.05, vascular=0.05), "unfamiliar": True})["here"] is None
+    assert told.adjust({"image": "1.png", "error": "no image"}) == {"image": "1.png", "error": "no image"}
 
 
 def test_patients_count_once_for_each_class_and_are_left_out_where_they_are_asked_about():
     names = [("ann", "nevus"), ("ann", "nevus"), ("ann", "melanoma"), ("ben", "nevus"), ("", "nevus")]
     names.append(("ben", "artefact"))  # which is no class
-    records = [Record(Path(f"{place}.png"), (label,), group=name) for place, (name, label) in enumerate(names)]
-    found = Frequencies.count(records, SKIN, "north")
-    assert found == Frequencies("north", {"melanoma": 1, "nevus": 3, "vascular": 0})
+    records = [ImageRecord(Path(f"{place}.png"), (label,), group=name) for place, (name, label) in enumerate(names)]
+    found = Prevalence.count(records, SKIN, "north")
+    assert found == Prevalence("north", {"melanoma": 1, "nevus": 3, "vascular": 0})
     assert found.weights(SKIN) ** 2 == pytest.approx([1.5, 3.5, 0.5])
-    own = found.weights(SKIN, besides=encode_labels([record.labels for record in records[:5]], SKIN)) ** 2
+    own = found.weights(SKIN, leave_out=encode_labels([record.labels for record in records[:5]], SKIN)) ** 2
     assert own[0] == pytest.approx([1.5, 2.5, 0.5])
     assert own[2] == pytest.approx([0.5, 3.5, 0.5])
     findings = multilabel_classes(("effusion",))
-    known = Frequencies("films", {"no effusion": 5, "effusion": 2})
-    assert known.weights(findings, besides=np.array([[1], [0], [-1]])) ** 2 == pytest.approx(
+    known = Prevalence("films", {"no effusion": 5, "effusion": 2})
+    assert known.weights(findings, leave_out=np.array([[1], [0], [-1]])) ** 2 == pytest.approx(
         np.array([[5.5, 1.5], [4.5, 2.5], [5.5, 2.5]])
     )
 
@@ -79,7 +79,7 @@ def test_patients_count_once_for_each_class_and_are_left_out_where_they_are_aske
 def test_what_an_editor_saved_is_read(tmp_path: Path, encoding: str):
     text = '{"of": "Ambulanz Köln", "patients": {"melanoma": 5, "nevus": 95, "vascular": 0}}'
     (tmp_path / "here.json").write_text(text, encoding=encoding)
-    assert Frequencies.find(tmp_path, tmp_path / "here.json", SKIN).of == "Ambulanz Köln"
+    assert Prevalence.find(tmp_path, tmp_path / "here.json", SKIN).population == "Ambulanz Köln"
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_what_an_editor_saved_is_read(tmp_path: Path, encoding: str):
 def test_a_slip_is_named_with_an_example(tmp_path: Path, text: str, fault: str):
     (tmp_path / "here.json").write_text(text, encoding="utf-8")
     with pytest.raises(UsageError, match=fault):
-        Frequencies.find(tmp_path, tmp_path / "here.json", SKIN)
+        Prevalence.find(tmp_path, tmp_path / "here.json", SKIN)
 
 
 def test_predict_takes_the_file_beside_the_release_unless_another_is_given(tiny_release: Path, tmp_path: Path):
@@ -110,7 +110,7 @@ def test_predict_takes_the_file_beside_the_release_unless_another_is_given(tiny_
     given = written(tmp_path / "given.json", **dict.fromkeys(CLASSES, 7))
     told = next(predict(tiny_release, [image], frequencies=given))
     assert told["here"]["probabilities"] == pytest.approx(told["probabilities"])
-    lying = written(Frequencies.beside(tiny_release), **{**dict.fromkeys(CLASSES, 0), CLASSES[1]: 10**9})
+    lying = written(Prevalence.path_beside(tiny_release), **{**dict.fromkeys(CLASSES, 0), CLASSES[1]: 10**9})
     try:
         (tmp_path / "link").symlink_to(tiny_release)
         for named in (tiny_release, tmp_path / "link"):
@@ -137,14 +137,14 @@ def release(tiny_release: Path, tmp_path: Path) -> Path:
 @pytest.mark.parametrize("number", ["1200", '"1200"', '" 1200 "', "1200.0", "1.2e3"])
 def test_a_whole_number_may_be_written_as_spreadsheets_export_it(tmp_path: Path, number: str):
     (tmp_path / "here.json").write_text(f'{{"of": "x", "patients": {{"nevus": {number}}}}}', encoding="utf-8")
-    assert Frequencies.read(tmp_path / "here.json").patients == {"nevus": 1200}
+    assert Prevalence.read(tmp_path / "here.json").patients == {"nevus": 1200}
 
 
 @pytest.mark.parametrize("number", ["1.000", "1.200", '"1,200"', "true", "null", "NaN", "1e400", '"<5"'])
 def test_an_ambiguous_number_is_refused_with_its_class(tmp_path: Path, number: str):
     (tmp_path / "here.json").write_text(f'{{"of": "x", "patients": {{"nevus": {number}}}}}', encoding="utf-8")
     with pytest.raises(UsageError, match="'nevus'"):
-        Frequencies.read(tmp_path / "here.json")
+        Prevalence.read(tmp_path / "here.json")
 
 
 @pytest.mark.parametrize("second", ["nevus", "Nevus "])
@@ -152,12 +152,12 @@ def test_a_class_that_is_counted_twice_is_refused(tmp_path: Path, second: str):
     text = f'{{"of": "x", "patients": {{"nevus": 95, "melanoma": 5, "vascular": 0, "{second}": 1}}}}'
     (tmp_path / "here.json").write_text(text, encoding="utf-8")
     with pytest.raises(UsageError, match="twice"):
-        Frequencies.find(tmp_path, tmp_path / "here.json", SKIN)
+        Prevalence.find(tmp_path, tmp_path / "here.json", SKIN)
 
 
 def test_a_class_is_found_whatever_its_capitals_blanks_and_accents(tmp_path: Path):
     path = written(tmp_path / "here.json", **{"Me\u0301lanome": 5, "no\u00a0tumour ": 95})
-    frequencies = Frequencies.find(tmp_path, path, Classes(("m\u00e9lanome", "no tumour")))
+    frequencies = Prevalence.find(tmp_path, path, Classes(("m\u00e9lanome", "no tumour")))
     assert frequencies.patients == {"m\u00e9lanome": 5, "no tumour": 95}
 
 
@@ -182,7 +182,7 @@ def test_predict_warns_of_a_file_beside_the_release_that_it_cannot_use(release: 
 
 
 def test_predict_warns_of_a_link_that_leads_nowhere(release: Path, capsys):
-    Frequencies.beside(release).symlink_to("unmounted/here.json")
+    Prevalence.path_beside(release).symlink_to("unmounted/here.json")
     assert "here" not in ask(release, release.parent)
     assert "model.frequencies.json" in capsys.readouterr().err
 
@@ -197,7 +197,7 @@ def test_exact_counts_that_an_older_fetch_left_are_not_revealed(release: Path):
     def answer_with(rare: int) -> dict[str, object]:
         patients = dict(zip(CLASSES, (rare, 40, 55, 5), strict=True))
         content = {"format": "datavector-frequencies/1", "of": "north", "patients": patients, "base": "sha256:0"}
-        Frequencies.beside(release).write_text(json.dumps(content), encoding="utf-8")
+        Prevalence.path_beside(release).write_text(json.dumps(content), encoding="utf-8")
         return ask(release, release.parent)
 
     assert answer_with(1) == answer_with(4) == answer_with(0) != answer_with(5)
@@ -205,17 +205,17 @@ def test_exact_counts_that_an_older_fetch_left_are_not_revealed(release: Path):
 
 
 def test_the_other_side_of_a_rare_finding_does_not_reveal_it():
-    def exported(rare: int) -> Frequencies:
+    def exported(rare: int) -> Prevalence:
         patients = {"no effusion": 56, "effusion": 40, "no nodule": 96 - rare, "nodule": rare}
-        return Frequencies("north", patients).suppressed(5)
+        return Prevalence("north", patients).suppressed(5)
 
     assert exported(0) == exported(1) == exported(4) == exported(4).suppressed(5)
     assert exported(1).patients == {"no effusion": 56, "effusion": 40, "no nodule": 100, "nodule": 0}
 
 
 def test_here_stays_where_every_class_is_small(release: Path):
-    counts = Frequencies("north", dict(zip(CLASSES, (1, 2, 3, 4), strict=True)), "sha256:0")
-    counts.suppressed(5).write(Frequencies.beside(release))
+    counts = Prevalence("north", dict(zip(CLASSES, (1, 2, 3, 4), strict=True)), "sha256:0")
+    counts.suppressed(5).write(Prevalence.path_beside(release))
     prediction = ask(release, release.parent)
     assert prediction["here"]["probabilities"] == pytest.approx(prediction["probabilities"])
     assert prediction["here"]["of"] == "north (too few patients to count)"

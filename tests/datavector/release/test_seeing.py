@@ -14,11 +14,11 @@ import pytest
 import torch
 from PIL import Image
 
-from datavector.artifacts.base_model import GRAPH, WEIGHTS, Input, Seeing
-from datavector.data.io.resize import see
-from datavector.release import MODEL
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, Input, InputOptions
+from datavector.data.io.resize import to_network_input
+from datavector.release import MODEL_FILE
 from datavector.release.export import write_graph
-from datavector.release.onnx_graph import PIXELS, ask_graph
+from datavector.release.onnx_graph import PIXELS, extract_features
 from datavector.release.onnx_session import open_model
 from datavector.release.predict import predict
 from datavector.release.verify import verify_release
@@ -27,8 +27,8 @@ from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.dicom import write_dicom
 
 SHAPES = ((24, 24), (25, 24), (24, 25), (61, 20), (20, 61), (7, 9), (1, 1), (700, 3), (300, 301))
-WINDOW: Seeing = {"values": "measured", "window": (-160, 240)}
-PERCENTILES: Seeing = {"values": "measured", "percentiles": (1, 99)}
+WINDOW: InputOptions = {"values": "measured", "window": (-160, 240)}
+PERCENTILES: InputOptions = {"values": "measured", "percentiles": (1, 99)}
 
 
 def draw(input: Input, height: int, width: int) -> np.ndarray:
@@ -52,7 +52,7 @@ def draw(input: Input, height: int, width: int) -> np.ndarray:
     ],
     ids=str,
 )
-def test_the_graph_sees_what_training_sees(tmp_path: Path, seeing: Seeing) -> None:
+def test_the_graph_sees_what_training_sees(tmp_path: Path, seeing: InputOptions) -> None:
     base = tiny_base(tmp_path, **seeing)
     model = onnx.load(write_graph(base, tiny()), load_external_data=False)
     model.graph.output.append(onnx.helper.make_tensor_value_info(PIXELS, onnx.TensorProto.FLOAT, None))
@@ -65,12 +65,12 @@ def test_the_graph_sees_what_training_sees(tmp_path: Path, seeing: Seeing) -> No
         if base.input.values == "grey":
             picture = picture.convert("L")
         rounding = 0.5 if image.ndim == 2 else 1.5  # Pillow rounds 8 bits once or twice more
-        assert np.abs(found[0] - see(picture, base.input)).max() <= rounding + 1e-2, (height, width)
+        assert np.abs(found[0] - to_network_input(picture, base.input)).max() <= rounding + 1e-2, (height, width)
 
     squares = draw(Input(24, (0,) * 3, (1,) * 3), 5 * 24, 24).reshape(5, 24, 24, 3)  # as they lie beside a base model
     expected = run_inference(tiny(), base, torch.from_numpy(squares).permute(0, 3, 1, 2)).features.numpy()
-    np.testing.assert_allclose(ask_graph(base, tmp_path / WEIGHTS, squares), expected, atol=1e-4)
-    assert (tmp_path / GRAPH).is_file()
+    np.testing.assert_allclose(extract_features(base, tmp_path / BASE_WEIGHTS_FILE, squares), expected, atol=1e-4)
+    assert (tmp_path / BASE_GRAPH_FILE).is_file()
 
 
 def test_a_release_for_ct_takes_dicom_files_and_their_values(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_a_release_for_ct_takes_dicom_files_and_their_values(tmp_path: Path) -> 
     scan = write_dicom(tmp_path / "image.dcm", stored, Modality="CT", RescaleSlope=1, RescaleIntercept=-1024)
     (answer,) = predict(release, [scan])
     values = (stored.astype(np.float32) - 1024)[None]
-    (expected,) = open_model(release / MODEL).run(["probabilities"], {"images": values})
+    (expected,) = open_model(release / MODEL_FILE).run(["probabilities"], {"images": values})
     assert list(answer["probabilities"].values()) == pytest.approx(expected[0].tolist())
 
     card = (release / "MODEL_CARD.md").read_text()

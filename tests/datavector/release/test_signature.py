@@ -22,9 +22,9 @@ from typer.testing import CliRunner
 from datavector.commands.main import app
 from datavector.errors import CertificateError, ReleaseError
 from datavector.pki.authority import init_authority, issue_releases
-from datavector.pki.certificate import Bearer, load_key
-from datavector.release import LABELS, MODEL, SIGNATURE, SUMS, signature
-from datavector.release.checksums import hash_files, write_sums
+from datavector.pki.certificate import Identity, load_key
+from datavector.release import CHECKSUMS_FILE, LABELS_FILE, MODEL_FILE, SIGNATURE_FILE, signature
+from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.lineage import model_metadata
 from datavector.release.predict import predict
 from datavector.release.signature import read_signature, write_signature
@@ -50,26 +50,26 @@ def ca(authority: Path) -> Path:
 
 
 def swap_in_labels(release: Path) -> None:
-    first, second, *others = (release / LABELS).read_text().splitlines()
-    (release / LABELS).write_text("".join(f"{label}\n" for label in (second, first, *others)))
+    first, second, *others = (release / LABELS_FILE).read_text().splitlines()
+    (release / LABELS_FILE).write_text("".join(f"{label}\n" for label in (second, first, *others)))
 
 
 def swap_everywhere(release: Path) -> None:
     """So that all files agree with each other."""
     swap_in_labels(release)
     description = json.loads((release / "release.json").read_text())
-    description["classes"] = (release / LABELS).read_text().splitlines()
+    description["classes"] = (release / LABELS_FILE).read_text().splitlines()
     (release / "release.json").write_text(json.dumps(description))
-    model = onnx.load(release / MODEL)
+    model = onnx.load(release / MODEL_FILE)
     onnx.helper.set_model_props(model, model_metadata(description))
-    onnx.save(model, release / MODEL)
+    onnx.save(model, release / MODEL_FILE)
 
 
 def test_two_swapped_classes_are_noticed_though_the_checksums_were_written_anew(sign: Sign, ca: Path) -> None:
     release = sign()
     assert verify_release(release, ca).ok
     swap_everywhere(release)
-    write_sums(release)
+    write_checksums(release)
     assert verify_release(release).ok, "whoever swaps them well is not noticed without a signature"
     assert (
         verify_release(release, ca)
@@ -83,8 +83,8 @@ def test_two_swapped_classes_are_noticed_though_the_checksums_were_written_anew(
 def test_labels_that_were_swapped_alone_are_noticed(sign: Sign, ca: Path) -> None:
     release = sign()
     swap_in_labels(release)
-    write_sums(release)
-    assert f"altered: {SUMS}, {LABELS}" in verify_release(release, ca).checks[0].detail
+    write_checksums(release)
+    assert f"altered: {CHECKSUMS_FILE}, {LABELS_FILE}" in verify_release(release, ca).checks[0].detail
 
 
 def test_a_release_that_is_not_signed_is_refused(altered: Path, ca: Path) -> None:
@@ -100,7 +100,7 @@ def test_only_the_signer_of_releases_may_sign_them(
     with pytest.raises(CertificateError, match=r"is not for signing releases .*certs issue --releases"):
         sign(name)
     with monkeypatch.context() as forger:
-        forger.setattr(signature, "identity_of", lambda _: Bearer("datavector.local", "releases"))
+        forger.setattr(signature, "identity_of", lambda _: Identity("datavector.local", "releases"))
         release = sign(name)
     with pytest.raises(ReleaseError, match=f"{name}, who may not sign releases"):
         read_signature(release, ca)
@@ -142,17 +142,17 @@ def test_a_signature_counts_after_its_certificate_has_expired_but_no_new_one_is_
     "content", [b"", b"[]", b"{}", b"\xff", b'{"mediaType": "x", "dsseEnvelope": {"payloadType": 1}}']
 )
 def test_what_is_no_signature_is_one_clear_error(altered: Path, ca: Path, content: bytes) -> None:
-    (altered / SIGNATURE).write_bytes(content)
+    (altered / SIGNATURE_FILE).write_bytes(content)
     with pytest.raises(ReleaseError, match=r"the signature .*model\.sig cannot be read"):
         read_signature(altered, ca)
 
 
 def test_a_list_that_was_altered_is_refused(sign: Sign, ca: Path) -> None:
     release = sign()
-    bundle = json.loads((release / SIGNATURE).read_text())
+    bundle = json.loads((release / SIGNATURE_FILE).read_text())
     payload = bundle["dsseEnvelope"]["payload"]
     bundle["dsseEnvelope"]["payload"] = payload[:400] + ("A" if payload[400] != "A" else "B") + payload[401:]
-    (release / SIGNATURE).write_text(json.dumps(bundle))
+    (release / SIGNATURE_FILE).write_text(json.dumps(bundle))
     with pytest.raises(ReleaseError, match="was altered, or signs something else"):
         read_signature(release, ca)
 
@@ -175,9 +175,9 @@ def test_the_tool_of_openssf_and_ours_verify_each_others_signatures(sign: Sign, 
     if not tool:
         pytest.skip("no model_signing: install the package model-signing, or set MODEL_SIGNING to its command")
     release = sign()
-    options = ["--signature", release / SIGNATURE, "--certificate_chain", ca]
+    options = ["--signature", release / SIGNATURE_FILE, "--certificate_chain", ca]
     subprocess.run([tool, "verify", "certificate", *options, release], check=True)
-    (release / SIGNATURE).unlink()
+    (release / SIGNATURE_FILE).unlink()
     key = ["--private_key", authority / "releases.key", "--signing_certificate", authority / "releases.crt"]
     subprocess.run([tool, "sign", "certificate", *options, *key, release], check=True)
     assert verify_release(release, ca).ok

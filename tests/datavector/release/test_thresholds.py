@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from datavector.release import DESCRIPTION
+from datavector.release import DESCRIPTION_FILE
 from datavector.release.lineage import has_thresholds
 from datavector.utils.fs import write_json
 
@@ -24,10 +24,10 @@ EVALUATIONS = {
 def test_a_release_has_thresholds_if_it_has_some_for_any_class(tmp_path: Path, evaluation: Any, expected: bool):
     assert not has_thresholds(tmp_path)
     description = {"format": "datavector-release/4", "classes": ["a", "b"], "evaluation": evaluation}
-    write_json(tmp_path / DESCRIPTION, description)
+    write_json(tmp_path / DESCRIPTION_FILE, description)
     assert has_thresholds(tmp_path) is expected
 
 
 def test_a_damaged_release_has_none_and_stops_nothing(tmp_path: Path):
-    (tmp_path / DESCRIPTION).write_text("{")
+    (tmp_path / DESCRIPTION_FILE).write_text("{")
     assert not has_thresholds(tmp_path)

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from datavector.errors import ReleaseError
-from datavector.release.checksums import hash_files, write_sums
+from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.parity_probes import load_probes, save_probes
 from datavector.release.predict import predict
 from datavector.release.verify import verify_release
-from datavector.release.write import renew_pages
+from datavector.release.write import update_reports
 from tests.datavector.release.test_write import FILES
 
 
@@ -44,7 +44,7 @@ def describe_as(release: Path, **changes: object) -> dict[str, Any]:
     """Changes `release.json`; its new content."""
     description = {**json.loads((release / "release.json").read_text()), **changes}
     (release / "release.json").write_text(json.dumps(description))
-    write_sums(release)
+    write_checksums(release)
     return description
 
 
@@ -57,14 +57,14 @@ def test_a_release_of_format_2_verifies_and_predicts(altered: Path, tmp_path: Pa
     del metadata["input"], model.metadata_props[:]
     onnx.helper.set_model_props(model, metadata)
     onnx.save(model, altered / "1/model.onnx")
-    write_sums(altered)
+    write_checksums(altered)
     report = verify_release(altered)
     assert report.ok, report.checks
     Image.new("RGB", (30, 20), "red").save(tmp_path / "red.png")
     (result,) = predict(altered, [tmp_path / "red.png"])
     assert list(result["probabilities"]) == description["classes"]
     before = hash_files(altered)
-    renew_pages(altered)
+    update_reports(altered)
     assert hash_files(altered) == before, "its pages cannot be written anew"
 
 
@@ -235,7 +235,7 @@ def no_probes(release: Path) -> None:
 )
 def test_fresh_checksums_do_not_hide_an_alteration(alter: Callable[[Path], None], check: str, altered: Path) -> None:
     alter(altered)
-    write_sums(altered)
+    write_checksums(altered)
     report = verify_release(altered)
     assert report.checks[0].ok
     assert check in [each.name for each in report.checks if not each.ok]

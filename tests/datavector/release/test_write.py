@@ -18,19 +18,19 @@ import torch
 from PIL import ExifTags, Image
 from torch import nn
 
-from datavector.artifacts.base_model import GRAPH, WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
 from datavector.backbones.factory import create_base
 from datavector.errors import ReleaseError
-from datavector.evaluation.patient_counts import Counts, Trial
-from datavector.release import MODEL
+from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
+from datavector.release import MODEL_FILE
 from datavector.release.export import ServedNetwork, torch_logits, write_graph
 from datavector.release.model_card import model_card
-from datavector.release.onnx_graph import ask_graph, fill_graph
+from datavector.release.onnx_graph import extract_features, fill_graph
 from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import draw_probes, load_probes
+from datavector.release.parity_probes import generate_probes, load_probes
 from datavector.release.predict import predict
 from datavector.release.verify import verify_release
-from datavector.release.write import renew_evaluation, write_release
+from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference
 from tests.datavector.release.samples import (
     CLASSES,
@@ -78,9 +78,9 @@ def test_every_family_answers_as_torch_does_with_other_weights_than_its_bases(fa
 
     rng = np.random.default_rng(0)
     shapes = ((1, 64, 64), (3, 33, 57), (2, 301, 120), (1, 128, 128), (5, 65, 63), (1, 700, 1), (1, 1, 1))
-    batches = [rng.integers(0, 256, (*shape, 3), dtype=np.uint8) for shape in shapes] + draw_probes(base.input)
+    batches = [rng.integers(0, 256, (*shape, 3), dtype=np.uint8) for shape in shapes] + generate_probes(base.input)
     expected = torch_logits(ServedNetwork(network, base.input), batches)
-    found = onnx_logits(open_model(release / MODEL), batches)
+    found = onnx_logits(open_model(release / MODEL_FILE), batches)
     assert np.concatenate(expected).std(axis=0).min() > 1e-2  # else the next line could not fail
     for left, right in zip(expected, found, strict=True):
         np.testing.assert_allclose(right, left, atol=1e-3)
@@ -131,7 +131,7 @@ def test_the_model_card_names_hospitals_head_and_limits(tiny_release: Path) -> N
 def test_the_model_cards_client_turns_an_image_upright_as_predict_does(tiny_release: Path, tmp_path: Path) -> None:
     orientation = Image.Exif()
     orientation[ExifTags.Base.Orientation] = 6
-    Image.fromarray(draw_probes(INPUT)[2][0]).save(tmp_path / "image.png", exif=orientation)
+    Image.fromarray(generate_probes(INPUT)[2][0]).save(tmp_path / "image.png", exif=orientation)
     card = (tiny_release / "MODEL_CARD.md").read_text(encoding="utf-8")
     found = re.search(r"```python\n(.*?)```", card, re.DOTALL)
     assert found
@@ -233,8 +233,8 @@ def test_hospitals_that_come_by_renew_what_a_release_says_and_never_its_model(
 ) -> None:
     before = contents(altered)
     confusion = np.diag([5, 6, 7, 8])
-    trial = Trial(Counts(confusion, np.tile([2.6, 2.6, 2.0], (10, 1))))
-    found = renew_evaluation(altered, {"north": trial, "west": trial}, frozenset({"north", "south"}))
+    trial = PatientEvaluation(EvaluationResults(confusion, np.tile([2.6, 2.6, 2.0], (10, 1))))
+    found = update_evaluation(altered, {"north": trial, "west": trial}, frozenset({"north", "south"}))
     after = contents(altered)
     assert {name for name in FILES if after[name] != before[name]} == {
         "MODEL_CARD.md", "SHA256SUMS", "model_card.json", "release.json", "report.html",
@@ -282,8 +282,8 @@ def test_a_network_whose_logits_mean_nothing_is_not_released(
 
 
 def test_a_bases_graph_runs_beside_its_weights(base: BaseModel) -> None:
-    probes = draw_probes(INPUT)
-    found = onnx_logits(open_model(base.path / GRAPH), probes)
+    probes = generate_probes(INPUT)
+    found = onnx_logits(open_model(base.path / BASE_GRAPH_FILE), probes)
     expected = torch_logits(ServedNetwork(tiny(), INPUT), probes)
     np.testing.assert_allclose(np.concatenate(found), np.concatenate(expected), atol=1e-5)
 
@@ -297,7 +297,7 @@ def demand_features(base: BaseModel, weights: Path, network: nn.Module, images: 
     pixels = np.random.default_rng(0).integers(0, 256, (images, size, size, 3), dtype=np.uint8)
     expected = run_inference(network, base, torch.from_numpy(pixels).permute(0, 3, 1, 2)).features.numpy()
     assert expected.std(axis=0).max() > 1e-2  # else the next line could not fail
-    np.testing.assert_allclose(ask_graph(base, weights, pixels), expected, atol=1e-3)
+    np.testing.assert_allclose(extract_features(base, weights, pixels), expected, atol=1e-3)
 
 
 @pytest.mark.slow
@@ -305,7 +305,7 @@ def demand_features(base: BaseModel, weights: Path, network: nn.Module, images: 
 def test_the_base_decides_its_releases_operator_set(opset: int, tmp_path: Path) -> None:
     base = tiny_base(tmp_path / "base")
     write_graph(base, tiny(), opset=opset)
-    release = write_release(tmp_path / "r", base=base, weights=base.path / WEIGHTS, lineage=lineage())
+    release = write_release(tmp_path / "r", base=base, weights=base.path / BASE_WEIGHTS_FILE, lineage=lineage())
     assert json.loads((release / "release.json").read_text())["opset"] == opset
     assert verify_release(release).ok
 
@@ -316,15 +316,17 @@ def test_the_base_decides_its_releases_operator_set(opset: int, tmp_path: Path) 
 )
 def test_a_base_without_its_graph_releases_nothing(graph: bytes, message: str, weights: Path, tmp_path: Path) -> None:
     base = tiny_base(tmp_path / "base")
-    (base.path / GRAPH).write_bytes(graph)
-    with pytest.raises(ReleaseError, match=rf"{GRAPH} {message}.*; remove it, and run `datavector base graph "):
+    (base.path / BASE_GRAPH_FILE).write_bytes(graph)
+    with pytest.raises(
+        ReleaseError, match=rf"{BASE_GRAPH_FILE} {message}.*; remove it, and run `datavector base graph "
+    ):
         write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage())
 
 
 @pytest.mark.slow
 def test_a_base_without_a_graph_gets_one_where_torch_is(tmp_path: Path) -> None:
     base = create_base(tmp_path, architecture="efficientnet_lite0", classes=("a", "b"), size=32)
-    model = fill_graph(base, base.path / WEIGHTS)
+    model = fill_graph(base, base.path / BASE_WEIGHTS_FILE)
     assert {entry.key: entry.value for entry in model.metadata_props} == {"base": base.digest}
 
 
@@ -350,4 +352,4 @@ def test_a_network_that_onnx_does_not_reproduce_leaves_no_graph(
     base = tiny_base(tmp_path)
     with pytest.raises(ReleaseError, match=message):
         write_graph(base, network().eval())
-    assert not (base.path / GRAPH).exists()
+    assert not (base.path / BASE_GRAPH_FILE).exists()

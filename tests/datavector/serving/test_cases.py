@@ -19,7 +19,7 @@ from PIL import Image
 from datavector.errors import DataVectorError, UsageError
 from datavector.release.predict import Model, predict
 from datavector.serving import request_files as files
-from datavector.serving.model_pool import Models, ServedModel
+from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile, as_files, unpack
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.release.test_report import text_of
@@ -98,12 +98,12 @@ def test_a_damaged_picture_is_left_out_by_the_name_that_its_sender_knows(server:
     answer = server.ask("/predict", packed(a__png=whole.getvalue(), b__png=b"broken", notes__txt=b"-"))
     other, damaged = answer.content["left_out"]
     assert other == "1 file is not a readable image, the first notes.txt."
-    assert damaged.startswith("1 picture left out, the first because b.png cannot be decoded")
+    assert damaged.startswith("1 image left out, the first because b.png cannot be decoded")
     another = write_dicom(study.parent / "other", np.zeros((8, 8), np.uint8), StudyInstanceUID="1.3").read_bytes()
     for body, path, says in (
-        (packed(b__png=b"no image"), "/predict", "b.png cannot be decoded (no image of a known kind); send the DICOM"),
-        (b"no image", "/predict", "the file cannot be decoded (no image of a known kind); send the DICOM files of one"),
-        (packed(a__txt=b"-", b__txt=b"-"), "/predict", "there is no picture; send the DICOM files of one study"),
+        (packed(b__png=b"no image"), "/predict", "b.png cannot be decoded (unknown image format); send the DICOM"),
+        (b"no image", "/predict", "the file cannot be decoded (unknown image format); send the DICOM files of one"),
+        (packed(a__txt=b"-", b__txt=b"-"), "/predict", "there is no image; send the DICOM files of one study"),
         (packed(a=(study / "IM0").read_bytes(), b=another), "/predict", "these files are of 2 studies"),
         (whole.getvalue(), "/predict?frame=1", "scans classifies a whole case; omit the frame"),
         (
@@ -151,12 +151,12 @@ async def test_cases_are_neither_put_together_nor_split(case_release: Path) -> N
     served = ServedModel("scans", case_release, Model.open(case_release, None))
     generator = np.random.default_rng(1)
     cases = [generator.integers(0, 255, (pictures, 9, 9, 3), np.uint8) for pictures in (8, 1, 3)]
-    alone = [served.model.answer(case) for case in cases]
+    alone = [served.model.run(case) for case in cases]
     for answer, expected in zip(await asyncio.gather(*map(served.infer, cases)), alone, strict=True):
         for name, values in expected.items():
             np.testing.assert_allclose(answer[name], values, rtol=1e-5)
     with pytest.raises(UsageError, match="a case may have 8 images, but 9 were sent"):
-        await Models().infer(served, np.zeros((9, 9, 9, 3), np.uint8))
+        await ModelPool().infer(served, np.zeros((9, 9, 9, 3), np.uint8))
 
 
 @pytest.mark.parametrize("protocol", [tritonclient.http, tritonclient.grpc])

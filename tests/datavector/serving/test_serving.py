@@ -29,20 +29,20 @@ from starlette.responses import JSONResponse
 from starlette.types import Message
 from uvicorn.server import ServerState
 
-from datavector.config import authority_in
+from datavector.config import read_ca_path
 from datavector.errors import NotReady, UnreadableData, UsageError
-from datavector.release import CONFIRMATION, MODEL, SIGNATURE
+from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
 from datavector.release.predict import Model, predict
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.serving import http, middleware
 from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
-from datavector.serving.model_pool import COMMON_OUTPUTS, Models, ServedModel
-from datavector.serving.release_watcher import Folder
+from datavector.serving.model_pool import COMMON_OUTPUTS, ModelPool, ServedModel
+from datavector.serving.release_watcher import ReleaseWatcher
 from datavector.serving.request_files import as_file
-from datavector.serving.server import Options, warn_if_exposed
-from datavector.serving.status_overview import Overview, note_usual
-from datavector.utils.fs import turn_link
+from datavector.serving.server import ServerOptions, warn_if_exposed
+from datavector.serving.status_overview import Overview, record_default_model
+from datavector.utils.fs import replace_symlink
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.release.test_predict import learn, notice_bright
 from tests.datavector.serving.conftest import Answer, Server
@@ -81,7 +81,7 @@ def test_of_several_files_a_model_of_single_pictures_takes_the_first(
 
 def test_of_a_dicom_file_with_several_pictures_one_is_named(server: Server, tmp_path: Path) -> None:
     file = write_dicom(tmp_path / "views.dcm", np.arange(192, dtype=np.uint8).reshape(3, 8, 8)).read_bytes()
-    assert "holds 3 pictures" in server.ask("/predict", file).content["error"]
+    assert "holds 3 frames" in server.ask("/predict", file).content["error"]
     assert server.ask("/predict?frame=2", file).content["version"] == "brain-1"
 
 
@@ -215,7 +215,7 @@ def ask(shape: list[int], datatype: str = "UINT8", data: object = (0, 0, 0), cla
 @pytest.mark.parametrize(
     ("path", "body", "status", "says"),
     [
-        ("/predict", b"no image", 400, "the image cannot be decoded (no image of a known kind)"),
+        ("/predict", b"no image", 400, "the image cannot be decoded (unknown image format)"),
         ("/predict", b"", 400, "the request is empty"),
         ("/predict", None, 400, "send an image file, as `curl --data-binary @image.jpg` does"),
         ("/predict", LARGE, 413, "a request may have 1 MiB"),
@@ -262,10 +262,10 @@ def test_a_wrong_length_of_a_header_is_refused(server: Server, length: str) -> N
 async def test_measured_values_that_are_no_numbers_are_refused(tmp_path: Path) -> None:
     release = release_tiny(tmp_path, values="measured", window=(0, 100))
     served, values = ServedModel("brain", release, Model.open(release, None)), np.zeros((1, 8, 8), np.float32)
-    assert (await Models().infer(served, values))["logits"].shape == (1, len(CLASSES))
+    assert (await ModelPool().infer(served, values))["logits"].shape == (1, len(CLASSES))
     values[0, 1, 2] = np.nan
     with pytest.raises(UsageError, match="some values are NaN"):
-        await Models().infer(served, values)
+        await ModelPool().infer(served, values)
 
 
 def test_who_sends_greys_of_16_bits_is_told_to_export_8_and_not_to_send_a_png(server: Server, tmp_path: Path) -> None:
@@ -326,7 +326,7 @@ def test_a_new_version_takes_over_without_a_failed_request_and_a_revoked_one_end
 
     def release(version: str) -> None:
         shutil.copytree(make_release(version), releases / version)
-        turn_link(releases / "liver", version)
+        replace_symlink(releases / "liver", version)
 
     def wait_for(status: int, **content: str) -> None:
         while (
@@ -363,16 +363,16 @@ async def test_a_second_policy_changes_nothing_for_programs_of_the_first(
     make_release: Callable[[str], Path], tmp_path: Path
 ) -> None:
     (tmp_path / "releases").mkdir()
-    server = Folder(tmp_path, None), Models()
+    server = ReleaseWatcher(tmp_path, None), ModelPool()
 
-    async def serve(folder: Folder, models: Models, **served: str) -> str:
+    async def serve(folder: ReleaseWatcher, models: ModelPool, **served: str) -> str:
         """Publishes these versions by policy, as an aggregator does, and says what /predict then answers with."""
-        note_usual(tmp_path, ["lesions", "scans"], served)
+        record_default_model(tmp_path, ["lesions", "scans"], served)
         for link in (tmp_path / "releases").iterdir():
             link.unlink()
         for policy, version in served.items():
-            turn_link(tmp_path / "releases" / policy, str(make_release(version)))
-        await folder.look(models)
+            replace_symlink(tmp_path / "releases" / policy, str(make_release(version)))
+        await folder.poll(models)
         return models.find().version
 
     assert await serve(*server, lesions="brain-1") == "brain-1"
@@ -380,19 +380,19 @@ async def test_a_second_policy_changes_nothing_for_programs_of_the_first(
     assert await serve(*server, lesions="brain-2", scans="liver-1") == "brain-2"
     with pytest.raises(NotReady, match="brain-2 was revoked, and lesions has no other version"):
         await serve(*server, scans="liver-1")
-    folder, models = Folder(tmp_path, None), Models()  # the server has started again
+    folder, models = ReleaseWatcher(tmp_path, None), ModelPool()  # the server has started again
     with pytest.raises(NotReady, match="lesions has no model now"):
         await serve(folder, models, scans="liver-1")
-    note_usual(tmp_path, ["scans"], ["scans"])
-    await folder.look(models)
+    record_default_model(tmp_path, ["scans"], ["scans"])
+    await folder.poll(models)
     assert models.find().version == "liver-1"
 
 
 async def test_a_link_serves_one_model(make_release: Callable[[str], Path], tmp_path: Path) -> None:
-    folder, models = Folder(tmp_path, None), Models()
+    folder, models = ReleaseWatcher(tmp_path, None), ModelPool()
     for version in ("brain-1", "liver-1"):
-        turn_link(tmp_path / "current", str(make_release(version)))
-        await folder.look(models)
+        replace_symlink(tmp_path / "current", str(make_release(version)))
+        await folder.poll(models)
     assert (list(models.served), models.ended) == (["liver"], {"brain": "brain-1 was replaced by liver-1"})
 
 
@@ -400,10 +400,10 @@ async def test_a_release_without_its_model_is_not_called_revoked(
     make_release: Callable[[str], Path], tmp_path: Path
 ) -> None:
     release = Path(shutil.copytree(make_release("brain-1"), tmp_path / "release"))
-    folder, models = Folder(release, None), Models()
-    await folder.look(models)
-    (release / MODEL).unlink()
-    await folder.look(models)
+    folder, models = ReleaseWatcher(release, None), ModelPool()
+    await folder.poll(models)
+    (release / MODEL_FILE).unlink()
+    await folder.poll(models)
     with pytest.raises(NotReady, match=r"^brain-1 lacks its 1/model\.onnx, and brain has no other version"):
         models.find()
 
@@ -412,38 +412,40 @@ async def test_new_frequencies_count_at_once_and_wrong_ones_do_not_end_the_model
     make_release: Callable[[str], Path], image: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     release = Path(shutil.copytree(make_release("brain-1"), tmp_path / "release"))
-    sent, folder, models = await asyncio.to_thread(image.read_bytes), Folder(release, None), Models()
-    await folder.look(models)
+    sent, folder, models = await asyncio.to_thread(image.read_bytes), ReleaseWatcher(release, None), ModelPool()
+    await folder.poll(models)
     assert "here" not in await models.classify(sent)
     for number, label in enumerate(CLASSES[:2]):
-        Frequencies(f"place {number}", {**dict.fromkeys(CLASSES, 0), label: 10**9}).write(Frequencies.beside(release))
-        await folder.look(models)
+        Prevalence(f"place {number}", {**dict.fromkeys(CLASSES, 0), label: 10**9}).write(
+            Prevalence.path_beside(release)
+        )
+        await folder.poll(models)
         here = (await models.classify(sent))["here"]
         assert (here["label"], here["of"]) == (label, f"place {number} (1,000,000,000 patients)")
-    Frequencies.beside(release).write_text("{}", encoding="utf-8")
-    await folder.look(models)
+    Prevalence.path_beside(release).write_text("{}", encoding="utf-8")
+    await folder.poll(models)
     assert "here" not in await models.classify(sent)
-    Frequencies("given", dict.fromkeys(CLASSES, 1)).write(tmp_path / "given.json")
-    folder = Folder(release, None, tmp_path / "given.json")
-    await folder.look(models)
+    Prevalence("given", dict.fromkeys(CLASSES, 1)).write(tmp_path / "given.json")
+    folder = ReleaseWatcher(release, None, tmp_path / "given.json")
+    await folder.poll(models)
     assert "here" in await models.classify(sent)
     (tmp_path / "given.json").unlink()  # an editor replaces it just now
-    await folder.look(models)
+    await folder.poll(models)
     assert "here" not in await models.classify(sent)
     assert any(record.levelname == "WARNING" and "prevalence" in record.message for record in caplog.records)
     with pytest.raises(UsageError, match="does not say how common each class is"):
-        await Folder(release, None, tmp_path / "given.json").look(models)
+        await ReleaseWatcher(release, None, tmp_path / "given.json").poll(models)
 
 
 async def test_new_thresholds_count_at_once_where_no_signature_does(
     make_release: Callable[[str], Path], tmp_path: Path
 ) -> None:
     release = Path(shutil.copytree(make_release("brain-1"), tmp_path / "release"))
-    (release / SIGNATURE).touch()
-    folder, models = Folder(release, None), Models()
-    await folder.look(models)
+    (release / SIGNATURE_FILE).touch()
+    folder, models = ReleaseWatcher(release, None), ModelPool()
+    await folder.poll(models)
     learn(release, {"screening": 0.5})
-    await folder.look(models)
+    await folder.poll(models)
     assert models.find().model.thresholds == {CLASSES[0]: {"screening": 0.5}}
 
 
@@ -453,8 +455,8 @@ async def test_every_picture_of_a_file_must_fit_into_the_memory(
     monkeypatch.setattr(memory, "available_memory", lambda: 2**22)
     small, large = Image.new("RGB", (8, 8)), Image.new("RGB", (400, 400))
     small.save(tmp_path / "pictures.tiff", save_all=True, append_images=[large])
-    folder, models = Folder(make_release("brain-1"), None), Models()
-    await folder.look(models)
+    folder, models = ReleaseWatcher(make_release("brain-1"), None), ModelPool()
+    await folder.poll(models)
     pictures = await asyncio.to_thread((tmp_path / "pictures.tiff").read_bytes)
     assert (await models.classify(pictures, frame=1))["version"] == "brain-1"
     with pytest.raises(UnreadableData, match="GiB of memory"):
@@ -465,12 +467,12 @@ async def test_a_store_may_come_after_the_server(
     make_release: Callable[[str], Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "datavector")
-    folder, models = Folder(tmp_path, None), Models()
-    await folder.look(models)
+    folder, models = ReleaseWatcher(tmp_path, None), ModelPool()
+    await folder.poll(models)
     assert f"{tmp_path} has no release yet; expected there: 1/model.onnx" in caplog.text
     (tmp_path / "releases").mkdir()
     (tmp_path / "releases/liver").symlink_to(make_release("brain-1"))
-    await folder.look(models)
+    await folder.poll(models)
     assert models.find("liver").version == "brain-1"
 
 
@@ -478,13 +480,13 @@ async def test_a_refused_release_is_not_read_at_every_look(make_release: Callabl
     shutil.copytree(make_release("brain-1"), tmp_path / "brain-1")
     (tmp_path / "brain-1/1/model.onnx").write_bytes(b"altered")
     (tmp_path / "current").symlink_to("brain-1")
-    folder, models = Folder(tmp_path, None), Models()
-    await folder.look(models)
+    folder, models = ReleaseWatcher(tmp_path, None), ModelPool()
+    await folder.poll(models)
     shutil.copy(make_release("brain-1") / "1/model.onnx", tmp_path / "brain-1/1")
-    await folder.look(models)
+    await folder.poll(models)
     assert not models.served
     (tmp_path / "brain-1/release.json").touch()
-    await folder.look(models)
+    await folder.poll(models)
     assert models.served
 
 
@@ -498,24 +500,24 @@ async def test_answers_say_when_the_site_confirmed_the_version_and_end_if_that_i
     make_release: Callable[[str], Path], image: Path, tmp_path: Path
 ) -> None:
     def confirm(day: datetime) -> None:
-        (tmp_path / CONFIRMATION).write_text(json.dumps({"confirmed": day.isoformat()}), encoding="utf-8")
+        (tmp_path / CONFIRMATION_FILE).write_text(json.dumps({"confirmed": day.isoformat()}), encoding="utf-8")
 
-    body, folder = await asyncio.to_thread(image.read_bytes), Folder(tmp_path, None)
-    models, strict = Models(), Models(max_staleness=timedelta(days=2))
+    body, folder = await asyncio.to_thread(image.read_bytes), ReleaseWatcher(tmp_path, None)
+    models, strict = ModelPool(), ModelPool(max_staleness=timedelta(days=2))
     (tmp_path / "current").symlink_to(make_release("brain-1"))
-    await folder.look(models)
+    await folder.poll(models)
     assert (await models.classify(body))["confirmed"] is None
     confirm(datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC))
-    await folder.look(models)
+    await folder.poll(models)
     assert (await models.classify(body))["confirmed"] == "2026-01-02T03:04:05Z"
     assert METRICS.get_sample_value("datavector_serving_confirmed_timestamp_seconds", {"model": "brain"}) == 1767323045
     strict.activate(models.served["brain"])
-    await folder.look(strict)
+    await folder.poll(strict)
     assert not strict.ready
     with pytest.raises(NotReady, match="has not confirmed brain-1 since 2026-01-02 03:04Z"):
         await strict.classify(body)
     confirm(datetime.now(UTC))
-    await folder.look(strict)
+    await folder.poll(strict)
     assert strict.ready
 
 
@@ -523,8 +525,8 @@ async def test_the_store_of_an_aggregator_confirms_while_that_is_at_work(tmp_pat
     (tmp_path / "releases").mkdir()
     Overview().write(tmp_path)
     os.utime(tmp_path / "overview/site.json", (1e9, 1e9))
-    models = Models()
-    await Folder(tmp_path, None).look(models)
+    models = ModelPool()
+    await ReleaseWatcher(tmp_path, None).poll(models)
     assert models.confirmed == datetime.fromtimestamp(1e9, UTC)
 
 
@@ -556,10 +558,10 @@ def test_the_log_has_the_format_and_the_level_of_the_options(make_release: Calla
     program = """
 import sys
 from pathlib import Path
-from datavector.serving.server import Options, run
+from datavector.serving.server import ServerOptions, run
 from datavector.utils.log import log_to_stdout
 log_to_stdout()
-run(Path(sys.argv[1]), Options(listen="127.0.0.1:0", log_level="warning", log_format="json"))
+run(Path(sys.argv[1]), ServerOptions(listen="127.0.0.1:0", log_level="warning", log_format="json"))
 """
     command = [sys.executable, "-c", program, make_release("brain-1")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -572,7 +574,7 @@ run(Path(sys.argv[1]), Options(listen="127.0.0.1:0", log_level="warning", log_fo
 
 def test_the_settings_of_the_fetcher_name_the_authority(tmp_path: Path) -> None:
     (tmp_path / "agent.toml").write_text('aggregator = "localhost:1"\ntls.ca = "ca.crt"\n', encoding="utf-8")
-    assert authority_in(tmp_path / "agent.toml") == tmp_path / "ca.crt"
+    assert read_ca_path(tmp_path / "agent.toml") == tmp_path / "ca.crt"
 
 
 @pytest.mark.parametrize(
@@ -591,7 +593,7 @@ def test_the_settings_of_the_fetcher_name_the_authority(tmp_path: Path) -> None:
 def test_an_address_for_others_without_tls_or_a_token_gets_a_warning(
     options: dict, warnings: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_if_exposed(Options(**options))
+    warn_if_exposed(ServerOptions(**options))
     printed = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(printed) == len(warnings)
     assert all(warning in line for warning, line in zip(warnings, printed, strict=True))
@@ -651,7 +653,7 @@ async def test_a_request_that_stops_to_arrive_is_told_so(monkeypatch: pytest.Mon
         sent.append(message)
 
     scope = {"type": "http", "path": "/predict", "method": "POST", "headers": [], "query_string": b""}
-    await http.make_app(Models(), max_request_mib=1, tokens=None)(scope, asyncio.Event().wait, send)
+    await http.make_app(ModelPool(), max_request_mib=1, tokens=None)(scope, asyncio.Event().wait, send)
     assert sent[0]["status"] == 408
 
 
@@ -676,7 +678,7 @@ async def test_what_came_while_the_server_itself_stood_still_is_awaited_before_a
 
 async def test_a_connection_without_a_whole_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(middleware, "IDLE_TIMEOUT_SECONDS", 0)
-    config = uvicorn.Config(http.make_app(Models(), max_request_mib=1, tokens=None), log_config=None)
+    config = uvicorn.Config(http.make_app(ModelPool(), max_request_mib=1, tokens=None), log_config=None)
     loop = asyncio.get_running_loop()
     async with await loop.create_server(
         lambda: middleware.ClientConnection(config, ServerState(), {}), "127.0.0.1", 0

@@ -21,14 +21,14 @@ import starlette.requests
 from PIL import Image
 
 from datavector.errors import UsageError
-from datavector.release.prevalence import Frequencies
+from datavector.release.prevalence import Prevalence
 from datavector.serving.http import read_form
-from datavector.serving.server import Options
+from datavector.serving.server import ServerOptions
 from datavector.serving.status_overview import (
     FORBIDDEN_MESSAGE,
     MODEL_ONLY_MESSAGE,
     NO_OVERVIEW_MESSAGE,
-    OVERVIEW,
+    OVERVIEW_FILE,
     UNREADABLE_MESSAGE,
     Hospital,
     Overview,
@@ -36,7 +36,7 @@ from datavector.serving.status_overview import (
     Version,
     read_overview,
 )
-from datavector.serving.web_ui import make_pages
+from datavector.serving.web_ui import make_web_routes
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_films
 from tests.datavector.release.test_predict import notice_bright
@@ -96,7 +96,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
     release.write_text(json.dumps(told), encoding="utf-8")
     (root / "releases" / "lesions").symlink_to("lesions-1")
     OVERVIEW_OF_TWO.write(root)
-    os.utime(root / OVERVIEW, (1.9e9, 1.9e9))
+    os.utime(root / OVERVIEW_FILE, (1.9e9, 1.9e9))
     for hospital in ("north", "idle"):
         (root / "seen").mkdir(exist_ok=True)
         (root / "seen" / hospital).touch()
@@ -132,7 +132,7 @@ def test_an_aggregator_that_has_stopped_leaves_no_green_page(store: Path, tmp_pa
     Overview({"lesions": Reason("good", "No newer model yet", "lesions-1 is Ready.")}).write(tmp_path)
     with serving(tmp_path, "--web") as server:
         assert 'class="box good"' in get(server.url)[1]
-        os.utime(tmp_path / OVERVIEW, (1.7e9, 1.7e9))
+        os.utime(tmp_path / OVERVIEW_FILE, (1.7e9, 1.7e9))
         page = get(server.url)[1]
     assert "The aggregator has been silent since 2023-11-14 22:13 UTC It has probably stopped." in text_of(page)
     assert page.count('class="box warn"') == 2
@@ -148,7 +148,7 @@ def test_an_overview_that_this_server_may_not_read_is_not_called_absent(store: P
 
 
 def test_the_file_has_only_what_the_aggregator_knows(store: Path):
-    told = json.loads((store / OVERVIEW).read_bytes())
+    told = json.loads((store / OVERVIEW_FILE).read_bytes())
     assert told.keys() == {"reasons", "hospitals", "versions", "figures"}
     assert told["hospitals"][1] == {"name": "south", "taught": "", "note": "1 training withdrawn"}
 
@@ -180,7 +180,7 @@ def test_an_answer_says_what_is_probable_where_it_is_known_how_common_each_class
     make_release: Callable[[str], Path], image: Path, tmp_path: Path
 ):
     patients = {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}
-    Frequencies("<north>", patients).write(tmp_path / "here.json")
+    Prevalence("<north>", patients).write(tmp_path / "here.json")
     with serving(make_release("brain-1"), "--web", "--frequencies", str(tmp_path / "here.json")) as server:
         page = get(server.url, form(image=image.read_bytes()))[1]
     assert f"patient.png: probably {CLASSES[2]}" in text_of(page)
@@ -229,7 +229,7 @@ def test_a_file_of_several_pictures_wants_the_number_of_one(site: Server, image:
     with Image.open(image) as picture:
         picture.save(tmp_path / "stack.tiff", save_all=True, append_images=[picture])
     stack = (tmp_path / "stack.tiff").read_bytes()
-    assert "The image holds 2 pictures" in get(site.url, form(image=stack))[1]
+    assert "The image holds 2 frames" in get(site.url, form(image=stack))[1]
     assert "highest score for" in get(site.url, form(image=stack, frame="2"))[1]
 
 
@@ -268,8 +268,8 @@ def test_an_image_touches_no_disk():
 
 def test_what_others_write_stays_text(store: Path, image: Path, tmp_path: Path):
     shutil.copytree(store, tmp_path / "evil", symlinks=True)
-    evil = json.loads((store / OVERVIEW).read_text(encoding="utf-8").replace("north", json.dumps(EVIL)[1:-1]))
-    (tmp_path / "evil" / OVERVIEW).write_text(json.dumps(evil), encoding="utf-8")
+    evil = json.loads((store / OVERVIEW_FILE).read_text(encoding="utf-8").replace("north", json.dumps(EVIL)[1:-1]))
+    (tmp_path / "evil" / OVERVIEW_FILE).write_text(json.dumps(evil), encoding="utf-8")
     with serving(tmp_path / "evil", "--web") as server:
         page = get(server.url, form(image=image.read_bytes()).replace(b"patient.png", b"<script>alert(1)</script>"))[1]
     assert page.count("<script") == 1, "the page's own"
@@ -285,7 +285,7 @@ def test_a_store_without_an_overview_says_so_and_serves(store: Path, tmp_path: P
     (tmp_path / "releases").symlink_to(store / "releases")
     if content:
         (tmp_path / "overview").mkdir()
-        (tmp_path / OVERVIEW).write_text(content, encoding="utf-8")
+        (tmp_path / OVERVIEW_FILE).write_text(content, encoding="utf-8")
     with serving(tmp_path, "--web") as server:
         text = text_of(get(server.url)[1])
     assert missing in text
@@ -328,14 +328,14 @@ def test_a_model_that_gives_several_labels_answers_programs_and_people(image: Pa
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:8000", "localhost:8000", "[::1]:8000"])
 def test_nobody_else_reaches_a_page_on_this_machine_alone(listen: str):
-    make_pages(Path(), Options(listen=listen))
+    make_web_routes(Path(), ServerOptions(listen=listen))
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:8000", ":8000", "[::]:8000", "192.0.2.1:8000", "merge.example.org:8000"])
 def test_a_page_that_others_reach_wants_a_token(listen: str):
     with pytest.raises(UsageError, match="give --token FILE"):
-        make_pages(Path(), Options(listen=listen))
-    make_pages(Path(), Options(listen=listen, tokens=Path("tokens")))
+        make_web_routes(Path(), ServerOptions(listen=listen))
+    make_web_routes(Path(), ServerOptions(listen=listen, tokens=Path("tokens")))
 
 
 def test_the_command_ends_before_it_listens_without_a_token(store: Path):

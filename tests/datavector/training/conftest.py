@@ -1,7 +1,7 @@
 import pytest
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import Decoded
+from datavector.data import DecodedImages
 from tests.datavector.training.samples import colour_base, noisy_colours
 
 
@@ -11,10 +11,10 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
 
 
 @pytest.fixture(scope="session")
-def train_set() -> Decoded:
+def train_set() -> DecodedImages:
     return noisy_colours(26, 1)
 
 
 @pytest.fixture(scope="session")
-def val_set() -> Decoded:
+def val_set() -> DecodedImages:
     return noisy_colours(9, 2)

@@ -14,7 +14,7 @@ import torch
 from torch import distributed
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.training.lr_schedule import Schedule
+from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import DistributedContext, TrainingRun, fit
 
@@ -41,7 +41,7 @@ def main() -> None:
     torch.save(all_reduce_examples(context), folder / f"averages-{rank}.pt")
 
     images, labels = torch.load(folder / "set.pt", weights_only=True)
-    (batch,) = Schedule(len(labels), SETTINGS).batches(0)
+    (batch,) = BatchSchedule(len(labels), SETTINGS).batches(0)
     inverted_indices: dict[str, list[int]] = {"usual": []}
     for inverted_rank in range(world_size):
         inverted_indices[f"other-{inverted_rank}"] = batch.indices[inverted_rank::world_size]

@@ -8,7 +8,7 @@ import torch
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import create_base
-from datavector.data import Decoded, Record
+from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
 
 SIZE = 32
@@ -21,11 +21,11 @@ def colour_base(folder: Path) -> BaseModel:
     return create_base(folder, name="colours", architecture="mobilenet_v3_small", classes=CLASSES, size=SIZE, seed=0)
 
 
-def noisy_colours(num_images: int, seed: int, size: int = SIZE) -> Decoded:
+def noisy_colours(num_images: int, seed: int, size: int = SIZE) -> DecodedImages:
     """Generate images of one colour plus uniform noise. The labels cycle through the classes."""
     generator = torch.Generator().manual_seed(seed)
     labels = torch.arange(num_images) % len(CLASSES)
     noise = torch.randint(-40, 41, (num_images, 3, size, size), generator=generator)
     pixels = (torch.tensor(COLOURS)[labels][:, :, None, None] + noise).clamp(0, 255).to(torch.uint8)
-    records = tuple(Record(Path(f"{index}.png"), (CLASSES[label],)) for index, label in enumerate(labels.tolist()))
-    return Decoded(pixels, labels, records, ())
+    records = tuple(ImageRecord(Path(f"{index}.png"), (CLASSES[label],)) for index, label in enumerate(labels.tolist()))
+    return DecodedImages(pixels, labels, records, ())

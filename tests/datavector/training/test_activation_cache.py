@@ -7,16 +7,16 @@ import pytest
 import torch
 
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.backbones.factory import build
+from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, merge_vectors
-from datavector.merge.apply_vector import write_whole
+from datavector.merge.apply_vector import write_full_weights
 from datavector.training import activation_cache
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.damage import damages
-from tests.datavector.training.dinov2 import small_base, small_dinov2
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
@@ -24,7 +24,7 @@ SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch):
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
 
 
 @pytest.fixture
@@ -40,20 +40,20 @@ def test_a_vector_holds_only_what_was_trained_and_the_rest_stays_as_it_was(base,
         assert all(vector.read(name).any() for name in base.tuned_layout.by_name)
     assert (tmp_path / "vector").stat().st_size < 0.8 * base.layout.size
     merge_vectors(base, [MergeInput(tmp_path / "vector")], "mean", {}, tmp_path / "merged")
-    write_whole(tmp_path / "whole", base, tmp_path / "merged")
+    write_full_weights(tmp_path / "whole", base, tmp_path / "merged")
     whole = (tmp_path / "whole").read_bytes()
     with base.open() as before:
         for name, offset in base.layout.offsets.items():
             values = before.read(name)
             after = np.frombuffer(whole, "<f4", values.size, offset).reshape(values.shape)
-            assert np.array_equal(values, after) != base.is_trained(name)
+            assert np.array_equal(values, after) != base.is_trainable(name)
 
 
 def test_output_that_a_power_cut_has_damaged_is_computed_again(base, tmp_path):
     file, images = tmp_path / "output", noisy_colours(26, 1, 42).images
 
     def embed() -> torch.Tensor:
-        return activation_cache.embed_images(base, images, file, torch.device("cpu")).clone()
+        return activation_cache.cache_activations(base, images, file, torch.device("cpu")).clone()
 
     expected = embed()
     for damage in damages(file):
@@ -82,10 +82,10 @@ def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_pat
 def test_what_all_networks_see_gives_each_the_same_answers_and_leaves_no_file(base, tmp_path):
     images = noisy_colours(5, 1, 42).images
     (tmp_path / "here").mkdir()
-    activations = activation_cache.seen_by_all(base, images, tmp_path / "here", torch.device("cpu"))
+    activations = activation_cache.compute_shared_activations(base, images, tmp_path / "here", torch.device("cpu"))
     assert activations.dtype == torch.float16
     assert list((tmp_path / "here").iterdir()) == []
-    network = build(base)
+    network = build_model(base)
     torch.testing.assert_close(
         run_inference(network, base, activations).logits, run_inference(network, base, images).logits, atol=1e-2, rtol=0
     )

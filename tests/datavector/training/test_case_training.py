@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build, create_base, load_file
-from datavector.data import Decoded
+from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes
 from datavector.training.inference import run_inference
@@ -31,7 +31,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
     )
 
 
-def cases(count: int, seed: int) -> Decoded:
+def cases(count: int, seed: int) -> DecodedImages:
     """Cases of two, three and four pictures, of which one has the colour that is the label. The test_set are dark."""
     pictures, sizes = noisy_colours(12 * count, seed), [2 + index % 3 for index in range(count)]
     dark, labels, chosen = np.flatnonzero(pictures.labels == 0).tolist(), [], []
@@ -41,18 +41,18 @@ def cases(count: int, seed: int) -> Decoded:
         case_indices[index % size] = int(np.flatnonzero(pictures.labels == labels[-1] + 1)[index])
         chosen += case_indices
     records = pictures.records[:count]
-    return Decoded(pictures.images[chosen], torch.tensor(labels), records, (), tuple(sizes))
+    return DecodedImages(pictures.images[chosen], torch.tensor(labels), records, (), tuple(sizes))
 
 
 def test_a_network_learns_from_the_one_picture_that_tells(base: BaseModel, tmp_path: Path) -> None:
     result = train(base, cases(48, 0), cases(12, 1), SETTINGS, tmp_path)
-    network, test_set = build(base), cases(48, 2)
-    load_file(network, base, result.weights)
-    outputs = run_inference(network, base, test_set.images, sizes=test_set.sizes)
+    network, test_set = build_model(base), cases(48, 2)
+    load_weights(network, base, result.weights)
+    outputs = run_inference(network, base, test_set.images, case_sizes=test_set.case_sizes)
     assert outputs.logits.shape == (48, 2)
-    assert len(outputs.of_pictures) == sum(test_set.sizes)
+    assert len(outputs.image_logits) == sum(test_set.case_sizes)
     assert (outputs.logits.argmax(dim=1) == test_set.labels).float().mean() > 0.9
-    assert result.images == 48
+    assert result.num_samples == 48
     assert result.validation.sum() == 12
 
 

@@ -6,7 +6,7 @@ from typer.testing import CliRunner
 from datavector.artifacts.base_model import BaseModel
 from datavector.commands.main import command_line
 
-MULTILABEL_SPELLINGS = ["several"]
+MULTILABEL_SPELLINGS = ["multilabel", "several"]
 
 
 @pytest.mark.parametrize("spelling", ["one", *MULTILABEL_SPELLINGS])

@@ -13,11 +13,11 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from agent.settings import AgentSettings
 from agent.training import preflight
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build
+from datavector.backbones.factory import build_model
 from datavector.errors import DataVectorError, UsageError
 from datavector.training import device
 from datavector.training.augment import augment_batch, sample_augmentation_params
-from datavector.training.device import choose_device, find_cards, precision_of, translate_device_errors
+from datavector.training.device import autocast_dtype, choose_device, find_matching_gpus, translate_device_errors
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import forward_logits, masked_cross_entropy
 from tests.datavector.training.samples import noisy_colours
@@ -30,9 +30,9 @@ TOO_OLD = (
 
 @pytest.fixture(autouse=True)
 def _clear_driver_cache() -> Iterator[None]:
-    device.unusable.cache_clear()
+    device.detect_outdated_driver.cache_clear()
     yield
-    device.unusable.cache_clear()
+    device.detect_outdated_driver.cache_clear()
 
 
 @pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="torch was built without CUDA")
@@ -44,7 +44,7 @@ def test_a_step_of_training_leaves_no_tensor_on_the_cpu(
 ) -> None:
     """Tensors on a GPU that is not there have no values, and refuse to meet others on the CPU."""
     monkeypatch.setattr(torch.__future__, "_overwrite_module_params_on_conversion", True)
-    network, images = build(base).train(), noisy_colours(8, 1)
+    network, images = build_model(base).train(), noisy_colours(8, 1)
     sample_labels = images.labels[: len(sizes) or 8]
     with FakeTensorMode() as fake:
         network._apply(lambda tensor: fake.from_tensor(tensor).to("cuda"))
@@ -75,12 +75,12 @@ def fake_gpus(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> 
 
 def check_device(wanted: str = "auto", images: int = 32) -> str:
     training = SimpleNamespace(device=wanted, hours="", processes=0, batch_size=images)
-    return preflight.device(AgentSettings.model_construct(training=training))
+    return preflight.check_device(AgentSettings.model_construct(training=training))
 
 
 def test_only_gpus_like_the_first_one_train_together(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_gpus(monkeypatch, "NVIDIA RTX A6000", "NVIDIA T400", "NVIDIA RTX A6000")
-    assert find_cards() == [0, 2]
+    assert find_matching_gpus() == [0, 2]
     message = check_device()
     assert message.startswith("2 x NVIDIA RTX A6000, ")
     assert message.endswith("; left out: NVIDIA T400")
@@ -148,4 +148,4 @@ def test_a_gpu_that_only_emulates_bfloat16_computes_in_float16(
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(major=generation))
     monkeypatch.setattr(torch.cuda, "_check_bf16_tensor_supported", lambda _: True)
-    assert precision_of(torch.device("cuda")) is precision
+    assert autocast_dtype(torch.device("cuda")) is precision

@@ -8,19 +8,19 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from datavector.artifacts.base_model import WEIGHTS, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.backbones.factory import build, create_base, load_file
+from datavector.backbones.factory import build_model, create_base, load_weights
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
-from datavector.merge.apply_vector import write_tuned
+from datavector.merge.apply_vector import write_local_weights
 from datavector.release.export import write_graph
-from datavector.release.onnx_graph import ask_graph, fill_graph
-from datavector.training.head_init import MAX_IMAGES_PER_CLASS, choose_images, solve_starting_head
+from datavector.release.onnx_graph import extract_features, fill_graph
+from datavector.training.head_init import MAX_IMAGES_PER_CLASS, sample_probe_indices, solve_initial_head
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from tests.datavector.training.dinov2 import ARCHITECTURE, published, small_dinov2
+from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, transformers_state_dict
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
@@ -29,9 +29,9 @@ IMAGES = noisy_colours(26, 1, 42)
 
 @pytest.fixture
 def base(tmp_path, monkeypatch) -> BaseModel:
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
     weights = tmp_path / "published.safetensors"
-    save_file(published(), weights)
+    save_file(transformers_state_dict(), weights)
     return create_base(tmp_path / "base", architecture=ARCHITECTURE, classes=CLASSES, weights=weights, size=42)
 
 
@@ -105,9 +105,9 @@ def test_gradients_are_clipped_to_the_recipes_norm(base, tmp_path, monkeypatch):
 
 
 def test_the_starting_head_is_a_soft_ridge_classifier_that_ignores_a_random_head(base):
-    features = run_inference(build(base), base, IMAGES.images).features.numpy()
+    features = run_inference(build_model(base), base, IMAGES.images).features.numpy()
     labels = IMAGES.labels.numpy()
-    weight, bias = solve_starting_head(base, features, np.where(labels == 2, -1, labels)).values()
+    weight, bias = solve_initial_head(base, features, np.where(labels == 2, -1, labels)).values()
     logits = (features @ weight.T + bias)[labels < 2]
     assert (logits.argmax(axis=1) == labels[labels < 2]).all()
     assert logits.max(axis=1).mean() == pytest.approx(0.25, abs=0.02), "a quarter of the ridge's target, 1"
@@ -121,7 +121,7 @@ def test_a_hospital_with_one_class_trains_without_a_head_of_its_own(base, tmp_pa
 
 def test_the_starting_head_takes_all_images_of_rare_classes_and_some_of_common_ones():
     labels = torch.tensor([0] * 1000 + [1] * 7 + [-1] * 3)
-    assert labels[choose_images(labels)].tolist() == [0] * MAX_IMAGES_PER_CLASS + [1] * 7
+    assert labels[sample_probe_indices(labels)].tolist() == [0] * MAX_IMAGES_PER_CLASS + [1] * 7
 
 
 @pytest.mark.parametrize("method", ["rescaled-mean", "sum"])
@@ -131,14 +131,14 @@ def test_the_merged_head_is_the_mean_of_the_trained_heads_in_every_generation(ba
         vectors, tensors = zip(
             *(train_vector(start, tmp_path / f"{generation}-{seed}", seed) for seed in (1, 2)), strict=True
         )
-        merge_vectors(start, vectors, method, {}, tmp_path / f"merged-{generation}", share=share)
+        merge_vectors(start, vectors, method, {}, tmp_path / f"merged-{generation}", participation=share)
         merged = read_all(base.open_tuned(tmp_path / f"merged-{generation}"))
         for name in base.head_tensors:
             np.testing.assert_allclose(merged[name], (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
-        write_tuned(tmp_path / "own", start, vectors[0].path)
+        write_local_weights(tmp_path / "own", start, vectors[0].path)
         for name, values in read_all(base.open_tuned(tmp_path / "own")).items():
             np.testing.assert_allclose(values, tensors[0][name], atol=1e-6)
-        start = base.going_on(tmp_path / f"merged-{generation}")
+        start = base.starting_from(tmp_path / f"merged-{generation}")
 
 
 def test_the_merged_backbone_moves_as_far_as_the_hospitals_did_whatever_their_heads(base, tmp_path):
@@ -159,12 +159,12 @@ def test_the_merged_backbone_moves_as_far_as_the_hospitals_did_whatever_their_he
 
 
 def test_the_graph_has_layer_scale_folded_and_computes_the_same(base, tmp_path):
-    write_graph(base, build(base))
+    write_graph(base, build_model(base))
     trained = train(base, IMAGES, None, SETTINGS, tmp_path / "run").weights
-    for weights in (base.path / WEIGHTS, trained):
-        network = build(base)
-        load_file(network, base, weights)
-        features = ask_graph(base, weights, IMAGES.images.permute(0, 2, 3, 1).numpy())
+    for weights in (base.path / BASE_WEIGHTS_FILE, trained):
+        network = build_model(base)
+        load_weights(network, base, weights)
+        features = extract_features(base, weights, IMAGES.images.permute(0, 2, 3, 1).numpy())
         np.testing.assert_allclose(features, run_inference(network, base, IMAGES.images).features, atol=1e-4)
     graph = fill_graph(base, trained).graph
     assert not [name for node in graph.node for name in node.input if ".scale_" in name]

@@ -2,20 +2,20 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.backbones.factory import batchnorm_modules, build, export_tensors, preprocess
-from datavector.training.inference import renew_statistics, run_inference
+from datavector.backbones.factory import batchnorm_modules, build_model, export_tensors, preprocess
+from datavector.training.inference import recompute_batchnorm_statistics, run_inference
 
 
 @pytest.fixture(scope="module")
 def network(base, train_set):
     """With statistics of its images: without, its answers hardly depend on them."""
-    network = build(base)
-    renew_statistics(network, base, train_set.images)
+    network = build_model(base)
+    recompute_batchnorm_statistics(network, base, train_set.images)
     return network
 
 
 def test_features_times_the_head_are_the_logits(network, base, train_set):
-    outputs = run_inference(network, base, train_set.images, batch=7)
+    outputs = run_inference(network, base, train_set.images, batch_size=7)
     assert outputs.features.shape == (len(train_set), base.features)
     with torch.no_grad():
         expected = network(preprocess(train_set.images, base.input))
@@ -32,14 +32,14 @@ def test_no_images_have_no_answers(network, base, val_set):
 
 def test_renewed_statistics_are_those_of_one_batch_of_all_images(base, train_set):
     """What torch itself measures in training, with dropout off; nothing else changes."""
-    expected, network = build(base), build(base)
+    expected, network = build_model(base), build_model(base)
     before = export_tensors(network)
     for layer in batchnorm_modules(expected).values():
         layer.train()
         layer.momentum = 1
     with torch.no_grad():
         expected(preprocess(train_set.images, base.input))
-    renew_statistics(network, base, train_set.images)
+    recompute_batchnorm_statistics(network, base, train_set.images)
     actual = export_tensors(network)
     for name, tensor in export_tensors(expected).items():
         np.testing.assert_allclose(actual[name], tensor, rtol=1e-4, atol=1e-5, err_msg=name)

@@ -2,30 +2,30 @@
 
 import pytest
 
-from datavector.backbones.factory import build
-from datavector.training.lr_schedule import Schedule, parameter_groups, warmup_cosine_lr
+from datavector.backbones.factory import build_model
+from datavector.training.lr_schedule import BatchSchedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
-from tests.datavector.training.dinov2 import small_base, small_dinov2
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 
 SETTINGS = TrainSettings(epochs=5, batch_size=8)
 
 
 def test_every_image_comes_at_most_once_an_epoch_in_an_order_of_its_own():
-    first, again, second = (Schedule(26, SETTINGS).batches(epoch) for epoch in (0, 0, 1))
+    first, again, second = (BatchSchedule(26, SETTINGS).batches(epoch) for epoch in (0, 0, 1))
     flat = [index for batch in first for index in batch.indices]
     assert first == again != second
     assert len(flat) == len(set(flat)) == 24
-    assert Schedule(3, SETTINGS).batches(0) != []
+    assert BatchSchedule(3, SETTINGS).batches(0) != []
 
 
 @pytest.mark.parametrize(("images", "steps"), [(16, 100), (40, 200), (319, 200), (800, 500)])
 def test_a_small_hospital_takes_the_minimum_of_steps_but_at_most_fifty_passes(images, steps):
-    schedule = Schedule(images, SETTINGS, min_steps=200)
-    assert schedule.steps == sum(len(schedule.batches(epoch)) for epoch in range(5)) == steps
+    schedule = BatchSchedule(images, SETTINGS, min_steps=200)
+    assert schedule.total_steps == sum(len(schedule.batches(epoch)) for epoch in range(5)) == steps
 
 
 def test_passes_go_on_across_epochs_and_no_image_comes_twice_in_one():
-    schedule = Schedule(24, SETTINGS, min_steps=20)
+    schedule = BatchSchedule(24, SETTINGS, min_steps=20)
     seen = [
         (batch.data_pass, index) for epoch in range(5) for batch in schedule.batches(epoch) for index in batch.indices
     ]
@@ -42,12 +42,12 @@ def test_the_learning_rate_rises_then_falls_to_nothing():
 
 
 def test_each_block_learns_more_slowly_than_the_one_above_and_the_head_fastest(tmp_path, monkeypatch):
-    small_dinov2(monkeypatch)
+    register_tiny_dinov2(monkeypatch)
     base = small_base(tmp_path, ("a", "b"), blocks=None)
-    network = build(base)
+    network = build_model(base)
     groups = {id(tensor): group for group in parameter_groups(network, base, 0.01) for tensor in group.parameters}
     by_name = {name: groups[id(tensor)] for name, tensor in network.named_parameters() if id(tensor) in groups}
-    assert by_name.keys() == base.tuned_layout.by_name.keys()
+    assert by_name.keys() == base.trainable_layout.by_name.keys()
     blocks = [by_name[f"encoder.layers.encoder_layer_{index}.mlp.0.weight"] for index in range(3)]
     assert [group.lr_scale for group in blocks] == pytest.approx([0.81, 0.9, 1])
     assert by_name["encoder.ln.weight"][1:] == (0, 1)

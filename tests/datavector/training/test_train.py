@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.artifacts.base_model import is_statistic
+from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import TensorFile
-from datavector.backbones.factory import build, create_base, load_file
-from datavector.data import Decoded
+from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, DataError, DataVectorError, DiskFull, Interrupted, UsageError
 from datavector.evaluation.classification import accuracy
 from datavector.training import train as training
@@ -53,13 +53,13 @@ def test_colours_are_learned_by_a_pretrained_network(train_set, val_set, tmp_pat
     settings = TrainSettings(epochs=6, batch_size=8, learning_rate=1e-3, device="cpu")
     reports = []
     done = train(base, train_set, val_set, settings, tmp_path / "run", on_epoch=reports.append)
-    network = build(base)
-    load_file(network, base, done.weights)
+    network = build_model(base)
+    load_weights(network, base, done.weights)
     assert accuracy(run_inference(network, base, val_set.images).confusion(val_set.labels)) > 0.6
     assert [report.epoch for report in reports] == list(range(1, 7))
     assert tuple(reports) == done.history
     assert done.validation.sum() == len(val_set)
-    assert done.images == len(train_set)
+    assert done.num_samples == len(train_set)
 
 
 def test_batchnorm_is_trained_too(base, result):
@@ -95,7 +95,7 @@ def test_a_finished_training_is_not_done_again(base, train_set, val_set, result)
     again = train(base, train_set, val_set, SETTINGS, result.weights.parent, on_epoch=pytest.fail)
     assert again.history == result.history
     assert sorted(path.name for path in result.weights.parent.iterdir()) == [
-        training.RESULT,
+        training.RESULT_FILE,
         training.TUNED_WEIGHTS_FILE,
     ]
 
@@ -138,7 +138,7 @@ def test_the_images_are_hashed_once(base, train_set, val_set, tmp_path, monkeypa
 @pytest.mark.slow
 def test_a_checkpoint_of_other_images_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief):
     stop = threading.Event()
-    fewer = Decoded(train_set.images[:20], train_set.labels[:20], train_set.records[:20], ())
+    fewer = DecodedImages(train_set.images[:20], train_set.labels[:20], train_set.records[:20], ())
     with pytest.raises(Interrupted):
         train(base, fewer, val_set, BRIEF, tmp_path, stop=stop, on_step=lambda *_: stop.set())
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
@@ -149,7 +149,7 @@ def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, 
     stop = threading.Event()
     with monkeypatch.context() as patch:
         for module in (trainer, training):
-            patch.setattr(module, "precision_of", lambda _: torch.bfloat16)
+            patch.setattr(module, "autocast_dtype", lambda _: torch.bfloat16)
         with pytest.raises(Interrupted):
             train(base, train_set, val_set, BRIEF, tmp_path, stop=stop, on_step=lambda *_: stop.set())
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
@@ -214,7 +214,7 @@ def test_an_earlier_epoch_is_kept_only_where_the_later_one_is_clearly_worse():
 @pytest.mark.slow
 def test_a_class_without_images_gives_finite_weights(base, train_set, val_set, tmp_path):
     two = train_set.labels < 2
-    partial = Decoded(train_set.images[two], train_set.labels[two], train_set.records[: int(two.sum())], ())
+    partial = DecodedImages(train_set.images[two], train_set.labels[two], train_set.records[: int(two.sum())], ())
     done = train(base, partial, val_set, BRIEF, tmp_path)
     assert all(np.isfinite(tensor).all() for tensor in done.tensors(base).values())
     assert class_log_prior(torch.tensor([0, 0, 1]), 4).isfinite().all()
@@ -223,12 +223,12 @@ def test_a_class_without_images_gives_finite_weights(base, train_set, val_set, t
 def test_a_class_with_few_images_teaches_nothing(base, train_set, tmp_path):
     """What is left here is one class, from which there is nothing to tell: weights only decay a little."""
     chosen = np.concatenate([np.flatnonzero(train_set.labels == label)[:count] for label, count in ((0, 9), (1, 4))])
-    few = Decoded(train_set.images[chosen], train_set.labels[chosen], train_set.records[: len(chosen)], ())
+    few = DecodedImages(train_set.images[chosen], train_set.labels[chosen], train_set.records[: len(chosen)], ())
     done = train(base, few, None, BRIEF, tmp_path)
-    assert done.images == 0
+    assert done.num_samples == 0
     with base.open() as file:
         for name, tensor in done.tensors(base).items():
-            if not is_statistic(name):
+            if not is_batchnorm_statistic(name):
                 np.testing.assert_allclose(tensor, file.read(name), rtol=1e-3, atol=1e-7)
 
 
@@ -277,7 +277,7 @@ def test_a_network_that_checks_the_version_of_its_state_trains_and_resumes(train
 
 
 def test_one_image_is_too_few(base, train_set, val_set, tmp_path):
-    one = Decoded(train_set.images[:1], train_set.labels[:1], train_set.records[:1], ())
+    one = DecodedImages(train_set.images[:1], train_set.labels[:1], train_set.records[:1], ())
     with pytest.raises(DataError):
         train(base, one, val_set, SETTINGS, tmp_path)
 
@@ -308,7 +308,10 @@ def test_three_processes_that_were_stopped_go_on_to_the_same_bits(base, train_se
     done = train(base, train_set, val_set, settings, tmp_path / "whole", on_epoch=reports.append)
     assert [report.epoch for report in reports] == [1, 2, 3]
     assert done.history == tuple(reports)
-    assert sorted(path.name for path in done.weights.parent.iterdir()) == [training.RESULT, training.TUNED_WEIGHTS_FILE]
+    assert sorted(path.name for path in done.weights.parent.iterdir()) == [
+        training.RESULT_FILE,
+        training.TUNED_WEIGHTS_FILE,
+    ]
     with pytest.raises(Interrupted):
         train(base, train_set, val_set, settings, tmp_path / "parts", stop=stop, on_epoch=lambda _: stop.set())
     assert "Traceback" not in capfd.readouterr().err
@@ -404,7 +407,9 @@ def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(worker_
 def test_every_processs_images_change_the_weights(base, worker_output):
     def trained(name):
         with TensorFile(worker_output / name / training.BEST_WEIGHTS_FILE, base.layout) as file:
-            return {spec.name: file.read(spec.name) for spec in base.layout.tensors if not is_statistic(spec.name)}
+            return {
+                spec.name: file.read(spec.name) for spec in base.layout.tensors if not is_batchnorm_statistic(spec.name)
+            }
 
     usual = trained("usual")
     for rank in range(3):

@@ -11,15 +11,15 @@ import pytest
 import torch
 from PIL import Image
 
-from datavector.artifacts.base_model import FILES, REFERENCE, BaseModel
-from datavector.artifacts.reference_images import MOST_KEPT, Reference, load_reference, save_reference
-from datavector.backbones.factory import build
-from datavector.data import Table
+from datavector.artifacts.base_model import DISTRIBUTED_FILES, REFERENCE_FILE, BaseModel
+from datavector.artifacts.reference_images import MAX_REFERENCE_SAMPLES, ReferenceImages, load_reference, save_reference
+from datavector.backbones.factory import build_model
+from datavector.data import ManifestOptions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.training import create_base
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
-from datavector.training.warm_start import EPOCHS, Lesson, read_lesson, teach
+from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
 
@@ -36,9 +36,9 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def taught(base: BaseModel, images: Path, tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
     folder, settings = tmp_path_factory.mktemp("taught"), TrainSettings(epochs=3, batch_size=8, device="cpu")
-    return teach(
+    return warm_start_base(
         base,
-        read_lesson(images, Table(classes=CLASSES), base.input),
+        read_labelled_split(images, ManifestOptions(classes=CLASSES), base.input),
         folder / "base",
         settings=settings,
         folder=folder / "work",
@@ -48,8 +48,8 @@ def taught(base: BaseModel, images: Path, tmp_path_factory: pytest.TempPathFacto
 def test_a_taught_base_says_what_it_learnt_from_and_what_it_reaches_on_other_images(taught, base):
     reference = load_reference(taught)
     held_out, labels = reference.images[reference.held_out], reference.labels[reference.held_out]
-    answers = run_inference(build(taught), taught, torch.from_numpy(held_out).permute(0, 3, 1, 2))
-    assert taught.taught == {
+    answers = run_inference(build_model(taught), taught, torch.from_numpy(held_out).permute(0, 3, 1, 2))
+    assert taught.reference_summary == {
         "images": dict.fromkeys(CLASSES, 8),
         "held_out": {
             "images": 6,
@@ -61,20 +61,23 @@ def test_a_taught_base_says_what_it_learnt_from_and_what_it_reaches_on_other_ima
 
 
 def test_the_images_stay_beside_the_base_and_are_its_owners_alone(taught, images):
-    reference, given = load_reference(taught), read_lesson(images, Table(classes=CLASSES), taught.input)
-    np.testing.assert_array_equal(reference.images[~reference.held_out], given.teaching.images.permute(0, 2, 3, 1))
+    reference, given = (
+        load_reference(taught),
+        read_labelled_split(images, ManifestOptions(classes=CLASSES), taught.input),
+    )
+    np.testing.assert_array_equal(reference.images[~reference.held_out], given.train_set.images.permute(0, 2, 3, 1))
     np.testing.assert_array_equal(reference.labels[reference.held_out], given.held_out.labels)
-    assert (taught.path / REFERENCE).stat().st_mode & 0o777 == 0o600
-    assert REFERENCE not in FILES  # which is all that hospitals can fetch
-    assert sorted(path.name for path in taught.path.iterdir()) == sorted((*FILES, REFERENCE))
+    assert (taught.path / REFERENCE_FILE).stat().st_mode & 0o777 == 0o600
+    assert REFERENCE_FILE not in DISTRIBUTED_FILES  # which is all that hospitals can fetch
+    assert sorted(path.name for path in taught.path.iterdir()) == sorted((*DISTRIBUTED_FILES, REFERENCE_FILE))
 
 
 def test_four_images_of_each_class_teach_a_network_that_knows_none(base, tmp_path):
-    lesson = Lesson(noisy_colours(12, 5), noisy_colours(30, 6))
-    settings = TrainSettings(epochs=EPOCHS, batch_size=4, learning_rate=1e-3, device="cpu")
-    taught = teach(base, lesson, tmp_path / "base", settings=settings, folder=tmp_path / "work")
-    assert taught.taught["images"] == dict.fromkeys(CLASSES, 4)
-    assert taught.taught["held_out"]["balanced_accuracy"] > 0.7
+    lesson = LabelledSplit(noisy_colours(12, 5), noisy_colours(30, 6))
+    settings = TrainSettings(epochs=WARM_START_EPOCHS, batch_size=4, learning_rate=1e-3, device="cpu")
+    taught = warm_start_base(base, lesson, tmp_path / "base", settings=settings, folder=tmp_path / "work")
+    assert taught.reference_summary["images"] == dict.fromkeys(CLASSES, 4)
+    assert taught.reference_summary["held_out"]["balanced_accuracy"] > 0.7
 
 
 def test_images_for_testing_teach_nothing(create, images, tmp_path):
@@ -87,31 +90,33 @@ def test_images_for_testing_teach_nothing(create, images, tmp_path):
 
 def test_a_base_without_its_images_is_refused_unless_none_taught_it(taught, base, tmp_path):
     assert load_reference(base) is None
-    bare = BaseModel.load(shutil.copytree(taught.path, tmp_path / "bare", ignore=shutil.ignore_patterns(REFERENCE)))
+    bare = BaseModel.load(
+        shutil.copytree(taught.path, tmp_path / "bare", ignore=shutil.ignore_patterns(REFERENCE_FILE))
+    )
     with pytest.raises(BaseModelError, match="import the base model again"):
         load_reference(bare)
-    (bare.path / REFERENCE).write_bytes((taught.path / REFERENCE).read_bytes()[:-100])
-    with pytest.raises(BaseModelError, match=f"{REFERENCE} cannot be read"):
+    (bare.path / REFERENCE_FILE).write_bytes((taught.path / REFERENCE_FILE).read_bytes()[:-100])
+    with pytest.raises(BaseModelError, match=f"{REFERENCE_FILE} cannot be read"):
         load_reference(bare)
 
 
 def test_of_many_images_some_are_kept(taught, tmp_path):
-    many = MOST_KEPT + 500
+    many = MAX_REFERENCE_SAMPLES + 500
     labels, held_out = np.arange(many), np.arange(many) % 5 == 0
     (tmp_path / "base").mkdir()
-    save_reference(tmp_path / "base", Reference(np.zeros((many, 1, 1, 3), np.uint8), labels, held_out))
-    with np.load(tmp_path / "base" / REFERENCE) as kept:
-        assert len(np.unique(kept["labels"])) == MOST_KEPT
+    save_reference(tmp_path / "base", ReferenceImages(np.zeros((many, 1, 1, 3), np.uint8), labels, held_out))
+    with np.load(tmp_path / "base" / REFERENCE_FILE) as kept:
+        assert len(np.unique(kept["labels"])) == MAX_REFERENCE_SAMPLES
         np.testing.assert_array_equal(kept["held_out"], kept["labels"] % 5 == 0)
 
 
 def test_of_a_rare_class_some_are_kept(tmp_path):
-    many = 20 * MOST_KEPT
+    many = 20 * MAX_REFERENCE_SAMPLES
     labels, held_out = (np.arange(many) < 20).astype(np.int64), np.arange(many) % 2 == 0
     (tmp_path / "base").mkdir()
-    save_reference(tmp_path / "base", Reference(np.zeros((many, 1, 1, 3), np.uint8), labels, held_out))
-    with np.load(tmp_path / "base" / REFERENCE) as kept:
-        assert len(kept["labels"]) == MOST_KEPT
+    save_reference(tmp_path / "base", ReferenceImages(np.zeros((many, 1, 1, 3), np.uint8), labels, held_out))
+    with np.load(tmp_path / "base" / REFERENCE_FILE) as kept:
+        assert len(kept["labels"]) == MAX_REFERENCE_SAMPLES
         assert kept["labels"].sum() == 20
 
 
@@ -126,7 +131,7 @@ def create(images, tmp_path, monkeypatch):
     def make(output: str = "base", **changes: object) -> BaseModel:
         given = {"images": images, "classes": None, "weights": None, "name": None, "size": SIZE, "seed": 0}
         options = {"architecture": "mobilenet_v3_small", "epochs": 3, "opset": 20}
-        return create_base.create(tmp_path / output, **{**given, **options, **changes})  # type: ignore[arg-type]
+        return create_base.create_and_warm_start(tmp_path / output, **{**given, **options, **changes})  # type: ignore[arg-type]
 
     return make
 
@@ -138,7 +143,7 @@ def test_a_creation_that_was_interrupted_goes_on_where_it_was(create, tmp_path, 
     @contextmanager
     def progress(label):
         def show(done, _total):
-            if label == "teaching":
+            if label == "training":
                 steps.append(done)
                 if steps == [1, 2]:
                     raise KeyboardInterrupt
@@ -192,4 +197,4 @@ def test_without_images_and_classes_there_is_nothing_to_make(create, tmp_path):
 def test_an_older_base_model_is_not_replaced(tmp_path, description):
     (tmp_path / "base.json").write_text(description)
     with pytest.raises(UsageError, match="holds an older base model, or a damaged one; give another folder"):
-        create_base.create(tmp_path, architecture="efficientnet_lite0")
+        create_base.create_and_warm_start(tmp_path, architecture="efficientnet_lite0")

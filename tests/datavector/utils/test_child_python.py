@@ -38,7 +38,7 @@ def test_the_fetch_beside_a_server_imports_no_script_of_the_user(imported: Path,
     monkeypatch.setattr("datavector.serving.server.run", lambda *_, **options: started.update(options))
     Path("reader.toml").touch()
     command_line()(["serve", "models", "--config", "reader.toml", "--unsigned"], standalone_mode=False)
-    fetch = subprocess.run([*started["beside"], "--help"], capture_output=True, text=True)
+    fetch = subprocess.run([*started["fetch_command"], "--help"], capture_output=True, text=True)
     assert not imported.exists()
     assert fetch.returncode == 0, fetch.stderr
 

@@ -14,8 +14,8 @@ from datavector.utils import console
 
 PROGRAM = """
 import time
-from datavector.utils.console import live, print_line
-with live(lambda: "about 3 min left"):
+from datavector.utils.console import live_status, print_line
+with live_status(lambda: "about 3 min left"):
     time.sleep(1)
     print_line("a line")
 """
@@ -23,7 +23,7 @@ with live(lambda: "about 3 min left"):
 
 def test_a_log_gets_a_line_of_what_happens_now_and_then(monkeypatch: pytest.MonkeyPatch, capsys):
     monkeypatch.setattr(console, "STATUS_INTERVAL_SECONDS", 0.1)
-    with console.live(lambda: "about 3 min left"):
+    with console.live_status(lambda: "about 3 min left"):
         time.sleep(0.3)
     lines = capsys.readouterr().out.splitlines()
     assert lines

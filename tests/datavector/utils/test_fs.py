@@ -17,9 +17,9 @@ from datavector.utils.fs import (
     atomic_write,
     canonical_json,
     claim_folder,
-    disk_full_at,
-    remove_leftovers,
+    remove_temporary_files,
     sha256_file,
+    translate_disk_full,
     write_json,
 )
 
@@ -94,10 +94,10 @@ os._exit(0)
     for name in others - {"deep"}:
         (tmp_path / name).write_bytes(b"x")
     assert len(list(tmp_path.rglob(".*.*"))) == 4
-    remove_leftovers(tmp_path, recursive=False)
+    remove_temporary_files(tmp_path, recursive=False)
     assert {path.name for path in tmp_path.iterdir()} == others
     assert len(list((tmp_path / "deep").iterdir())) == 1
-    remove_leftovers(tmp_path)
+    remove_temporary_files(tmp_path)
     assert list((tmp_path / "deep").iterdir()) == []
     assert {path.name for path in tmp_path.iterdir()} == others
 
@@ -124,26 +124,30 @@ def test_a_folder_that_a_newer_datavector_has_filled_is_refused(tmp_path):
 
 
 def test_where_no_folder_is_nothing_is_left_over(tmp_path):
-    remove_leftovers(tmp_path / "absent")
+    remove_temporary_files(tmp_path / "absent")
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 def test_no_space_left_is_an_error_for_people(tmp_path, code):
     with (
         pytest.raises(DiskFull, match=r"no space left for 3 MiB on the disk of"),
-        disk_full_at(tmp_path, needed=3 << 20),
+        translate_disk_full(tmp_path, needed=3 << 20),
     ):
         raise OSError(code, os.strerror(code))
 
 
 def test_another_error_of_the_disk_stays_what_it_is(tmp_path):
-    with pytest.raises(PermissionError), disk_full_at(tmp_path):
+    with pytest.raises(PermissionError), translate_disk_full(tmp_path):
         raise PermissionError(errno.EACCES, "no")
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
 def test_a_full_device_is_a_full_disk():
-    with pytest.raises(DiskFull), disk_full_at(Path("/dev/full")), Path("/dev/full").open("wb", buffering=0) as file:
+    with (
+        pytest.raises(DiskFull),
+        translate_disk_full(Path("/dev/full")),
+        Path("/dev/full").open("wb", buffering=0) as file,
+    ):
         file.write(b"x")
 
 

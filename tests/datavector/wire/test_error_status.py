@@ -15,7 +15,7 @@ from datavector.errors import (
     Unreachable,
     WrongHospital,
 )
-from datavector.wire.error_status import read_error, status_code, trailers
+from datavector.wire.error_status import error_from_status, error_trailers, status_code
 
 KINDS = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, DataVectorError)]
 
@@ -24,13 +24,13 @@ def test_every_error_arrives_as_itself():
     for kind in KINDS:
         sent = kind.__new__(kind)
         DataVectorError.__init__(sent, "ein Grund: café", remedy="do this")
-        arrived = read_error(status_code(sent), str(sent), trailers(sent))
+        arrived = error_from_status(status_code(sent), str(sent), error_trailers(sent))
         assert (type(arrived), arrived.message, arrived.remedy) == (kind, "ein Grund: café", "do this")
 
 
 def test_an_error_with_arguments_of_its_own_arrives_as_itself():
     sent = WrongHospital(certificate="north", claimed="south")
-    arrived = read_error(status_code(sent), "", trailers(sent))
+    arrived = error_from_status(status_code(sent), "", error_trailers(sent))
     assert str(arrived) == str(sent)
 
 
@@ -47,10 +47,10 @@ def test_an_error_with_arguments_of_its_own_arrives_as_itself():
     ],
 )
 def test_an_error_of_something_in_between_is_judged_by_its_code(code, kind):
-    assert type(read_error(code, "no route", None)) is kind
+    assert type(error_from_status(code, "no route", None)) is kind
 
 
 def test_an_unknown_class_is_judged_by_its_code():
-    newer = trailers(ArtifactError("m", remedy="r"))
+    newer = error_trailers(ArtifactError("m", remedy="r"))
     renamed = (("datavector-error", "NotInventedYet"), *newer[1:])
-    assert isinstance(read_error(grpc.StatusCode.UNAVAILABLE, "x", renamed), Unreachable)
+    assert isinstance(error_from_status(grpc.StatusCode.UNAVAILABLE, "x", renamed), Unreachable)

@@ -6,10 +6,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from datavector.errors import ProtocolError
-from datavector.evaluation.patient_counts import MOST_GROUPS, Counts, Flow, Trial, count_answers, count_groups
-from datavector.head.ridge import sum_features
+from datavector.evaluation.patient_counts import (
+    MAX_SUBGROUPS,
+    EvaluationResults,
+    PatientEvaluation,
+    PatientFlow,
+    evaluate_logits,
+    evaluate_subgroups,
+)
+from datavector.head.ridge import compute_feature_statistics
 from datavector.labels import Classes
-from datavector.wire.evaluation_visits import from_sums_message, get_trial, put_trial, to_sums_message
+from datavector.wire.evaluation_visits import (
+    from_statistics_message,
+    parse_evaluation,
+    to_statistics_message,
+    write_evaluation,
+)
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
 CLASSES = 3
@@ -20,20 +32,22 @@ def some_trial(patients=40, seed=0):
     random = np.random.default_rng(seed)
     labels, logits = random.choice([0, 2], patients), random.normal(0, 4, (patients, CLASSES))
     traits = [{"sex": sex} for sex in random.choice(["female", "male"], patients)]
-    groups = count_groups(labels, logits, [], traits, 1)
-    return Trial(count_answers(labels, logits), groups, {"labels": "two readers"}, untouched=False)
+    groups = evaluate_subgroups(labels, logits, [], traits, 1)
+    return PatientEvaluation(evaluate_logits(labels, logits), groups, {"labels": "two readers"}, untouched=False)
 
 
 def message_of(trial):
     report = VisitReport()
-    put_trial(report, trial)
+    write_evaluation(report, trial)
     return report
 
 
 def some_sums(directions=5, seed=0):
     """Of 4, 0 and 8 images."""
     random = np.random.default_rng(seed)
-    return sum_features(random.normal(3, 10.0 ** random.integers(-6, 6), (12, directions)), [0] * 4 + [2] * 8, CLASSES)
+    return compute_feature_statistics(
+        random.normal(3, 10.0 ** random.integers(-6, 6), (12, directions)), [0] * 4 + [2] * 8, CLASSES
+    )
 
 
 ANNOUNCED = (4, 0, 9)
@@ -43,27 +57,29 @@ ANNOUNCED = (4, 0, 9)
 @given(st.integers(1, 200), st.integers(0, 2**32 - 1))
 def test_a_trial_comes_through(patients, seed):
     sent = some_trial(patients, seed)
-    found = get_trial(VisitReport.FromString(message_of(sent).SerializeToString()), NAMED)
+    found = parse_evaluation(VisitReport.FromString(message_of(sent).SerializeToString()), NAMED)
     for kind in ("confusion", "bins", "scores"):
         np.testing.assert_array_equal(getattr(found.counts, kind), getattr(sent.counts, kind))
-    assert found.groups.keys() == sent.groups.keys()
-    for group, scores in sent.groups.items():
-        np.testing.assert_array_equal(found.groups[group], scores)
+    assert found.subgroups.keys() == sent.subgroups.keys()
+    for group, scores in sent.subgroups.items():
+        np.testing.assert_array_equal(found.subgroups[group], scores)
     assert (found.about, found.untouched) == (sent.about, sent.untouched)
 
 
 def test_patients_of_rare_classes_come_through_apart_as_older_sites_do_not_know_them():
     random = np.random.default_rng(0)
     labels, logits = np.repeat([0, 1, 2], [20, 3, 4]), random.normal(0, 2, (27, CLASSES))
-    sent = Trial(count_answers(labels, logits, fewest=5), flow=Flow(taught=90, held_out=30, left_out=3))
+    sent = PatientEvaluation(
+        evaluate_logits(labels, logits, min_patients=5), flow=PatientFlow(taught=90, held_out=30, left_out=3)
+    )
     message = message_of(sent)
     assert (sum(message.validation.images), sum(message.validation.rest.bin_images)) == (20, 7)
-    found = get_trial(message, NAMED)
+    found = parse_evaluation(message, NAMED)
     assert (found.flow, found.counts.patients) == (sent.flow, 27)
     np.testing.assert_array_equal(found.counts.scores, sent.counts.scores)
     np.testing.assert_allclose(found.counts.bins, sent.counts.bins)
     message.validation.ClearField("rest")
-    assert get_trial(message, NAMED).counts.patients == 20, "what an older site reads adds up, too"
+    assert parse_evaluation(message, NAMED).counts.patients == 20, "what an older site reads adds up, too"
 
 
 @pytest.mark.parametrize(
@@ -80,15 +96,15 @@ def test_patients_of_rare_classes_come_through_apart_as_older_sites_do_not_know_
 )
 def test_patients_of_rare_classes_that_do_not_add_up_are_refused(change):
     labels = np.repeat([0, 1, 2], [20, 3, 4])
-    report = message_of(Trial(count_answers(labels, np.eye(3)[labels], fewest=5)))
+    report = message_of(PatientEvaluation(evaluate_logits(labels, np.eye(3)[labels], min_patients=5)))
     change(report.validation.rest)
     with pytest.raises(ProtocolError, match="do not add up"):
-        get_trial(report, NAMED)
+        parse_evaluation(report, NAMED)
 
 
 def test_an_older_agent_tells_no_scores():
     sent = some_trial().counts
-    found = get_trial(message_of(Trial(Counts(sent.confusion, sent.bins))), NAMED)
+    found = parse_evaluation(message_of(PatientEvaluation(EvaluationResults(sent.confusion, sent.bins))), NAMED)
     assert found.counts.scores is None
     assert not found.untouched, "it did not say that these images had no part in its training"
 
@@ -116,40 +132,40 @@ def test_counts_that_do_not_add_up_are_refused(change):
     report = message_of(some_trial())
     change(report.validation)
     with pytest.raises(ProtocolError, match="do not add up"):
-        get_trial(report, NAMED)
+        parse_evaluation(report, NAMED)
 
 
 def test_a_group_of_more_patients_than_there_are_is_refused_and_others_are_limited():
     report = message_of(some_trial())
-    for _ in range(2 * MOST_GROUPS):
+    for _ in range(2 * MAX_SUBGROUPS):
         report.groups.add().CopyFrom(report.groups[0])
         report.groups[-1].value = "x" * 1000 + str(len(report.groups))
     report.about["labels"], report.about["script"] = "x" * 10_000, "alert(1)"
-    found = get_trial(report, NAMED)
-    assert len(found.groups) <= MOST_GROUPS
-    assert max(len(value) for _, value in found.groups) == 80
+    found = parse_evaluation(report, NAMED)
+    assert len(found.subgroups) <= MAX_SUBGROUPS
+    assert max(len(value) for _, value in found.subgroups) == 80
     assert (found.about.keys(), len(found.about["labels"])) == ({"labels"}, 500)
     report.groups[0].scores[:] = [9 * each for each in report.validation.scores]
     with pytest.raises(ProtocolError, match="do not add up"):
-        get_trial(report, NAMED)
+        parse_evaluation(report, NAMED)
 
 
 def test_patients_who_all_get_no_answer_come_through():
-    sent = count_answers([2, 2, 0], np.zeros((3, CLASSES)), unfamiliar=np.ones(3, dtype=bool))
-    assert get_trial(message_of(Trial(sent)), NAMED).counts.refused.tolist() == [1, 0, 2]
+    sent = evaluate_logits([2, 2, 0], np.zeros((3, CLASSES)), is_ood=np.ones(3, dtype=bool))
+    assert parse_evaluation(message_of(PatientEvaluation(sent)), NAMED).counts.ood_patients.tolist() == [1, 0, 2]
 
 
 def test_no_patient_is_no_count():
-    nothing = Counts(np.zeros((CLASSES, CLASSES), np.int64), np.zeros((10, 3)))
+    nothing = EvaluationResults(np.zeros((CLASSES, CLASSES), np.int64), np.zeros((10, 3)))
     with pytest.raises(ProtocolError):
-        get_trial(message_of(Trial(nothing)), NAMED)
+        parse_evaluation(message_of(PatientEvaluation(nothing)), NAMED)
 
 
 @settings(deadline=None)
 @given(st.integers(1, 32), st.integers(0, 2**32 - 1))
 def test_sums_come_through(directions, seed):
     sent = some_sums(directions, seed)
-    found = from_sums_message(to_sums_message(sent), directions, ANNOUNCED)
+    found = from_statistics_message(to_statistics_message(sent), directions, ANNOUNCED)
     np.testing.assert_array_equal(found.counts, sent.counts)
     np.testing.assert_array_equal(found.sums, sent.sums)
     np.testing.assert_allclose(found.second, sent.second, rtol=1e-12)
@@ -173,7 +189,7 @@ def test_sums_come_through(directions, seed):
     ],
 )
 def test_sums_that_cannot_be_are_refused(change, says):
-    message = to_sums_message(some_sums(seed=3))
+    message = to_statistics_message(some_sums(seed=3))
     change(message)
     with pytest.raises(ProtocolError, match=f"the feature statistics of this hospital .*{says}"):
-        from_sums_message(message, 5, ANNOUNCED)
+        from_statistics_message(message, 5, ANNOUNCED)

@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from datavector.errors import ProtocolError
-from datavector.wire.upload_chunks import CHUNK, frame_chunk, read_request
+from datavector.wire.upload_chunks import CHUNK_BYTES, parse_upload_message, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import UploadFinal, UploadOpen, UploadRequest, VectorInfo
 
 
-@given(st.binary(max_size=300) | st.sampled_from([CHUNK - 1, CHUNK, CHUNK + 1]).map(bytes))
+@given(st.binary(max_size=300) | st.sampled_from([CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1]).map(bytes))
 def test_a_framed_chunk_is_protobufs_message(data):
-    message = frame_chunk(data)
+    message = serialize_chunk(data)
     assert message == UploadRequest(chunk=data).SerializeToString()
-    assert read_request(message) == data
+    assert parse_upload_message(message) == data
 
 
 @given(st.integers(0, 2**64 - 1), st.text(max_size=64))
@@ -24,7 +24,7 @@ def test_other_messages_are_parsed(size, sha256):
         UploadRequest(final=UploadFinal(size=size, sha256=sha256)),
         UploadRequest(open=UploadOpen(vector=VectorInfo(size=size), offset=size)),
     ):
-        assert read_request(request.SerializeToString()) == request
+        assert parse_upload_message(request.SerializeToString()) == request
 
 
 @given(st.binary(max_size=40))
@@ -33,9 +33,9 @@ def test_any_bytes_are_read_as_protobuf_reads_them_or_refused(message):
         expected = UploadRequest.FromString(message)
     except Exception:
         with pytest.raises(ProtocolError):
-            read_request(message)
+            parse_upload_message(message)
         return
-    found = read_request(message)
+    found = parse_upload_message(message)
     if isinstance(found, memoryview):
         assert expected.WhichOneof("part") == "chunk"
         assert expected.chunk == found

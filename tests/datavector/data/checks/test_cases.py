@@ -16,7 +16,7 @@ import pytest
 
 from datavector.artifacts.base_model import Input
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
-from datavector.data import Checked, Table, check
+from datavector.data import CheckResult, ManifestOptions, check_dataset
 from datavector.labels import Classes
 
 pytestmark = pytest.mark.slow
@@ -90,17 +90,17 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def checked(source: Path, table: Table, seen: Input) -> Checked:
-    return check(source, table, seen, validation=0.15, seed=0, allowed=0.05)
+def checked(source: Path, table: ManifestOptions, seen: Input) -> CheckResult:
+    return check_dataset(source, table, seen, validation=0.15, seed=0, max_unusable=0.05)
 
 
-def sentences(found: Checked) -> str:
+def sentences(found: CheckResult) -> str:
     return " ".join([str(found.summary), *(f"{remark.kind}: {remark}" for remark in found.remarks)])
 
 
 @pytest.mark.parametrize(("folder", "seen", "classes", "verdict", "words"), FOLDERS)
 def test_a_folder_gets_its_verdict_and_the_decisive_words(made, folder, seen, classes, verdict, words):
-    found = checked(made / folder, Table(classes=classes), seen)
+    found = checked(made / folder, ManifestOptions(classes=classes), seen)
     text = sentences(found)
     assert found.verdict == verdict, text
     assert [word for word in words if word not in text] == [], text
@@ -116,7 +116,7 @@ def test_a_table_is_read_as_it_is_or_with_a_line_of_settings(made, name):
     given, images = TABLES[name]
     if "root" in given:
         given = {"root": made / "tables"}
-    found = checked(made / "tables" / f"{name}.csv", Table(classes=SKIN, **given), COLOUR)
+    found = checked(made / "tables" / f"{name}.csv", ManifestOptions(classes=SKIN, **given), COLOUR)
     assert found.verdict != "not fit", sentences(found)
     assert found.summary is not None
-    assert found.summary.images == images
+    assert found.summary.sample_count == images

@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.data.checks.class_counts import summarise
 from datavector.data.checks.remarks import compute_verdict
 from datavector.errors import DataError
 from datavector.labels import Classes, multilabel_classes
 
 
-def images(split: str = "", *, patients: bool = True, **counts: int) -> list[Record]:
+def images(split: str = "", *, patients: bool = True, **counts: int) -> list[ImageRecord]:
     """Records of so many images by class, each of a patient of its own."""
     return [
-        Record(Path(f"/data/{split}/{label}/{number}.png"), (label,), split, f"{split}{label}{number}" * patients)
+        ImageRecord(Path(f"/data/{split}/{label}/{number}.png"), (label,), split, f"{split}{label}{number}" * patients)
         for label, count in counts.items()
         for number in range(count)
     ]
@@ -23,42 +23,42 @@ def images(split: str = "", *, patients: bool = True, **counts: int) -> list[Rec
 FINDINGS = Classes(is_multilabel=True)  # whatever they are
 
 
-def kinds(records: list[Record]) -> list[str]:
+def kinds(records: list[ImageRecord]) -> list[str]:
     return [remark.kind for remark in summarise(records).remarks]
 
 
 def test_images_and_patients_are_counted_per_class_and_split() -> None:
     records = images(nevus=8, melanoma=6) + images("val", nevus=2, melanoma=2)
-    records += [Record(Path("/data/second view.png"), ("nevus",), "", "nevus0")]
-    summary = summarise(records, Classes(("melanoma", "nevus"))).demand()
+    records += [ImageRecord(Path("/data/second view.png"), ("nevus",), "", "nevus0")]
+    summary = summarise(records, Classes(("melanoma", "nevus"))).raise_for_faults()
     assert summary.counts == {"train": {"melanoma": 6, "nevus": 9}, "val": {"melanoma": 2, "nevus": 2}}
     assert summary.remarks == ()
     assert str(summary) == "19 images of 18 patients, 2 classes (15 train, 4 val)"
 
 
 def test_without_a_base_the_classes_are_those_of_the_images() -> None:
-    assert summarise(images(b=5, a=5)).demand().classes == ("a", "b")
+    assert summarise(images(b=5, a=5)).raise_for_faults().classes == ("a", "b")
 
 
 @pytest.mark.parametrize("records", [[], images("test", a=3, b=3)])
-def test_no_image_to_train_on_is_an_error(records: list[Record]) -> None:
+def test_no_image_to_train_on_is_an_error(records: list[ImageRecord]) -> None:
     with pytest.raises(DataError, match="no image to train on"):
-        summarise(records, Classes(("a", "b"))).demand()
+        summarise(records, Classes(("a", "b"))).raise_for_faults()
 
 
 def test_one_class_only_is_an_error() -> None:
     with pytest.raises(DataError, match="all 9 training images have the label 'a'"):
-        summarise(images(a=9) + images("test", b=3), Classes(("a", "b"))).demand()
+        summarise(images(a=9) + images("test", b=3), Classes(("a", "b"))).raise_for_faults()
 
 
 def test_a_class_that_the_base_lacks_is_an_error_even_where_it_is_the_only_one() -> None:
     with pytest.raises(DataError, match="no class 'nevi'"):
-        summarise(images(nevi=4), Classes(("melanoma", "nevus"))).demand()
+        summarise(images(nevi=4), Classes(("melanoma", "nevus"))).raise_for_faults()
 
 
 def test_all_faults_are_found_at_once_where_nobody_asks_for_an_error() -> None:
     summary = summarise(images(nevi=4), Classes(("melanoma", "nevus")))
-    assert [remark.weight for remark in summary.remarks] == ["fault", "fault"]
+    assert [remark.severity for remark in summary.remarks] == ["fault", "fault"]
     assert "no class 'nevi'" in summary.remarks[0].text
     assert "ll 4 training images have the label" in summary.remarks[1].text
     assert compute_verdict(summary.remarks) == "not fit"
@@ -84,7 +84,7 @@ def test_cases_are_called_cases_and_classes_keep_their_names() -> None:
 
 def test_a_patient_in_two_splits_is_pointed_out_but_not_by_name() -> None:
     records = images(a=6, b=6)
-    records += [Record(Path(f"/p/{split}.png"), ("a",), split, "Jane Doe") for split in ("train", "test")]
+    records += [ImageRecord(Path(f"/p/{split}.png"), ("a",), split, "Jane Doe") for split in ("train", "test")]
     [remark] = [each for each in summarise(records).remarks if each.kind == "torn patients"]
     assert str(remark).startswith("1 patient has images in more than one split")
     assert "Jane" not in str(remark)
@@ -104,10 +104,12 @@ def test_a_warning_says_that_nothing_is_held_out_once_splits_are_decided() -> No
 # --- Several labels an image ----------------------------------------------------------------------------------
 
 
-def films(*labels: str, split: str = "") -> list[Record]:
+def films(*labels: str, split: str = "") -> list[ImageRecord]:
     """20 patients with a film each, for every label."""
     return [
-        Record(Path(f"/data/{split}{place}/{number}.png"), tuple(label.split("|")), split, f"{split}{place} {number}")
+        ImageRecord(
+            Path(f"/data/{split}{place}/{number}.png"), tuple(label.split("|")), split, f"{split}{place} {number}"
+        )
         for place, label in enumerate(labels)
         for number in range(20)
     ]
@@ -115,10 +117,10 @@ def films(*labels: str, split: str = "") -> list[Record]:
 
 def test_findings_are_counted_where_they_are_there_where_not_and_where_nobody_knows() -> None:
     records = films("effusion|no nodule", "no effusion", "no effusion|nodule") + films("effusion|nodule", split="val")
-    summary = summarise(records, FINDINGS).demand()
+    summary = summarise(records, FINDINGS).raise_for_faults()
     assert str(summary) == "80 images of 80 patients, 2 findings (60 train, 20 val)"
-    assert summary.known("nodule") == {"train": (20, 20, 20), "val": (20, 0, 0)}
-    assert summary.patients_of == {"effusion": 40, "no effusion": 40, "nodule": 40, "no nodule": 20}
+    assert summary.finding_counts("nodule") == {"train": (20, 20, 20), "val": (20, 0, 0)}
+    assert summary.patients_per_class == {"effusion": 40, "no effusion": 40, "nodule": 40, "no nodule": 20}
     assert summary.remarks == ()
 
 
@@ -130,12 +132,12 @@ def test_findings_from_which_nothing_can_be_learnt_are_named() -> None:
     assert "No training image is without hernia" in found["always there"]
     assert "No training image shows nodule" in found["never there"]
     with pytest.raises(DataError, match="each finding is present in all training images, or in none"):
-        summarise(films("effusion|no nodule"), FINDINGS).demand()
+        summarise(films("effusion|no nodule"), FINDINGS).raise_for_faults()
 
 
 def test_films_of_a_patient_that_contradict_each_other_are_a_warning() -> None:
     records = films("effusion|nodule", "no effusion|no nodule")
-    records.append(Record(Path("/data/later.png"), ("no effusion", "nodule"), "", "0 7"))
+    records.append(ImageRecord(Path("/data/later.png"), ("no effusion", "nodule"), "", "0 7"))
     (found,) = (each for each in summarise(records, FINDINGS).remarks if each.kind == "contradictions")
-    assert (found.weight, len(found.examples)) == ("warning", 1)
+    assert (found.severity, len(found.examples)) == ("warning", 1)
     assert found.text.startswith("Images of 1 patient contradict each other in effusion (1).")

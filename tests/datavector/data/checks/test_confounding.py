@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.data.checks.confounding import require_no_series_confounding
 from datavector.errors import DataError
 from datavector.labels import Classes
 
 
-def cases(*kinds: tuple[str, str, int]) -> list[Record]:
+def cases(*kinds: tuple[str, str, int]) -> list[ImageRecord]:
     """Cases by label, kind of pictures and number."""
     return [
-        Record(Path(f"{label}-{kind}-{number}"), (label,), shows=kind)
+        ImageRecord(Path(f"{label}-{kind}-{number}"), (label,), series_kind=kind)
         for label, kind, count in kinds
         for number in range(count)
     ]
@@ -50,5 +50,5 @@ def test_findings_are_looked_at_one_by_one() -> None:
         cases(("a", "", 12), ("b", "", 12)),  # somebody has chosen them
     ],
 )
-def test_other_kinds_are_none(found: list[Record]) -> None:
+def test_other_kinds_are_none(found: list[ImageRecord]) -> None:
     require_no_series_confounding(found, Classes("ab", pictures=8))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.data.checks.files import check_files
 
 
 def kinds(root: Path, *names: str) -> dict[str, str]:
     """Findings about images in folders for class and patient."""
-    records = [Record(root / name, tuple(name.split("/")[:1]), "train", name.split("/")[1]) for name in names]
+    records = [ImageRecord(root / name, tuple(name.split("/")[:1]), "train", name.split("/")[1]) for name in names]
     return {remark.kind: str(remark) for remark in check_files(root, records)}
 
 

@@ -7,23 +7,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from datavector.data import Record
+from datavector.data import ImageRecord
 from datavector.data.checks.files import check_dicom_headers
 from datavector.data.checks.patient_leakage import check_patients, find_reused_patient_numbers
-from datavector.data.records import classes_of
+from datavector.data.records import collect_classes
 from datavector.labels import Classes
 from tests.dicom import write_dicom
 
 LABELS = ("cancer", "normal")
 
 
-def images(*names: str) -> list[Record]:
+def images(*names: str) -> list[ImageRecord]:
     """Records of files in folders for class and patient."""
-    return [Record(Path("/data", name), (name.split("/")[0],), "train", name.split("/")[1]) for name in names]
+    return [ImageRecord(Path("/data", name), (name.split("/")[0],), "train", name.split("/")[1]) for name in names]
 
 
-def said(records: list[Record]) -> dict[str, str]:
-    return {remark.kind: remark.text for remark in check_patients(records, classes_of(records))}
+def said(records: list[ImageRecord]) -> dict[str, str]:
+    return {remark.kind: remark.text for remark in check_patients(records, collect_classes(records))}
 
 
 def test_folders_called_as_sides_are_no_patients() -> None:
@@ -66,10 +66,10 @@ def test_whole_studies_with_one_label_are_worth_a_word_unless_only_the_healthy_h
     assert said(images(*(name for name in whole if "normal" in name or "/1" in name))) == {}
 
 
-def scans(root: Path, groups: str, splits: tuple[str, ...], **elements: str) -> list[Record]:
+def scans(root: Path, groups: str, splits: tuple[str, ...], **elements: str) -> list[ImageRecord]:
     """12 files of 6 people, who have two each."""
     return [
-        Record(
+        ImageRecord(
             write_dicom(
                 root / f"{n}-{at}.dcm",
                 np.zeros((4, 4), np.uint8),
@@ -111,21 +111,21 @@ def test_placeholders_are_no_patients_and_scouts_no_images_to_learn_from(tmp_pat
 )
 def test_a_person_with_a_folder_a_side_or_a_day_is_noticed_on_both_sides(names: tuple[str, str]) -> None:
     records = [
-        Record(Path(f"{place}.png"), ("a",), split, name)
+        ImageRecord(Path(f"{place}.png"), ("a",), split, name)
         for place, (name, split) in enumerate(zip((*names, "other"), ("train", "val", "train"), strict=True))
     ]
     found = [str(each) for each in check_patients(records, Classes("ab"))]
     assert any(
         "1 person seems to be several patients, by side, by day or by another spelling" in each for each in found
     )
-    apart = [*records[::2], Record(Path("2.png"), ("a",), "val", "another")]
+    apart = [*records[::2], ImageRecord(Path("2.png"), ("a",), "val", "another")]
     assert not any("seems to be several patients" in str(each) for each in check_patients(apart, Classes("ab")))
 
 
 def test_a_person_whose_number_has_lost_its_zeros_is_noticed_on_both_sides(tmp_path: Path) -> None:
     birth = {"PatientBirthDate": "19500101", "PatientSex": "F"}
     records = [
-        Record(
+        ImageRecord(
             write_dicom(tmp_path / f"{number}.dcm", np.zeros((8, 8), np.uint8), PatientID=number, **birth),
             ("a",),
             split,
@@ -140,7 +140,9 @@ def test_a_person_whose_number_has_lost_its_zeros_is_noticed_on_both_sides(tmp_p
 
 def test_undecided_images_train_and_are_on_no_other_side(tmp_path: Path) -> None:
     records = [
-        Record(write_dicom(tmp_path / f"{number}.dcm", np.zeros((8, 8), np.uint8), PatientID=number), ("a",), split)
+        ImageRecord(
+            write_dicom(tmp_path / f"{number}.dcm", np.zeros((8, 8), np.uint8), PatientID=number), ("a",), split
+        )
         for number, split in (("0004700", "train"), ("4700", ""), ("4701", "val"))
     ]
     assert not any("several ways" in str(each) for each in check_dicom_headers(records))

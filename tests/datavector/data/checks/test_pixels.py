@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Record
-from datavector.data.checks.pixels import about_unreadable, check_pixels, compute_signatures
+from datavector.data import ImageRecord
+from datavector.data.checks.pixels import check_pixels, compute_signatures, report_decode_failures
 from datavector.data.input_errors import DecodeFailure
 from datavector.errors import DataErrorCode
-from datavector.utils.names import called
+from datavector.utils.names import display_name
 
 SIZE = 64
 COLOUR = Input(SIZE, (0.5,) * 3, (0.5,) * 3)
@@ -38,16 +38,16 @@ def jpeg(image: Pixels) -> Pixels:
     return np.asarray(Image.open(file)).transpose(2, 0, 1)
 
 
-def record(number: int, label: str = "a", split: str = "train", patient: str = "") -> Record:
-    return Record(Path(f"{number}.png"), (label,), split, patient)
+def record(number: int, label: str = "a", split: str = "train", patient: str = "") -> ImageRecord:
+    return ImageRecord(Path(f"{number}.png"), (label,), split, patient)
 
 
 def found(
-    records: list[Record], images: list[Pixels], allowed: float = 0.05, input: Input = COLOUR
+    records: list[ImageRecord], images: list[Pixels], allowed: float = 0.05, input: Input = COLOUR
 ) -> dict[str, tuple[str, str]]:
     """Weight and text of each remark, by its kind."""
     remarks = check_pixels(records, compute_signatures(np.stack(images)), input, allowed)
-    return {remark.kind: (remark.weight, str(remark)) for remark in remarks}
+    return {remark.kind: (remark.severity, str(remark)) for remark in remarks}
 
 
 def test_pictures_that_have_nothing_in_common_are_all_right() -> None:
@@ -73,14 +73,14 @@ def test_tiles_of_mere_glass_are_of_one_colour_but_not_faint_or_dark_pictures() 
     speck[:, 5, 5] = 150
     pictures = [picture(0), glass, speck, *((grey + spot + 0 * picture(0)).astype(np.uint8) for grey in (2, 120))]
     remark = found([record(number) for number in range(5)], pictures)["constant"]
-    assert remark[1].endswith(f"1 image is of one colour: remove or export them again. ({called(Path('1.png'))})")
+    assert remark[1].endswith(f"1 image is of one colour: remove or export them again. ({display_name(Path('1.png'))})")
 
 
 def test_a_picture_under_two_labels_is_found_and_named_with_its_copies() -> None:
     records = [record(0), record(1, "b"), record(2), record(3, split="val")]
     remarks = found(records, [picture(0), picture(0), picture(1), picture(1)])
     assert remarks["two labels"][0] == "fault"
-    assert f"({called(Path('0.png'))} = {called(Path('1.png'))})" in remarks["two labels"][1]
+    assert f"({display_name(Path('0.png'))} = {display_name(Path('1.png'))})" in remarks["two labels"][1]
     assert remarks["copies"][1].startswith("2 images occur more than once (4 copies), 1 both in training")
 
 
@@ -104,7 +104,7 @@ def test_values_that_the_window_does_not_meet_are_told() -> None:
     brain = np.full((3, SIZE, SIZE), 255, np.uint8)
     brain[:, :20] = picture(0)[:, :20]
     records, images = [record(0), record(1)], [picture(1), brain]
-    assert found(records, images, input=HOUNSFIELD)["window"][1].endswith(f"({called(records[1].path)})")
+    assert found(records, images, input=HOUNSFIELD)["window"][1].endswith(f"({display_name(records[1].path)})")
     assert found(records, images, input=replace(HOUNSFIELD, window=None, percentiles=(1, 99))) == {}
 
 
@@ -136,10 +136,10 @@ def test_unreadable_files_are_told_by_their_reason() -> None:
         DecodeFailure(records[1].path, "holds 38 frames", DataErrorCode.FRAME_REQUIRED),
         DecodeFailure(records[2].path, "cannot be decoded (truncated)", DataErrorCode.DAMAGED_IMAGE),
     ]
-    stacks, broken = about_unreadable(records, corrupt, 0.05)
+    stacks, broken = report_decode_failures(records, corrupt, 0.05)
     assert str(stacks).startswith("2 files: the first holds 40 frames. (image ")
     assert str(broken).startswith("1 file cannot be decoded (truncated). (image ")
-    assert {stacks.weight, broken.weight} == {"fault"}
-    assert {each.weight for each in about_unreadable(records, corrupt, 0.1)} == {"warning"}
+    assert {stacks.severity, broken.severity} == {"fault"}
+    assert {each.severity for each in report_decode_failures(records, corrupt, 0.1)} == {"warning"}
     same = [corrupt[0], corrupt[0]._replace(path=records[1].path)]
-    assert str(about_unreadable(records, same, 0.05)[0]).startswith("2 files: each holds 40 frames. (image ")
+    assert str(report_decode_failures(records, same, 0.05)[0]).startswith("2 files: each holds 40 frames. (image ")

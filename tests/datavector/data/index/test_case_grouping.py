@@ -12,7 +12,7 @@ from PIL import Image
 from pydicom.dataset import Dataset
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Images, Picture, Record, Table
+from datavector.data import ImageDataset, ImageRecord, ImageRef, ManifestOptions
 from datavector.data.decode import count_images, decode, read_images, stored_size
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
@@ -29,19 +29,19 @@ INPUT = Input(16, (0.5,) * 3, (0.5,) * 3)
 VALUES = Input(16, (0.5,) * 3, (0.5,) * 3, values="measured", percentiles=(1, 99))
 
 
-def decoded(pictures: Sequence[Picture], input: Input) -> list[np.ndarray | UnreadableData]:
+def decoded(pictures: Sequence[ImageRef], input: Input) -> list[np.ndarray | UnreadableData]:
     found = read_images(pictures, input)
     return [each if isinstance(each, UnreadableData) else np.array(each) for each in found]
 
 
-def files(record: Record) -> list[Path]:
-    return [path for path, _ in record.pictures]
+def files(record: ImageRecord) -> list[Path]:
+    return [path for path, _ in record.image_refs]
 
 
 def test_the_slices_of_a_study_are_one_case_wherever_its_files_lie(tmp_path: Path, scan: Scan) -> None:
     first, second = scan("a/day 1", 5, "1"), scan("b/x/y", 4, "2")
     moved = first[2].rename(tmp_path / "a" / "loose")
-    one, other = read_records(tmp_path, Table(classes=CASES))
+    one, other = read_records(tmp_path, ManifestOptions(classes=CASES))
     assert files(one) == [*first[:2], moved, *first[3:]]
     assert (one.labels, files(other), other.labels) == (("a",), second, ("b",))
 
@@ -56,7 +56,7 @@ def test_slices_without_positions_have_the_order_of_their_numbers_or_names(tmp_p
         )
         for at in (8, 9, 10)
     ]
-    by_name, by_number = read_records(tmp_path, Table(classes=CASES))
+    by_name, by_number = read_records(tmp_path, ManifestOptions(classes=CASES))
     assert [path.name for path in files(by_name)] == ["IM8", "IM9", "IM10", "IM11", "IM12"]
     assert files(by_number) == numbered
 
@@ -65,25 +65,27 @@ def test_of_several_series_the_largest_counts_or_the_one_that_is_named(tmp_path:
     large, small = scan("a", 5, "1"), scan("a", 3, "1", "T2")
     scan("b", 2, "2")
     said = list[str]()
-    one, _ = read_records(tmp_path, Table(classes=CASES), said.append)
+    one, _ = read_records(tmp_path, ManifestOptions(classes=CASES), said.append)
     assert files(one) == large
     assert said == ["1 case has several series. Taken: MR axial (1)."]
-    (named,) = read_records(tmp_path, Table(classes=CASES, only={"SeriesDescription": "t2|T2 post"}), said.append)
+    (named,) = read_records(
+        tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": "t2|T2 post"}), said.append
+    )
     assert files(named) == small
     assert said[1] == "1 case left out, without a series called 't2|T2 post'."
     with pytest.raises(DataError, match="no study has a series called 'DWI'"):
-        read_records(tmp_path, Table(classes=CASES, only={"SeriesDescription": "DWI"}))
+        read_records(tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": "DWI"}))
 
 
 def test_views_of_all_series_belong_together(tmp_path: Path, scan: Scan) -> None:
     views = [scan("a", 1, "1", view, Modality="MG")[0] for view in ("CC", "MLO")]
-    (case,) = read_records(tmp_path, Table(classes=CASES))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=CASES))
     assert files(case) == views
 
 
 def test_of_many_slices_some_are_taken_evenly(tmp_path: Path, scan: Scan) -> None:
     slices, said = scan("a", 73, "1"), list[str]()
-    (case,) = read_records(tmp_path, Table(classes=Classes(pictures=5)), said.append)
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=5)), said.append)
     assert files(case) == [slices[at] for at in (0, 18, 36, 54, 72)]
     assert said == ["1 case has more than 5 images (up to 73): 5 are taken, evenly from the first to the last."]
 
@@ -91,7 +93,7 @@ def test_of_many_slices_some_are_taken_evenly(tmp_path: Path, scan: Scan) -> Non
 def test_photographs_are_cases_by_the_folder_of_their_study_or_patient(tmp_path: Path, paint: Paint) -> None:
     for name in ("P1/day 1/2", "P1/day 1/10", "P1/day 2/1", "P2/1", "P2/1a", "3", "4"):
         paint(f"a/{name}.png")
-    found = read_records(tmp_path, Table(classes=CASES))
+    found = read_records(tmp_path, ManifestOptions(classes=CASES))
     names = [(record.group, [path.stem for path in files(record)]) for record in found]
     assert names == [("", ["3"]), ("", ["4"]), ("P1", ["2", "10"]), ("P1", ["1"]), ("P2", ["1", "1a"])]
 
@@ -101,8 +103,8 @@ def test_previews_beside_dicom_files_are_no_cases(tmp_path: Path, scan: Scan, pa
         scan(f"a/P{study}", 3, study)
         preview = paint(f"a/P{study}/preview.jpg")
     photo, said = paint("a/P3/1.jpg"), list[str]()
-    found = read_records(tmp_path, Table(classes=CASES), said.append)
-    assert [len(record.pictures) for record in found] == [3, 3, 1]
+    found = read_records(tmp_path, ManifestOptions(classes=CASES), said.append)
+    assert [len(record.image_refs) for record in found] == [3, 3, 1]
     assert found[2].path == photo
     assert said == [
         "2 files left out, as previews or exports of the DICOM files beside them.",
@@ -110,7 +112,7 @@ def test_previews_beside_dicom_files_are_no_cases(tmp_path: Path, scan: Scan, pa
     ]
     assert len(find_case([tmp_path / "a/P1"], 9)[0]) == 3
     (tmp_path / "table.csv").write_text(f"file,label\n{preview},x\n")
-    assert files(*read_records(tmp_path / "table.csv", Table(classes=CASES))) == [preview]
+    assert files(*read_records(tmp_path / "table.csv", ManifestOptions(classes=CASES))) == [preview]
 
 
 def test_a_study_with_two_labels_is_refused(tmp_path: Path, scan: Scan) -> None:
@@ -118,7 +120,7 @@ def test_a_study_with_two_labels_is_refused(tmp_path: Path, scan: Scan) -> None:
     scan("b", 1, "2")
     first.rename(tmp_path / "b" / "1")
     with pytest.raises(DataError, match=r"images of 1 case have different labels.*column study"):
-        read_records(tmp_path, Table(classes=CASES))
+        read_records(tmp_path, ManifestOptions(classes=CASES))
 
 
 def test_a_study_that_all_files_name_is_a_placeholder(tmp_path: Path, scan: Scan) -> None:
@@ -129,7 +131,9 @@ def test_a_study_that_all_files_name_is_a_placeholder(tmp_path: Path, scan: Scan
     table.write_text("file,label\n" + "".join(f"{path},{path.parent.name}\n" for own in flat for path in own))
     said = list[str]()
     for source, expected in ((tmp_path / "flat", flat), (table, flat), (tmp_path / "deep", deep)):
-        assert [files(record) for record in read_records(source, Table(classes=CASES), said.append)] == expected
+        assert [
+            files(record) for record in read_records(source, ManifestOptions(classes=CASES), said.append)
+        ] == expected
     sentence = "All DICOM files name one study, which is a placeholder: folders, patients or series stand for studies."
     assert said == 3 * [sentence]
 
@@ -150,20 +154,20 @@ def test_a_table_names_studies_patients_folders_or_pictures(tmp_path: Path, scan
         "file,study,label\ndicom,1.2.1,x\ndicom,1.2.2,y\n": [slices["1"], slices["2"]],
     }.items():  # fmt: skip
         table.write_text(lines)
-        assert [files(record) for record in read_records(table, Table(classes=CASES))] == expected
+        assert [files(record) for record in read_records(table, ManifestOptions(classes=CASES))] == expected
     for lines in ("StudyInstanceUID,label\n1.2.3,x\n", "file,study,label\ndicom,1.2.3,x\n"):
         table.write_text(lines)
         with pytest.raises(UnreadableData, match="row 2: no DICOM file has this patient, study"):
-            read_records(table, Table(classes=CASES))
+            read_records(table, ManifestOptions(classes=CASES))
 
 
 def test_a_case_counts_without_its_damaged_slice(tmp_path: Path, scan: Scan) -> None:
     slices = [*scan("a", 4, "1"), *scan("b", 1, "2", side=12)]
     slices[1].write_bytes(slices[1].read_bytes()[:-30])
-    found = Images(read_records(tmp_path, Table(classes=CASES)), Classes("ab", pictures=64)).decoded(
+    found = ImageDataset(read_records(tmp_path, ManifestOptions(classes=CASES)), Classes("ab", pictures=64)).decode(
         INPUT, max_corrupt=0.2
     )
-    assert (found.sizes, found.labels.tolist(), len(found.images), len(found.corrupt)) == ((3, 1), [0, 1], 4, 1)
+    assert (found.case_sizes, found.labels.tolist(), len(found.images), len(found.corrupt)) == ((3, 1), [0, 1], 4, 1)
 
 
 def test_the_pictures_of_a_case_without_a_label_are_found(tmp_path: Path, scan: Scan, paint: Paint) -> None:
@@ -231,9 +235,9 @@ def test_volumes_are_read_by_slices_as_dicom_shows_them(tmp_path: Path, volume: 
     volume("b/P2/t1.nii", voxels[::-1].transpose(2, 0, 1), other)
     expected = np.ones((8, 6))
     expected[:, 0], expected[0] = 201, 401
-    for case in read_records(tmp_path, Table(classes=CASES)):
-        assert [(path.stem[:2], frame) for path, frame in case.pictures] == [("t1", 1), ("t1", 2), ("t1", 3)]
-        np.testing.assert_array_equal(decoded(case.pictures, VALUES)[1], expected)
+    for case in read_records(tmp_path, ManifestOptions(classes=CASES)):
+        assert [(path.stem[:2], frame) for path, frame in case.image_refs] == [("t1", 1), ("t1", 2), ("t1", 3)]
+        np.testing.assert_array_equal(decoded(case.image_refs, VALUES)[1], expected)
 
 
 def test_a_volume_is_cut_into_the_slices_that_were_scanned(volume: Callable[..., Path]) -> None:
@@ -256,12 +260,12 @@ def test_masks_never_stand_for_their_scans(tmp_path: Path, volume: Callable[...,
     for name in ("a/P1/t1", "a/P1/mask", "a/P2", "a/P2_Segmentation-1", "b/P3/scan/label", "b/P3/scan/weight"):
         volume(f"{name}.nii.gz", np.zeros((4, 4, 3), np.int16))
     said = list[str]()
-    found = read_records(tmp_path, Table(classes=CASES), said.append)
+    found = read_records(tmp_path, ManifestOptions(classes=CASES), said.append)
     assert [record.path.name for record in found] == ["t1.nii.gz", "P2.nii.gz", "weight.nii.gz"]
     assert said == ["3 volumes left out, by name masks of others."]
     table = tmp_path / "table.csv"
     table.write_text("file,label\na/P1,x\na/P2_Segmentation-1.nii.gz,y\n")  # who names a mask wants it
-    folder, named = read_records(table, Table(classes=CASES), said.append)
+    folder, named = read_records(table, ManifestOptions(classes=CASES), said.append)
     assert (folder.path.name, named.path.name) == ("t1.nii.gz", "P2_Segmentation-1.nii.gz")
     assert said[1] == "1 volume left out, by name a mask of others."
 
@@ -271,15 +275,15 @@ def test_volumes_are_series_that_are_called_as_their_files(tmp_path: Path, volum
         volume(f"a/{name}.nii", np.zeros((4, 4, 3), np.int16))
     said = list[str]()
     for only, expected in {"": ["t1", "P2_T1"], "t1": ["t1", "P2_T1"], "t2|t1ce": ["t2", "P2_t1ce"]}.items():
-        found = read_records(tmp_path, Table(classes=CASES, only={"SeriesDescription": only}), said.append)
-        assert [(record.path.stem, len(record.pictures)) for record in found] == [(name, 3) for name in expected]
+        found = read_records(tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": only}), said.append)
+        assert [(record.path.stem, len(record.image_refs)) for record in found] == [(name, 3) for name in expected]
     assert said[0] == "2 cases have several series. Taken: one that is not named here (2)."
 
 
 def test_volumes_that_do_not_say_which_side_is_left_are_told(tmp_path: Path, volume: Callable[..., Path]) -> None:
     path, said = volume("a/P1.nii.gz", np.zeros((4, 4, 3), np.int16), None), list[str]()
     volume("a/P2.nii.gz", np.zeros((4, 4, 3), np.int16))
-    read_records(tmp_path, Table(classes=CASES), said.append)
+    read_records(tmp_path, ManifestOptions(classes=CASES), said.append)
     told = "1 volume does not say which side is left, and may be mirrored: save it with its orientation."
     assert said == find_case([path], 9)[1] == [told]
 
@@ -312,9 +316,9 @@ def clip(tmp_path: Path) -> Callable[[str], Path]:
 
 def test_clips_are_read_by_frames(tmp_path: Path, clip: Callable[[str], Path]) -> None:
     path = clip("a/clip.avi")
-    (case,) = read_records(tmp_path, Table(classes=Classes(pictures=3)))
-    assert case.pictures == ((path, 1), (path, 13), (path, 25))
-    greys = [np.mean(pixels) for pixels in decoded([*case.pictures, (path, 2)], INPUT)]
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=3)))
+    assert case.image_refs == ((path, 1), (path, 13), (path, 25))
+    greys = [np.mean(pixels) for pixels in decoded([*case.image_refs, (path, 2)], INPUT)]
     np.testing.assert_allclose(greys, [0, 120, 240, 10], atol=4)
 
 
@@ -337,9 +341,9 @@ def test_a_trimmed_clip_has_the_frames_that_are_left(tmp_path: Path, clip: Calla
     content = path.read_bytes()
     shown = content.index(b"elst") + 12  # the time that players show, in ms
     path.write_bytes(content[:shown] + (600).to_bytes(4, "big") + content[shown + 4 :])
-    (case,) = read_records(tmp_path, Table(classes=Classes(pictures=3)))
-    assert case.pictures == ((path, 1), (path, 8), (path, 15))
-    assert [round(np.mean(pixels), -1) for pixels in decoded(case.pictures, INPUT)] == [0, 70, 140]
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=3)))
+    assert case.image_refs == ((path, 1), (path, 8), (path, 15))
+    assert [round(np.mean(pixels), -1) for pixels in decoded(case.image_refs, INPUT)] == [0, 70, 140]
 
 
 def test_a_clip_never_leads_to_other_files(tmp_path: Path) -> None:
@@ -362,7 +366,7 @@ def test_folders_without_a_picture_are_counted(tmp_path: Path, scan: Scan) -> No
     for name in ("a/P2/day 1", "b"):
         (tmp_path / name).mkdir(parents=True)
     said = list[str]()
-    read_records(tmp_path, Table(classes=CASES), said.append)
+    read_records(tmp_path, ManifestOptions(classes=CASES), said.append)
     assert said == ["2 folders hold no image, and so no case."]
 
 
@@ -370,9 +374,9 @@ def test_cases_are_written_as_a_table_and_read_back(tmp_path: Path, scan: Scan, 
     scan("images/a/P1", 3, "1")
     paint("images/b/P2/1.png")
     paint("images/b/P2/2.png")
-    records = read_records(tmp_path / "images", Table(classes=CASES))
+    records = read_records(tmp_path / "images", ManifestOptions(classes=CASES))
     write_manifest(tmp_path / "table.csv", records, folder=tmp_path)
-    assert read_records(tmp_path / "table.csv", Table(classes=CASES)) == records
+    assert read_records(tmp_path / "table.csv", ManifestOptions(classes=CASES)) == records
 
 
 @pytest.mark.parametrize(("package", "file"), [("nibabel", "1.nii.gz"), ("cv2", "1.mp4")])
@@ -382,7 +386,7 @@ def test_a_missing_package_is_named(tmp_path: Path, package: str, file: str, mon
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.setattr(nifti, "_nibabel", nifti._nibabel.__wrapped__)
     with pytest.raises(UnreadableData, match=r"is not installed; run: pip install 'datavector\[cases\]'"):
-        read_records(tmp_path, Table(classes=CASES))
+        read_records(tmp_path, ManifestOptions(classes=CASES))
 
 
 def test_studies_of_unknown_patients_have_a_test_part(tmp_path: Path, paint: Paint) -> None:
@@ -392,6 +396,6 @@ def test_studies_of_unknown_patients_have_a_test_part(tmp_path: Path, paint: Pai
             paint(f"{study}/{name}")
             lines.append(f"{study}/{name},{study},{'ab'[study % 2]}")
     (tmp_path / "table.csv").write_text("\n".join(lines))
-    records = read_records(tmp_path / "table.csv", Table(classes=CASES))
+    records = read_records(tmp_path / "table.csv", ManifestOptions(classes=CASES))
     splits = [record.split for record in assign_splits(records, validation=0.15, seed=0, test=0.2)]
     assert (len(splits), splits.count("test")) == (60, 12)

@@ -9,18 +9,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.labels import Classes
 from tests.datavector.data.conftest import Scan
 from tests.dicom import write_dicom
 
-CASES = Table(classes=Classes(("x", "y"), pictures=64))
-IMAGES = Table()
+CASES = ManifestOptions(classes=Classes(("x", "y"), pictures=64))
+IMAGES = ManifestOptions()
 
 
-def read(root: Path, header: str, rows: Iterable[Sequence[object]], table: Table = IMAGES) -> tuple[list[Record], str]:
+def read(
+    root: Path, header: str, rows: Iterable[Sequence[object]], table: ManifestOptions = IMAGES
+) -> tuple[list[ImageRecord], str]:
     """Write and read a table whose rows begin with a file, which is created if needed. Returns records and notes."""
     lines = [header]
     for row in rows:
@@ -33,7 +35,7 @@ def read(root: Path, header: str, rows: Iterable[Sequence[object]], table: Table
     return read_records(root / "table.csv", table, notes.append), " ".join(notes)
 
 
-def patients(records: Iterable[Record]) -> set[str]:
+def patients(records: Iterable[ImageRecord]) -> set[str]:
     return {record.group for record in records}
 
 
@@ -64,7 +66,7 @@ def test_a_lesion_without_a_patient_stays_together(tmp_path: Path) -> None:
 def test_each_lesion_remains_a_case(tmp_path: Path) -> None:
     rows = [(f"{lesion}{view}.png", lesion, "P", lesion) for lesion, view in product("xy", "12")]
     cases, _ = read(tmp_path, "file,label,group,lesion_id", rows, CASES)
-    assert [(case.group, case.label, len(case.pictures)) for case in cases] == [("P", "x", 2), ("P", "y", 2)]
+    assert [(case.group, case.label, len(case.image_refs)) for case in cases] == [("P", "x", 2), ("P", "y", 2)]
 
 
 def test_a_group_that_is_a_ward_names_no_patients(tmp_path: Path) -> None:
@@ -81,7 +83,9 @@ def test_columns_that_agree_keep_the_names_on_which_splits_rest(tmp_path: Path) 
 
 def test_a_column_named_in_the_settings_counts(tmp_path: Path) -> None:
     rows = [(f"{lesion}.png", "x", "P", lesion) for lesion in "ab"]
-    records, notes = read(tmp_path, "file,label,group,lesion_id", rows, Table(columns={"patient": "lesion_id"}))
+    records, notes = read(
+        tmp_path, "file,label,group,lesion_id", rows, ManifestOptions(columns={"patient": "lesion_id"})
+    )
     assert (patients(records), notes) == ({"a", "b"}, "")
 
 
@@ -123,7 +127,7 @@ def test_a_kind_of_examination_does_not_merge_studies(
     tmp_path: Path, scan: Scan, column: str, study: str, labels: str
 ) -> None:
     cases, notes = read(tmp_path, f"file,label,patient,{column}", two_visits(scan, study, labels), CASES)
-    assert [len(case.pictures) for case in cases] == [3] * 6
+    assert [len(case.image_refs) for case in cases] == [3] * 6
     assert "StudyInstanceUID" in notes
 
 

@@ -7,7 +7,7 @@ from unicodedata import normalize
 
 import pytest
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
 from datavector.data.records import require_known_labels
@@ -25,7 +25,7 @@ def manifest(folder: Path, text: str, *images: str, encoding: str = "utf-8") -> 
     return path
 
 
-def files(path: Path, table: Table = Table()) -> dict[str, str]:  # noqa: B008
+def files(path: Path, table: ManifestOptions = ManifestOptions()) -> dict[str, str]:  # noqa: B008
     """Labels by the images' paths from the manifest's folder on."""
     return {record.path.relative_to(path.parent).as_posix(): record.label for record in read_records(path, table)}
 
@@ -38,8 +38,8 @@ def test_paths_are_relative_to_the_manifest_and_further_columns_are_allowed(tmp_
         "b, left.png",
     )
     assert read_records(path) == [
-        Record(tmp_path / "a.png", ("melanoma",)),
-        Record(tmp_path / "b, left.png", ("nevus",), "val", "p7"),
+        ImageRecord(tmp_path / "a.png", ("melanoma",)),
+        ImageRecord(tmp_path / "b, left.png", ("nevus",), "val", "p7"),
     ]
 
 
@@ -62,7 +62,7 @@ def test_a_column_for_each_class_has_a_1_where_the_image_belongs(tmp_path: Path)
     text = "image,MEL,NV,age\nISIC_1,1.0,0.0,61\nISIC_2,0.0,1.0,50\n"
     path = manifest(tmp_path, text, "ISIC_1.jpg", "ISIC_2.jpg")
     labels = {"MEL": "melanoma", "nv": "nevus"}
-    assert files(path, Table(labels=labels)) == {"ISIC_1.jpg": "melanoma", "ISIC_2.jpg": "nevus"}
+    assert files(path, ManifestOptions(labels=labels)) == {"ISIC_1.jpg": "melanoma", "ISIC_2.jpg": "nevus"}
     path.write_text("image,MEL,NV\nISIC_1,1,1\nISIC_2,0,0\n")
     with pytest.raises(UnreadableData, match="rows 2, 3: not exactly one class is marked"):
         read_records(path)
@@ -79,20 +79,23 @@ def test_a_column_for_each_class_has_a_1_where_the_image_belongs(tmp_path: Path)
     ],
 )
 def test_a_class_is_marked_in_many_ways(tmp_path: Path, text: str, labels: str) -> None:
-    table = Table(labels={"MEL": "m", "NV": "n"}, classes=Classes(("m", "n")))
+    table = ManifestOptions(labels={"MEL": "m", "NV": "n"}, classes=Classes(("m", "n")))
     assert "".join(files(manifest(tmp_path, text, "a.png", "b.png"), table).values()) == labels
 
 
 def test_a_mark_that_is_neither_0_nor_1_is_named_but_no_word(tmp_path: Path) -> None:
     path = manifest(tmp_path, "image,MEL,NV\na,-1.0,0\nb,1,Jane Doe\n", "a.png", "b.png")
     with pytest.raises(UnreadableData, match=r"row 2: .*'MEL' has -1.0, which.*row 3: .*'NV' has a word") as refusal:
-        read_records(path, Table(classes=Classes(("MEL", "NV"))))
+        read_records(path, ManifestOptions(classes=Classes(("MEL", "NV"))))
     assert "Jane" not in str(refusal.value)
 
 
 def test_one_line_leaves_out_all_labels_that_are_no_class(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\na,X\nb,x|y\nc,z\nd,w\n", "a.png", "b.png", "c.png", "d.png")
-    assert files(path, Table(labels={"*": "", "z": "y"}, classes=Classes(("x", "y")))) == {"a.png": "x", "c.png": "y"}
+    assert files(path, ManifestOptions(labels={"*": "", "z": "y"}, classes=Classes(("x", "y")))) == {
+        "a.png": "x",
+        "c.png": "y",
+    }
     with pytest.raises(DataError, match=r"1 join several findings with \|.*'\*' = '' under \[data.labels\]"):
         require_known_labels(read_records(path), ("X", "z", "w"))
 
@@ -152,17 +155,17 @@ def test_paths_of_another_machine_begin_at_the_root(tmp_path: Path, begin: str) 
         (tmp_path / "images" / label / "1.png").touch()
     with pytest.raises(UnreadableData, match=r"rows 2, 3: the file does not exist; check that its drive is mounted"):
         read_records(path)
-    found = read_records(path, Table(root=tmp_path / "images"))
-    assert found == [Record(tmp_path / "images" / label / "1.png", (label,)) for label in "xy"]
+    found = read_records(path, ManifestOptions(root=tmp_path / "images"))
+    assert found == [ImageRecord(tmp_path / "images" / label / "1.png", (label,)) for label in "xy"]
     with pytest.raises(UnreadableData, match="rows 2, 3: the file does not exist"):  # y/1.png is another image
-        read_records(path, Table(root=tmp_path / "images" / "x"))
+        read_records(path, ManifestOptions(root=tmp_path / "images" / "x"))
 
 
 def test_a_path_that_begins_elsewhere_does_not_hide_the_others(tmp_path: Path) -> None:
     names = ["D:\\Export\\a.png", "d:\\export\\b.png", "D:\\Export\\c.png", "C:\\Temp\\a.png"]
     path = manifest(tmp_path, "file,label\n" + "".join(f"{name},x\n" for name in names), "a.png", "b.png", "c.png")
     with pytest.raises(UnreadableData, match=r"manifest\.csv, row 5: the file does not exist"):
-        read_records(path, Table(root=tmp_path))
+        read_records(path, ManifestOptions(root=tmp_path))
 
 
 def test_of_two_columns_with_one_name_the_first_counts_if_both_say_the_same(tmp_path: Path) -> None:
@@ -174,17 +177,17 @@ def test_of_two_columns_with_one_name_the_first_counts_if_both_say_the_same(tmp_
 
 def test_a_column_without_a_name_is_none_of_ours(tmp_path: Path) -> None:
     path = manifest(tmp_path, ",file,label,\n0,a.png,x,1\n1,b.png,y\n", "a.png", "b.png")
-    assert read_records(path) == [Record(tmp_path / "a.png", ("x",)), Record(tmp_path / "b.png", ("y",))]
+    assert read_records(path) == [ImageRecord(tmp_path / "a.png", ("x",)), ImageRecord(tmp_path / "b.png", ("y",))]
 
 
 def test_columns_of_other_names_are_mapped(tmp_path: Path) -> None:
     path = manifest(tmp_path, "Datei;Diagnose;Fall\na.png;x;7\n", "a.png")
     columns = {"file": "Datei", "label": "diagnose", "patient": "Fall"}
-    assert read_records(path, Table(columns=columns)) == [Record(tmp_path / "a.png", ("x",), "", "7")]
+    assert read_records(path, ManifestOptions(columns=columns)) == [ImageRecord(tmp_path / "a.png", ("x",), "", "7")]
     with pytest.raises(UnreadableData, match="column 'Patient' is missing, found are Datei, Diagnose, Fall"):
-        read_records(path, Table(columns=columns | {"patient": "Patient"}))
+        read_records(path, ManifestOptions(columns=columns | {"patient": "Patient"}))
     with pytest.raises(UsageError, match=r"data\.columns has no 'age'; map one of file, label, split, group, frame"):
-        read_records(path, Table(columns={"age": "Fall"}))
+        read_records(path, ManifestOptions(columns={"age": "Fall"}))
 
 
 def test_a_file_with_several_pictures_has_a_line_for_each(tmp_path: Path) -> None:
@@ -298,8 +301,8 @@ def test_a_manifest_with_a_header_only_holds_no_images(tmp_path: Path) -> None:
 
 
 def test_a_written_manifest_reads_back_whatever_is_in_its_names(tmp_path: Path) -> None:
-    records = [Record(tmp_path / name, ('a "b", c',), group="p,1") for name in ('one "x".png', "two, y.png")]
-    records.append(Record(tmp_path / "two, y.png", ("z",), frame=2))
+    records = [ImageRecord(tmp_path / name, ('a "b", c',), group="p,1") for name in ('one "x".png', "two, y.png")]
+    records.append(ImageRecord(tmp_path / "two, y.png", ("z",), frame=2))
     for record in records:
         record.path.touch()
     write_manifest(tmp_path / "other" / "manifest.csv", records, folder=tmp_path / "other")
@@ -312,7 +315,7 @@ def test_a_written_manifest_can_be_moved_together_with_its_images(tmp_path: Path
     for image in images:
         image.touch()
     write_manifest(
-        tmp_path / "here/list/manifest.csv", [Record(each, ("x",)) for each in images], folder=tmp_path / "here"
+        tmp_path / "here/list/manifest.csv", [ImageRecord(each, ("x",)) for each in images], folder=tmp_path / "here"
     )
     (tmp_path / "here").rename(tmp_path / "there")
     found = {record.path.resolve() for record in read_records(tmp_path / "there/list/manifest.csv")}

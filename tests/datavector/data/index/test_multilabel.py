@@ -7,16 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data import Table
+from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
-from datavector.data.records import assign_splits, classes_of, count_classes, require_known_labels
+from datavector.data.records import assign_splits, collect_classes, count_classes, require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.utils import names
 from tests.datavector.data.index.test_manifest import manifest
 
 FINDINGS = ("effusion", "nodule")
-TABLE, ANY_FINDINGS = Table(classes=multilabel_classes(FINDINGS)), Table(classes=Classes(is_multilabel=True))
+TABLE, ANY_FINDINGS = (
+    ManifestOptions(classes=multilabel_classes(FINDINGS)),
+    ManifestOptions(classes=Classes(is_multilabel=True)),
+)
 
 CHEXPERT = (
     "Path,Sex,Age,Frontal/Lateral,AP/PA,No Finding,Cardiomegaly,Pleural Effusion,Nodule,Support Devices\n"
@@ -33,7 +36,7 @@ def make(folder: Path, text: str, *names: str) -> Path:
     return manifest(folder, text, *(names or [line.split(",")[0] for line in text.splitlines()[1:]]))
 
 
-def labels(path: Path, table: Table = TABLE) -> dict[str, str]:
+def labels(path: Path, table: ManifestOptions = TABLE) -> dict[str, str]:
     return {record.path.stem: record.label for record in read_records(path, table)}
 
 
@@ -93,7 +96,7 @@ def test_nih_lists_the_findings_that_are_there(tmp_path: Path) -> None:
         ("2", "effusion|nodule"),
     ]
     assert said == ["The model lacks Hernia: this counts as none of the model's findings."]
-    assert classes_of(read_records(path, ANY_FINDINGS), Classes(is_multilabel=True)).output_names == (
+    assert collect_classes(read_records(path, ANY_FINDINGS), Classes(is_multilabel=True)).output_names == (
         "Effusion",
         "Hernia",
         "Nodule",
@@ -226,7 +229,7 @@ def test_odirs_table_of_patients_is_refused_with_what_to_make_of_it(tmp_path: Pa
 def test_odirs_eyes_are_read_from_a_line_each_with_their_keywords(tmp_path: Path) -> None:
     lines = "ID,Fundus,Keywords\n0,0_left.jpg,cataract\uff0cdrusen\n0,0_right.jpg,normal fundus\n"
     columns = {"file": "Fundus", "label": "Keywords", "patient": "ID"}
-    table = Table(columns, {"normal fundus": "No Finding"}, classes=multilabel_classes(("cataract",)))
+    table = ManifestOptions(columns, {"normal fundus": "No Finding"}, classes=multilabel_classes(("cataract",)))
     assert labels(make(tmp_path, lines, "0_left.jpg", "0_right.jpg"), table) == {
         "0_left": "cataract",
         "0_right": "no cataract",
@@ -270,17 +273,17 @@ def test_a_table_with_one_label_does_not_fit_a_base_model_with_several_and_the_o
         read_records(path, TABLE)
     path.write_text("file,Effusion,Nodule\na.png,1,1\nb.png,0,0\n")
     with pytest.raises(UnreadableData, match=r"not exactly one class .* need a multi-label base model"):
-        read_records(path, Table(classes=Classes(FINDINGS)))
+        read_records(path, ManifestOptions(classes=Classes(FINDINGS)))
     path.write_text("file,Effusion,Nodule,No Finding\na.png,1,1,0\n")
     with pytest.raises(UnreadableData, match=r"row 2: not exactly one class .*; .*with --labels multilabel"):
-        read_records(path, Table(classes=Classes(FINDINGS)))
+        read_records(path, ManifestOptions(classes=Classes(FINDINGS)))
     for text in ("image_id,rad_id,class_name\na,1,x\na,2,y\n", "Image Index,Finding Labels\na.png,x|y\n"):
         path.write_text(text)
         with pytest.raises(UnreadableData, match="may name several findings per image, while an image has one label"):
-            read_records(path, Table(classes=Classes(FINDINGS)))
+            read_records(path, ManifestOptions(classes=Classes(FINDINGS)))
     path.write_text("file,label\na.png,effusion|nodule\nb.png,nodule\n")
     with pytest.raises(DataError, match="join several findings"):
-        require_known_labels(read_records(path, Table(classes=Classes(FINDINGS))), FINDINGS)
+        require_known_labels(read_records(path, ManifestOptions(classes=Classes(FINDINGS))), FINDINGS)
 
 
 def test_main_diagnoses_do_not_say_what_else_there_is(tmp_path: Path) -> None:
@@ -350,9 +353,9 @@ def test_each_finding_keeps_its_share_in_every_split(tmp_path: Path) -> None:
 
 
 def test_folders_that_may_be_patients_are_not_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(names, "_logged", True)
+    monkeypatch.setattr(names, "_labels_are_redacted", True)
     for folder in ("Mueller^Hans 1956", "nodules"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "1.png").touch()
     with pytest.raises(DataError, match=r"none of the model's findings \(nodule\), but nodules;"):
-        read_records(tmp_path, Table(classes=multilabel_classes(["nodule"])))
+        read_records(tmp_path, ManifestOptions(classes=multilabel_classes(["nodule"])))

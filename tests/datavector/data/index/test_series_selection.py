@@ -14,18 +14,18 @@ from pydicom.uid import (
     generate_uid,
 )
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
 from datavector.labels import Classes
 from tests.datavector.data.conftest import Scan
 from tests.dicom import write_dicom
 
-CASES = Table(classes=Classes(pictures=64))
+CASES = ManifestOptions(classes=Classes(pictures=64))
 
 
-def names(record: Record) -> set[str]:
-    return {path.name.partition("-")[0] for path, _ in record.pictures}
+def names(record: ImageRecord) -> set[str]:
+    return {path.name.partition("-")[0] for path, _ in record.image_refs}
 
 
 def test_all_cases_have_the_kind_of_series_that_most_have(tmp_path: Path, scan: Scan) -> None:
@@ -59,7 +59,7 @@ def test_slices_with_numbers_of_their_own_are_one_series(
             path.rename(path.with_name(f"{at}"))
     said = list[str]()
     found = read_records(tmp_path, CASES, said.append)
-    assert [[path.name for path, _ in record.pictures] for record in found] == [[*"012345"]] * 2
+    assert [[path.name for path, _ in record.image_refs] for record in found] == [[*"012345"]] * 2
     assert said[0].startswith(
         f"12 slices each have a separate {'study' if len(names_of_its_own) > 1 else 'series'} UID"
     )
@@ -79,7 +79,7 @@ def test_series_at_one_place_stay_apart(tmp_path: Path, scan: Scan) -> None:
     for number in range(4):  # four times of one slice: no series of four slices
         scan("a", 1, "1", f"phase {number}", SeriesInstanceUID=generate_uid(), SeriesDescription="")
     (case,) = read_records(tmp_path, CASES)
-    assert len(case.pictures) == 1
+    assert len(case.image_refs) == 1
 
 
 def test_frames_come_in_the_order_of_their_positions(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_frames_come_in_the_order_of_their_positions(tmp_path: Path) -> None:
         ImageOrientationPatient=[1, 0, 0, 0, 1, 0], PerFrameFunctionalGroupsSequence=groups,
     )  # fmt: skip
     (case,) = read_records(tmp_path, CASES)
-    assert case.pictures == ((path, 2), (path, 4), (path, 1), (path, 3))
+    assert case.image_refs == ((path, 2), (path, 4), (path, 1), (path, 3))
 
 
 def test_raw_detector_images_count_only_where_nothing_else_is(tmp_path: Path) -> None:
@@ -116,8 +116,8 @@ def test_raw_detector_images_count_only_where_nothing_else_is(tmp_path: Path) ->
 def test_a_long_file_does_not_drive_out_single_pictures(tmp_path: Path) -> None:
     for name, shape in {"LCC": (8, 8), "LMLO": (8, 8), "stack": (50, 8, 8)}.items():
         write_dicom(tmp_path / "a" / name, np.zeros(shape, np.uint8), Modality="MG", StudyInstanceUID="1.2")
-    (case,) = read_records(tmp_path, Table(classes=Classes(pictures=5)))
-    assert [(path.name, frame) for path, frame in case.pictures] == [
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=5)))
+    assert [(path.name, frame) for path, frame in case.image_refs] == [
         ("LCC", 0), ("LMLO", 0), ("stack", 1), ("stack", 25), ("stack", 50),
     ]  # fmt: skip
 
@@ -126,7 +126,7 @@ def test_a_series_with_a_japanese_name_can_be_chosen(tmp_path: Path, scan: Scan)
     scan("a", 3, "1", "T1")
     for path in scan("a", 3, "1", "T2", SpecificCharacterSet=["", "ISO 2022 IR 87"], SeriesDescription="造影"):
         assert b"\x1b$B" in path.read_bytes()
-    (case,) = read_records(tmp_path, Table(classes=CASES.classes, only={"SeriesDescription": "造影"}))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=CASES.classes, filters={"SeriesDescription": "造影"}))
     assert names(case) == {"T2"}
 
 

@@ -12,13 +12,13 @@ import pytest
 from pydicom import Dataset, dcmread
 from pydicom.uid import EnhancedMRImageStorage
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
 from datavector.labels import Classes
 from tests.dicom import write_dicom
 
-CASES = Table(classes=Classes(pictures=64))
+CASES = ManifestOptions(classes=Classes(pictures=64))
 AXIAL, CORONAL, SAGITTAL = [1, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, -1], [0, 1, 0, 0, 0, -1]
 PRIVATE = 0x00291010
 
@@ -54,11 +54,11 @@ def write_series(root: Path, patient: int, *stacks: Mapping[str, Attributes], se
     return folder
 
 
-def file_names(case: Record) -> list[str]:
-    return [path.name for path, _ in case.pictures]
+def file_names(case: ImageRecord) -> list[str]:
+    return [path.name for path, _ in case.image_refs]
 
 
-def read(root: Path, table: Table = CASES) -> tuple[list[list[str]], str]:
+def read(root: Path, table: ManifestOptions = CASES) -> tuple[list[list[str]], str]:
     """The file names of each case, and the notes."""
     notes = list[str]()
     cases = read_records(root, table, notes.append)
@@ -140,7 +140,7 @@ def test_overlapping_acquisitions_keep_their_whole_range(tmp_path: Path) -> None
 def test_a_series_that_is_asked_for_by_name_gives_one_stack(tmp_path: Path) -> None:
     localizer = stack("localizer", [0], ImageOrientationPatient=SAGITTAL)
     write_series(tmp_path, 1, stack("long", EchoTime=90), stack("short", EchoTime=10), localizer)
-    named = Table(classes=CASES.classes, only={"SeriesDescription": "S1"})
+    named = ManifestOptions(classes=CASES.classes, filters={"SeriesDescription": "S1"})
     assert read(tmp_path, named)[0] == [[*stack("short")]]
 
 
@@ -155,21 +155,21 @@ def test_a_localizer_is_left_out_even_if_it_comes_first(tmp_path: Path, orientat
     folder = write_series(tmp_path, 1, stack("a", [0], ImageOrientationPatient=orientation), stack("slice"))
     notes = list[str]()
     (case,) = read_records(tmp_path, CASES, notes.append)
-    assert (file_names(case), case.shows) == ([*stack("slice")], "MR axial")
+    assert (file_names(case), case.series_kind) == ([*stack("slice")], "MR axial")
     assert "1 " in " ".join(notes)
     assert [path.name for path, _ in find_case([folder], 64)[0]] == [*stack("slice")]
 
 
 def test_a_model_of_single_images_does_not_train_on_a_localizer(tmp_path: Path) -> None:
     write_series(tmp_path, 1, stack("localizer", [0], ImageOrientationPatient=CORONAL), stack("slice"))
-    images, notes = read(tmp_path, Table())
+    images, notes = read(tmp_path, ManifestOptions())
     assert images == [[name] for name in stack("slice")]
     assert "1 scout" in notes
 
 
 def test_a_model_of_single_images_keeps_repeated_positions_with_a_note(tmp_path: Path) -> None:
     write_series(tmp_path, 1, stack("short", EchoTime=10), stack("long", EchoTime=90))
-    images, notes = read(tmp_path, Table())
+    images, notes = read(tmp_path, ManifestOptions())
     assert len(images) == 8
     assert "several images per position" in notes
 
@@ -216,7 +216,7 @@ def test_an_enhanced_file_with_two_echoes_and_a_localizer_gives_one_stack(tmp_pa
     ]
     path = write_enhanced(tmp_path / "a" / "1.dcm", [(0, CORONAL, {}), *frames])
     (case,) = read_records(tmp_path, CASES)
-    assert case.pictures == ((path, 5), (path, 7), (path, 3))
+    assert case.image_refs == ((path, 5), (path, 7), (path, 3))
 
 
 def test_an_enhanced_file_for_each_time_point_gives_the_first(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_an_enhanced_file_for_each_time_point_gives_the_first(tmp_path: Path) ->
         content = {"FrameContentSequence": item(TemporalPositionIndex=time)}
         path = write_enhanced(tmp_path / "a" / name, [(position, AXIAL, content) for position in (0, 5, 10)])
     (case,) = read_records(tmp_path, CASES)
-    assert case.pictures == ((path, 1), (path, 2), (path, 3))
+    assert case.image_refs == ((path, 1), (path, 2), (path, 3))
 
 
 WHOLE = {
@@ -259,4 +259,4 @@ WHOLE = {
 def test_a_series_of_one_kind_stays_whole_and_in_its_order(tmp_path: Path, name: str) -> None:
     write_series(tmp_path, 1, WHOLE[name])
     assert read(tmp_path)[0] == [[*WHOLE[name]]]
-    assert len(read(tmp_path, Table())[0]) == len(WHOLE[name])
+    assert len(read(tmp_path, ManifestOptions())[0]) == len(WHOLE[name])

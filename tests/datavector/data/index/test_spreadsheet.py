@@ -11,7 +11,7 @@ from xml.sax.saxutils import escape
 
 import pytest
 
-from datavector.data import Table
+from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.errors import UnreadableData
 from tests.datavector.data.index.test_manifest import manifest
@@ -98,7 +98,7 @@ def path(tmp_path: Path) -> Path:
 
 def test_a_spreadsheet_is_a_table(path: Path) -> None:
     write_xlsx(path, [[], ["Bild", "label", "frame"], [1, "x", 1.0], [2, "Müller", None]])
-    found = read_records(path, Table(columns={"file": "Bild"}))
+    found = read_records(path, ManifestOptions(columns={"file": "Bild"}))
     assert [(record.path.name, record.label, record.frame) for record in found] == [
         ("1.png", "x", 1),
         ("2.png", "Müller", 0),
@@ -131,7 +131,7 @@ def test_hidden_lines_are_refused_unless_data_only_leaves_them_out(path: Path) -
         UnreadableData, match=r"row 5: hidden, by a filter or by hand; save the visible rows as a new sheet"
     ):
         read_records(path)
-    assert len(read_records(path, Table(only={"sure": "yes"}))) == 2
+    assert len(read_records(path, ManifestOptions(filters={"sure": "yes"}))) == 2
 
 
 def test_a_hidden_column_does_not_count_beside_one_of_the_same_name(path: Path) -> None:
@@ -177,7 +177,7 @@ def test_merged_cells_and_hidden_lines_of_old_excel_count_likewise(path: Path) -
     path.write_bytes(zlib.decompress(base64.b85decode(XLS)))
     with pytest.raises(UnreadableData, match="row 6: hidden"):
         read_records(path)
-    assert [record.group for record in read_records(path, Table(only={"label": "x"}))] == ["P1", "P1"]
+    assert [record.group for record in read_records(path, ManifestOptions(filters={"label": "x"}))] == ["P1", "P1"]
 
 
 def test_merged_cells_and_hidden_lines_of_libreoffice_count_likewise(path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes, multilabel_classes
@@ -32,13 +32,13 @@ def write(tmp_path: Path) -> Callable[..., Path]:
     return make
 
 
-def read(path: Path, table: Table) -> list[Record]:
+def read(path: Path, table: ManifestOptions) -> list[ImageRecord]:
     return read_strict_manifest(path, table, lambda _: None)
 
 
 TABLES = {
     "one label": (
-        Table(classes=SINGLE, labels={"MEL": "mel", "*": "nv", "?": ""}, only={"site": "arm|leg"}),
+        ManifestOptions(classes=SINGLE, labels={"MEL": "mel", "*": "nv", "?": ""}, filters={"site": "arm|leg"}),
         "file,label,patient,split,site",
         [
             "a.png,MEL,7,,arm",
@@ -49,7 +49,7 @@ TABLES = {
         ],
     ),
     "several findings": (
-        Table(classes=FINDINGS, labels={"scar": ""}),
+        ManifestOptions(classes=FINDINGS, labels={"scar": ""}),
         "file,label,patient",
         ["a.png,effusion|no nodule,1", "b.png,effusion|scar,2", "c.png,nodule,3", "d.png,no effusion|no nodule,3"],
     ),
@@ -72,9 +72,9 @@ def test_the_studies_of_other_patients_do_not_matter_either(tmp_path, write):
             names = {"StudyInstanceUID": f"1.{patient}", "SeriesInstanceUID": f"1.{patient}.1", "Modality": "MR"}
             place = {"ImagePositionPatient": [0, 0, at], "ImageOrientationPatient": [1, 0, 0, 0, 1, 0]}
             write_dicom(tmp_path / patient / f"{at}.dcm", np.zeros((8, 8), np.uint8), **names, **place)
-    table, lines = Table(classes=Classes(("mel", "nv"), pictures=9)), ["1,mel,a", "2,nv,b", "3,nv,b"]
+    table, lines = ManifestOptions(classes=Classes(("mel", "nv"), pictures=9)), ["1,mel,a", "2,nv,b", "3,nv,b"]
     every = read(write("file,label,patient", *lines), table)
-    assert [(record.group, len(record.pictures)) for record in every] == [("a", 3), ("b", 2), ("b", 4)]
+    assert [(record.group, len(record.image_refs)) for record in every] == [("a", 3), ("b", 2), ("b", 4)]
     assert read(write("file,label,patient", *lines[1:]), table) == every[1:]
 
 
@@ -82,13 +82,15 @@ def test_what_lies_beside_the_views_of_a_case_is_no_picture(tmp_path, write):
     views = [write_dicom(tmp_path / "1" / name, np.zeros((8, 8), np.uint8), Modality="DX") for name in ("a", "b")]
     (tmp_path / "1" / "preview.png").touch()
     (tmp_path / "1" / "README").touch()
-    (record,) = read(write("file,label,patient", "1,mel,a"), Table(classes=Classes(("mel", "nv"), pictures=9)))
-    assert record.pictures == tuple((view, 0) for view in views)
+    (record,) = read(
+        write("file,label,patient", "1,mel,a"), ManifestOptions(classes=Classes(("mel", "nv"), pictures=9))
+    )
+    assert record.image_refs == tuple((view, 0) for view in views)
 
 
 def test_a_column_that_chooses_lines_may_have_the_name_of_a_series(write):
     lines = ["file,label,patient,SeriesDescription", "a.png,mel,1,T1", "b.png,nv,2,T2"]
-    (record,) = read(write(*lines), Table(classes=SINGLE, only={"SeriesDescription": "T2"}))
+    (record,) = read(write(*lines), ManifestOptions(classes=SINGLE, filters={"SeriesDescription": "T2"}))
     assert record.group == "2"
 
 
@@ -104,18 +106,18 @@ def test_a_column_that_chooses_lines_may_have_the_name_of_a_series(write):
 )
 def test_a_line_that_leaves_something_open_is_named_by_its_number(lines, fault, write):
     with pytest.raises(DataError, match=fault):
-        read(write("file,label,patient", *lines), Table(classes=SINGLE, labels={"": ""}))
+        read(write("file,label,patient", *lines), ManifestOptions(classes=SINGLE, labels={"": ""}))
 
 
 def test_a_column_has_one_name_and_only_the_first_line_says_how_lines_are_divided(write):
-    table = Table(classes=SINGLE, columns={"patient": "Fall"})
+    table = ManifestOptions(classes=SINGLE, columns={"patient": "Fall"})
     (record,) = read(write("file;label;Fall;group", "a.png;mel;7;1,2,3", encoding="utf-8-sig"), table)
     assert record.group == "7"
     with pytest.raises(DataError, match="needs one column patient"):
-        read(write("file,label,group", "a.png,mel,7"), Table(classes=SINGLE))
+        read(write("file,label,group", "a.png,mel,7"), ManifestOptions(classes=SINGLE))
     with pytest.raises(DataError, match="needs one column patient"):
-        read(write("file,label,patient,patient", "a.png,mel,7,8"), Table(classes=SINGLE))
+        read(write("file,label,patient,patient", "a.png,mel,7,8"), ManifestOptions(classes=SINGLE))
     with pytest.raises(UnreadableData, match="is not in UTF-8"):
-        read(write("file,label,patient", "a.png,mel,Müller", encoding="cp1252"), Table(classes=SINGLE))
+        read(write("file,label,patient", "a.png,mel,Müller", encoding="cp1252"), ManifestOptions(classes=SINGLE))
     with pytest.raises(DataError, match="needs a CSV manifest"):
-        read(write("file").parent, Table(classes=SINGLE))
+        read(write("file").parent, ManifestOptions(classes=SINGLE))

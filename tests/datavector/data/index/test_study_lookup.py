@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.index.study_lookup import find_studies
-from datavector.data.io.dicom import identify
+from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UnreadableData
 from tests.dicom import write_dicom
 
@@ -40,7 +40,7 @@ def archive(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def numbers(records: list[Record]) -> list[tuple[int, int, str, str]]:
+def numbers(records: list[ImageRecord]) -> list[tuple[int, int, str, str]]:
     return [(int(record.path.name[2:]), record.frame, record.label, record.group) for record in records]
 
 
@@ -48,7 +48,7 @@ def numbers(records: list[Record]) -> list[tuple[int, int, str, str]]:
 def test_a_clinics_list_has_a_line_a_patient(archive: Path, begin: str) -> None:
     path, said = archive / "list.csv", list[str]()
     path.write_text(f"{begin}\n010,melanoma\n012,nevus\n")
-    found = read_records(path, Table(columns={"label": "diagnosis"}), said.append)
+    found = read_records(path, ManifestOptions(columns={"label": "diagnosis"}), said.append)
     assert numbers(found) == [
         *((number, 0, "melanoma", "010") for number in range(4)),
         *((number, 0, "nevus", "012") for number in range(8, 11)),
@@ -144,7 +144,7 @@ def test_studies_are_found_by_the_hashes_of_a_list_without_scouts_and_reports(tm
     write_dicom(tmp_path / "P7/report.dcm", np.zeros((8, 8), np.uint8), **of, Modality="SR", Rows=None)
     (tmp_path / "P7/photo.jpg").touch()
     (tmp_path / "P7/notes.txt").touch()
-    (by_hash,), (by_folder,) = (find_studies([name], tmp_path) for name in (identify(clip).patient, "P7\\"))
+    (by_hash,), (by_folder,) = (find_studies([name], tmp_path) for name in (read_dicom_info(clip).patient, "P7\\"))
     assert by_hash == [(clip, 1), (clip, 2), (clip, 3)]
     assert by_folder == [*by_hash, (tmp_path / "P7/photo.jpg", 0)]
     (tmp_path / "list.csv").write_text("file,label\nP7,x\n")

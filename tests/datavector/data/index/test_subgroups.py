@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data import Record, Table
+from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits
 from datavector.errors import UsageError
 
 
 def traits(folder: Path, *by: str) -> list[Mapping[str, str]]:
-    return [record.traits for record in read_records(folder, Table(by=by))]
+    return [record.subgroups for record in read_records(folder, ManifestOptions(subgroup_columns=by))]
 
 
 def table(folder: Path, text: str) -> Path:
@@ -58,7 +58,7 @@ def test_any_column_can_be_asked_for_and_one_that_is_not_there_is_named(tmp_path
 def test_traits_follow_an_image_but_do_not_tell_records_apart(tmp_path: Path):
     folder = table(tmp_path, "file,label,patient,sex\na.png,x,1,f\nb.png,y,2,m\nc.png,x,3,f\n")
     records = assign_splits(read_records(folder), validation=0.3, seed=0)
-    assert [record.traits["sex"] for record in records] == ["female", "male", "female"]
-    plain = [Record(record.path, record.labels, record.split, record.group) for record in records]
+    assert [record.subgroups["sex"] for record in records] == ["female", "male", "female"]
+    plain = [ImageRecord(record.path, record.labels, record.split, record.group) for record in records]
     assert plain == records
     assert {*plain} == {*records}

@@ -18,7 +18,7 @@ from pydicom.sequence import Sequence
 
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import decode
-from datavector.data.io.dicom import identify, is_dicom, read_values
+from datavector.data.io.dicom import is_dicom, read_dicom_info, read_values
 from datavector.errors import UnreadableData
 from tests.dicom import FILES, write_dicom
 
@@ -272,7 +272,7 @@ def test_a_volume_needs_a_named_frame_which_has_its_own_scale(tmp_path: Path) ->
 
 
 def test_a_report_has_no_picture() -> None:
-    assert identify(FILES / "test-SR.dcm").frames == 0
+    assert read_dicom_info(FILES / "test-SR.dcm").frames == 0
     with pytest.raises(UnreadableData, match="is a DICOM file without an image"):
         decode(FILES / "test-SR.dcm", COLOUR)
 
@@ -315,7 +315,7 @@ def test_a_dicom_file_is_known_by_its_content(tmp_path: Path) -> None:
 
 def test_patients_are_told_apart_by_hashes(tmp_path: Path) -> None:
     first, again, other, nobody = (
-        identify(write_dicom(tmp_path / str(number), RAMP, StudyInstanceUID=f"1.2.{number}", **whose))
+        read_dicom_info(write_dicom(tmp_path / str(number), RAMP, StudyInstanceUID=f"1.2.{number}", **whose))
         for number, whose in enumerate([{"PatientID": "0815"}, {"PatientID": "0815 "}, {"PatientID": "4711"}, {}])
     )
     assert first.patient == again.patient != other.patient
@@ -329,7 +329,7 @@ def test_a_damaged_header_is_one_sentence(tmp_path: Path) -> None:
     whole = path.read_bytes()
     path.write_bytes(whole.replace(b"IS\x02\x001 ", b"IS\x02\x00x "))  # NumberOfFrames
     with pytest.raises(UnreadableData, match=r"^image [0-9a-f]{8} has a damaged header \(ValueError\)"):
-        identify(path)
+        read_dicom_info(path)
     path.write_bytes(whole[:140])
     with pytest.raises(UnreadableData, match=r"^image [0-9a-f]{8} "):
         decode(path, WINDOW)
@@ -345,7 +345,7 @@ def test_no_word_of_a_header_gets_out(tmp_path: Path, caplog: pytest.LogCaptureF
         )
     path.write_bytes(path.read_bytes()[:-100])
     with caplog.at_level(logging.DEBUG), warnings.catch_warnings(record=True) as warned:
-        identify(path)
+        read_dicom_info(path)
         with pytest.raises(UnreadableData) as error:
             decode(path, WINDOW)
     said = str(error.value) + caplog.text + "".join(str(each.message) for each in warned)

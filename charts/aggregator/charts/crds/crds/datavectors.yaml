@@ -63,7 +63,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     schema:
       openAPIV3Schema:
-        description: What one hospital's fine-tuning changed, and whether it may be used.
+        description: One hospital's weight delta from fine-tuning, and the consent to use it.
         type: object
         required:
         - spec
@@ -71,7 +71,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is asked for.
+            description: Desired state.
             type: object
             required:
             - hospital
@@ -81,21 +81,21 @@ spec:
             - sampleCount
             properties:
               hospital:
-                description: 'Who sent it: the name in the certificate.'
+                description: Hospital that uploaded the vector, as named in its certificate.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                 x-kubernetes-validations:
                 - rule: self == oldSelf
                   message: hospital cannot change; a hospital that has something new sends a new vector
               baseModelRef:
-                description: Digest of the base model that it was trained from.
+                description: Digest of the base model that was fine-tuned.
                 type: string
                 pattern: ^sha256:[0-9a-f]{64}$
                 x-kubernetes-validations:
                 - rule: self == oldSelf
                   message: baseModelRef cannot change; a hospital that has something new sends a new vector
               sequence:
-                description: Number of the hospital's vector; the highest counts.
+                description: Sequence number among the hospital's vectors; the highest is used.
                 type: integer
                 minimum: 1
                 x-kubernetes-validations:
@@ -113,14 +113,14 @@ spec:
                     type: string
                     pattern: ^sha256:[0-9a-f]{64}$
                   size:
-                    description: Bytes.
+                    description: Size in bytes.
                     type: integer
                     minimum: 1
                 x-kubernetes-validations:
                 - rule: self == oldSelf
                   message: artifact cannot change; a hospital that has something new sends a new vector
               sampleCount:
-                description: Training images.
+                description: Number of training images.
                 type: integer
                 minimum: 1
                 maximum: 1000000000
@@ -128,8 +128,7 @@ spec:
                 - rule: self == oldSelf
                   message: sampleCount cannot change; a hospital that has something new sends a new vector
               classCounts:
-                description: Training images of each class, in the base model's order; 0 for fewer than the hospital
-                  tells.
+                description: Training images per class, in the base model's order; 0 where a small count is suppressed.
                 type: array
                 maxItems: 10000
                 default: []
@@ -139,8 +138,8 @@ spec:
                 - rule: self == oldSelf
                   message: classCounts cannot change; a hospital that has something new sends a new vector
               generation:
-                description: 0 if it was trained from the base model, 1 from a merged network of such vectors, and
-                  so on.
+                description: 0 if trained from the base model, 1 if retrained from a merged model of generation
+                  0, and so on.
                 type: integer
                 minimum: 0
                 default: 0
@@ -148,21 +147,21 @@ spec:
                 - rule: self == oldSelf
                   message: generation cannot change; a hospital that has something new sends a new vector
               start:
-                description: ModelVersion whose network it was trained from; absent for the base model.
+                description: ModelVersion that the vector was retrained from; absent for the base model.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
                 x-kubernetes-validations:
                 - rule: self == oldSelf
                   message: start cannot change; a hospital that has something new sends a new vector
               accepted:
-                description: 'true: a person has looked at it, and it is merged though it is out of line.'
+                description: Set to true after a manual review to merge the vector although it is quarantined.
                 type: boolean
                 default: false
               released:
-                description: What accepted was called before; it counts as well.
+                description: Deprecated alias of accepted.
                 type: boolean
               consent:
-                description: Withdrawn takes the vector out of every model; there is no way back.
+                description: Withdrawn revokes every version that contains the vector. It cannot be undone.
                 type: string
                 enum:
                 - Granted
@@ -172,29 +171,29 @@ spec:
                 - rule: oldSelf == 'Granted' || self == 'Withdrawn'
                   message: consent that was withdrawn cannot be granted again; the hospital sends a new vector
           status:
-            description: What came of it; the aggregator writes it.
+            description: Observed state, written by the aggregator.
             type: object
             properties:
               storedAt:
-                description: 'Since when it may be merged: its file is here, and fits.'
+                description: When the file was stored with the expected size, which makes the vector mergeable.
                 type: string
                 format: date-time
               withdrawnAt:
-                description: When its consent was withdrawn.
+                description: When consent was withdrawn.
                 type: string
                 format: date-time
               erasedAt:
-                description: When its file was erased from the store.
+                description: When the file was erased from the store.
                 type: string
                 format: date-time
               mergedIn:
-                description: Ready versions that contain it.
+                description: Ready versions that contain the vector.
                 type: array
                 items:
                   type: string
               conditions:
-                description: 'Ready: whether it may be merged. Stalled: it has ended, or waits for a person. Quarantined:
-                  it was out of line. Erased: its file is gone.'
+                description: 'Ready: the vector can be merged. Stalled: it is in a terminal state or needs manual
+                  action. Quarantined: it was flagged as an outlier. Erased: its file is deleted.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,
@@ -207,23 +206,23 @@ spec:
                   - lastTransitionTime
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Type of the condition, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Whether the condition holds.
                       type: string
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
-                      description: Why, as one word for programs.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     message:
-                      description: Why, as a sentence for people, with what to do next.
+                      description: Human-readable explanation, including what to do next.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that this was said of.
+                      description: The metadata.generation that the condition is based on.
                       type: integer
                     lastTransitionTime:
                       description: When the status last changed.

@@ -35,7 +35,7 @@ spec:
     - name: Min
       type: integer
       jsonPath: .spec.trigger.minHospitals
-      description: Hospitals that a version needs.
+      description: Minimum number of hospitals.
     - name: Ready
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].status
@@ -63,7 +63,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     schema:
       openAPIV3Schema:
-        description: When and how the vectors of a base model are merged.
+        description: When and how the data vectors of a base model are merged.
         type: object
         required:
         - spec
@@ -71,7 +71,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is asked for.
+            description: Desired state.
             type: object
             required:
             - baseModelRef
@@ -81,15 +81,15 @@ spec:
                 type: string
                 minLength: 1
               method:
-                description: How vectors become one.
+                description: How the vectors are merged.
                 type: object
                 default:
                   name: auto
                   parameters: {}
                 properties:
                   name:
-                    description: Merge method; `datavector merge --methods` lists them. auto is the one that the
-                      base model says.
+                    description: Merge method; `datavector merge --methods` lists them. auto selects the base model's
+                      default.
                     type: string
                     default: auto
                     enum:
@@ -108,19 +108,19 @@ spec:
                     - weighted-mean
                     - auto
                   parameters:
-                    description: The method's numbers by name, such as scale.
+                    description: Numeric parameters of the method, such as scale.
                     type: object
                     default: {}
                     additionalProperties:
                       type: number
                   candidates:
-                    description: 'Ignored: policies had it before.'
+                    description: Deprecated and ignored.
                     type: array
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
               trigger:
-                description: When arrivals become a version.
+                description: When uploads are merged into a new version.
                 type: object
                 default:
                   minHospitals: 2
@@ -128,26 +128,25 @@ spec:
                   maxWaitSeconds: 3600
                 properties:
                   minHospitals:
-                    description: Fewer hospitals than this make no version.
+                    description: Minimum number of hospitals in a version.
                     type: integer
                     minimum: 1
                     default: 2
                   together:
-                    description: 'New vectors enter a version only with those of so many hospitals, and leave with
-                      them, so that nobody can compute a single hospital''s from several versions; at most minHospitals.
-                      2 if absent, 1 where minHospitals is 1. 1: each hospital at once, for sites that trust all
-                      readers.'
+                    description: Minimum cohort size. Vectors enter and leave versions only in groups from this
+                      many hospitals, so that no single hospital's vector can be computed by comparing versions.
+                      At most minHospitals. Defaults to 2, or to 1 if minHospitals is 1. Set it to 1 only if you
+                      trust everyone who gets the model.
                     type: integer
                     minimum: 1
                   quietPeriodSeconds:
-                    description: A version is made when nothing arrived for this long.
+                    description: A version is built once no upload has arrived for this long.
                     type: number
                     minimum: 0
                     maximum: 315360000
                     default: 60
                   maxWaitSeconds:
-                    description: A version is made no later than this after there were enough hospitals; at least
-                      quietPeriodSeconds.
+                    description: Maximum delay of a version after enough hospitals have uploaded. At least quietPeriodSeconds.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -160,30 +159,32 @@ spec:
                   message: together is more than minHospitals
                   fieldPath: .together
               generations:
-                description: How hospitals that come by train on.
+                description: Whether and when hospitals retrain from a merged model.
                 type: object
                 default:
                   most: 1
                 properties:
                   most:
-                    description: 'How often hospitals that come by may train on from a merged network. 0: only from
-                      the base model. It counts with DINOv2 base models.'
+                    description: 'Maximum number of generations, that is, of asynchronous rounds in which hospitals
+                      retrain from a merged model. 0: hospitals train from the base model only. Applies to DINOv2
+                      base models.'
                     type: integer
                     minimum: 0
                     maximum: 100
                     default: 1
                   minHospitals:
-                    description: Hospitals that must have taught a network before others train on from it; trigger.minHospitals
-                      if absent.
+                    description: Minimum number of hospitals in a merged model's latest generation before hospitals
+                      retrain from it. Defaults to trigger.minHospitals.
                     type: integer
                     minimum: 1
               gate:
-                description: What a Ready version must pass before clients get it. If absent, it only needs thresholds,
-                  where the served one has some.
+                description: Release gate that a Ready version must pass before it is served. Even without a gate,
+                  a version is held back while it lacks decision thresholds or a final head, if the served version
+                  has them.
                 type: object
                 properties:
                   demands:
-                    description: Figures that a version must reach; without any, a person must approve it.
+                    description: Criteria that a version must meet. If empty, every version needs manual approval.
                     type: array
                     maxItems: 32
                     default: []
@@ -198,39 +199,40 @@ spec:
                           type: string
                           minLength: 1
                         measure:
-                          description: The first two are those at the screening threshold of the version that is
-                            served.
+                          description: Metric. Sensitivity and specificity are measured at the served version's
+                            screening threshold.
                           type: string
                           enum:
                           - sensitivity
                           - specificity
                           - auroc
                         least:
-                          description: The least that a version must reach.
+                          description: Minimum value of the metric.
                           type: number
                           minimum: 0
                           maximum: 1
                         mostBelow:
-                          description: How far it may be below the served version, at hospitals that tried both.
+                          description: Maximum drop of the metric below the served version's, at the hospitals that
+                            evaluated both.
                           type: number
                           minimum: 0
                           maximum: 1
                   minHospitals:
-                    description: Hospitals that must have tried it before it is judged.
+                    description: Hospitals that must have evaluated a version before the criteria are checked.
                     type: integer
                     minimum: 1
                     default: 2
                   approved:
-                    description: ModelVersion that a person has approved. It is served, whatever its figures are.
+                    description: Manually approved ModelVersion. It is served regardless of the criteria.
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                   approvedBy:
-                    description: Who has approved it.
+                    description: Name of the approver.
                     type: string
                     maxLength: 200
                     default: ''
               about:
-                description: What only people know of the model; printed in its reports.
+                description: Model card fields, such as the intended use; shown in reports.
                 type: object
                 default:
                   purpose: ''
@@ -260,7 +262,7 @@ spec:
                     maxLength: 500
                     default: ''
                   care:
-                    description: The step of care in which it is used.
+                    description: The step of the care pathway in which the model is used.
                     type: string
                     maxLength: 500
                     default: ''
@@ -285,18 +287,18 @@ spec:
                     maxLength: 500
                     default: ''
                   labels:
-                    description: Who labelled the images, and by which standard.
+                    description: Who labelled the images, and the reference standard.
                     type: string
                     maxLength: 500
                     default: ''
                   blinding:
-                    description: What those who labelled the images knew of other findings, and of a model's answers.
+                    description: What the labellers knew of other findings and of a model's predictions.
                     type: string
                     maxLength: 500
                     default: ''
                   site:
-                    description: 'Whose the aggregation site''s own images are, and who labelled them: they teach
-                      the model, too.'
+                    description: The source and the labellers of the aggregator's reference set, which is also training
+                      data.
                     type: string
                     maxLength: 500
                     default: ''
@@ -316,17 +318,17 @@ spec:
                     maxLength: 500
                     default: ''
                   funding:
-                    description: Who paid for it, and conflicts of interest.
+                    description: Funding sources and conflicts of interest.
                     type: string
                     maxLength: 500
                     default: ''
                   contact:
-                    description: Whom to ask.
+                    description: The contact for questions.
                     type: string
                     maxLength: 500
                     default: ''
               job:
-                description: How Jobs run; of no meaning without Kubernetes.
+                description: Settings of merge Jobs. Ignored outside Kubernetes.
                 type: object
                 default:
                   imagePullSecrets: []
@@ -336,7 +338,7 @@ spec:
                   ttlSecondsAfterFinished: 86400
                 properties:
                   image:
-                    description: Image of merge Jobs; the operator's default if absent.
+                    description: Container image of merge Jobs. Defaults to the operator's setting.
                     type: string
                     minLength: 1
                   imagePullSecrets:
@@ -347,13 +349,13 @@ spec:
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                   resources:
-                    description: 'Resources of a Job''s container. Each value has its own default. Requests: cpu
+                    description: 'Resources of the Job''s container. Each value has its own default. Requests: cpu
                       500m, ephemeral-storage 256Mi, and memory of 7 times the base model''s weights, at least 1Gi.
                       The memory limit is twice the request, at least 4Gi.'
                     type: object
                     properties:
                       requests:
-                        description: 'What is kept free for the container, such as cpu: 500m.'
+                        description: 'Resource requests of the container, such as cpu: 500m.'
                         type: object
                         maxProperties: 16
                         default: {}
@@ -365,7 +367,7 @@ spec:
                             : self[name] >= 0))'
                           message: each value must be a quantity such as 500m, 2 or 4Gi
                       limits:
-                        description: 'The most that the container may use, such as memory: 4Gi.'
+                        description: 'Resource limits of the container, such as memory: 4Gi.'
                         type: object
                         maxProperties: 16
                         default: {}
@@ -387,13 +389,13 @@ spec:
                       message: a request is larger than its limit
                       fieldPath: .requests
                   nodeSelector:
-                    description: Labels that a Job's node must have.
+                    description: Node selector of the Job's Pod.
                     type: object
                     default: {}
                     additionalProperties:
                       type: string
                   tolerations:
-                    description: Taints that a Job's Pod tolerates.
+                    description: Tolerations of the Job's Pod.
                     type: array
                     maxItems: 32
                     default: []
@@ -401,7 +403,7 @@ spec:
                       type: object
                       properties:
                         key:
-                          description: Taint that is tolerated; every taint where absent.
+                          description: Taint key to tolerate. If absent, all taints match.
                           type: string
                         operator:
                           description: How the taint's value is compared.
@@ -411,17 +413,17 @@ spec:
                           - Exists
                           default: Equal
                         value:
-                          description: The taint's value, for Equal.
+                          description: Taint value to match, for the operator Equal.
                           type: string
                         effect:
-                          description: Effect that is tolerated; every effect where absent.
+                          description: Taint effect to tolerate. If absent, all effects match.
                           type: string
                           enum:
                           - NoSchedule
                           - PreferNoSchedule
                           - NoExecute
                         tolerationSeconds:
-                          description: For how long NoExecute is tolerated.
+                          description: How long a NoExecute taint is tolerated.
                           type: integer
                           minimum: 0
                       x-kubernetes-validations:
@@ -435,13 +437,13 @@ spec:
                         message: 'tolerationSeconds needs effect: NoExecute'
                         fieldPath: .tolerationSeconds
                   priorityClassName:
-                    description: PriorityClass of a Job's Pod.
+                    description: PriorityClass of the Job's Pod.
                     type: string
                   parallelism:
-                    description: 'Ignored: policies had it before.'
+                    description: Deprecated and ignored.
                     type: integer
                   backoffLimit:
-                    description: Failed Pods of a Job after which it has failed.
+                    description: Number of retries before the Job is marked failed.
                     type: integer
                     minimum: 0
                     maximum: 20
@@ -453,70 +455,72 @@ spec:
                     maximum: 315360000
                     default: 86400
               historyLimit:
-                description: Ready versions that are kept.
+                description: Number of Ready versions to keep.
                 type: integer
                 minimum: 1
                 default: 5
               retentionDays:
-                description: How long the objects of ended versions and erased vectors are kept.
+                description: How long the resources of erased vectors and of Superseded, Failed or Revoked versions
+                  are kept.
                 type: number
                 minimum: 0
                 maximum: 3650
                 default: 30
               suspend:
-                description: 'true: no new version is started.'
+                description: If true, no new version is started.
                 type: boolean
                 default: false
               calibration:
-                description: 'Ignored: policies had it before.'
+                description: Deprecated and ignored.
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               evaluation:
-                description: 'Ignored: policies had it before.'
+                description: Deprecated and ignored.
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               head:
-                description: 'Ignored: policies had it before.'
+                description: Deprecated and ignored.
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               export:
-                description: 'Ignored: policies had it before.'
+                description: Deprecated and ignored.
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
           status:
-            description: What came of it; the aggregator writes it.
+            description: Observed state, written by the aggregator.
             type: object
             properties:
               observedGeneration:
-                description: The metadata.generation that this status is about.
+                description: The metadata.generation that this status is based on.
                 type: integer
               latestVersion:
-                description: The version that became Ready last.
+                description: The version that became Ready most recently.
                 type: string
               servedVersion:
-                description: The version that clients get.
+                description: The version that is served to clients.
                 type: string
               waitingFor:
-                description: What the policy waits for, as a sentence.
+                description: Human-readable summary of what the policy is waiting for.
                 type: string
               alone:
-                description: Hospitals whose new vector waits for those of others, to enter a version with them.
+                description: Hospitals whose new vector is waiting for a cohort; see spec.trigger.together.
                 type: array
                 items:
                   type: string
                   pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
               parted:
-                description: Hospitals that are asked for a new vector, as the old one would give others away.
+                description: Hospitals that are asked to retrain, because releasing their old vectors would reveal
+                  the vector of a hospital that left their cohort.
                 type: array
                 items:
                   type: string
                   pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
               conditions:
-                description: 'Ready: whether the policy is carried out. Stalled: it must be changed first. ModelAvailable:
-                  whether clients get a version. Company: whether versions give no single hospital away. StoreHasRoom:
-                  whether the store takes another vector. Described: whether it says what the model is for. Guarded:
-                  whether the deny list is understood. ConsentConfirmed: whether every hospital has confirmed its
-                  consent since a restore.'
+                description: 'Ready: the policy is being reconciled. Stalled: its spec must be corrected. ModelAvailable:
+                  a version is served. Company: cohorts prevent versions from revealing a single hospital''s vector.
+                  StoreHasRoom: the store has room for another vector. Described: the intended use is stated. Guarded:
+                  the deny list is valid. ConsentConfirmed: every hospital has confirmed its consent since the last
+                  restore.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,
@@ -529,23 +533,23 @@ spec:
                   - lastTransitionTime
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Type of the condition, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Whether the condition holds.
                       type: string
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
-                      description: Why, as one word for programs.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     message:
-                      description: Why, as a sentence for people, with what to do next.
+                      description: Human-readable explanation, including what to do next.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that this was said of.
+                      description: The metadata.generation that the condition is based on.
                       type: integer
                     lastTransitionTime:
                       description: When the status last changed.
