@@ -43,9 +43,6 @@ AGENT_FLAGS = RELEASE_FLAGS | {
     "--metrics-port": "metrics_port",
 }
 
-# Placeholders for required settings, in commands that do not connect to the aggregator.
-PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
-
 agent_app = typer.Typer(cls=with_legacy_flags(TyperGroup, AGENT_FLAGS))
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
 
@@ -89,6 +86,8 @@ def check_images(
             conflicting = "--labels" if is_multilabel else "--pictures"
         raise UsageError(f"--base excludes {conflicting}", remedy="leave them out: the base model defines them")
     overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
+    from agent.settings import PLACEHOLDER_CONNECTION
+
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     data_settings = settings.require_data()
     from datavector.data import require_manifest_size
@@ -134,6 +133,8 @@ def evaluate_release(
     unsigned: UnsignedOption = False,
 ) -> None:
     """Evaluate a release on this hospital's images and compare it with the local model. Nothing is sent."""
+    from agent.settings import PLACEHOLDER_CONNECTION
+
     settings = _settings(config, PLACEHOLDER_CONNECTION | ({"data.path": data} if data else {}))
     from agent.evaluation.evaluate import evaluate
     from datavector.utils.names import show_file_paths
@@ -183,6 +184,7 @@ def agent_ledger(
 ) -> None:
     """Print the disclosure ledger: each announcement, vector, evaluation visit and withdrawal that was sent."""
     from agent.ledger_report import print_entry, print_ledger
+    from agent.settings import PLACEHOLDER_CONNECTION
     from agent.state_folder import StateFolder
 
     folder = StateFolder(state or _settings(config, PLACEHOLDER_CONNECTION).state)
@@ -237,6 +239,7 @@ def relay(
 @app.command("rejoin", rich_help_panel=HOSPITAL_PANEL)
 def rejoin_collaboration(config: ConfigOption = None, state: StateOption = None, base: BaseOption = "") -> None:
     """Take part again after a withdrawal. Nothing is sent; what was withdrawn stays withdrawn."""
+    from agent.settings import PLACEHOLDER_CONNECTION
     from agent.state_folder import StateFolder
     from agent.withdrawal import rejoin
 

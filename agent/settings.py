@@ -22,6 +22,9 @@ from datavector.training.settings import TrainSettings
 
 PREFIX = "DATAVECTOR_AGENT_"
 
+# Placeholders for required settings, in commands that do not connect to the aggregator.
+PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
+
 _HOURS = r"^$|^([01][0-9]|2[0-3]):[0-5][0-9]-([01][0-9]|2[0-3]):[0-5][0-9]$"
 _DNS_LABEL = "[A-Za-z0-9_-]{1,63}"
 _PORT = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"

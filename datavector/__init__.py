@@ -1,6 +1,7 @@
-"""DataVector: one-shot, asynchronous merging of fine-tuned classifiers across hospitals."""
+"""DataVector: asynchronous federated learning for medical image classification."""
 
 import os
+from importlib import import_module
 
 from datavector.utils.cpu_memory import available_cores
 
@@ -14,3 +15,9 @@ os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 # steps a second against 0.29), and alone about a seventh slower (2.00 against 2.32).
 os.environ.setdefault("OMP_NUM_THREADS", str(available_cores()))
 os.environ.setdefault("GOMP_SPINCOUNT", "1000")
+
+
+def __getattr__(name: str) -> object:
+    if name == "simulate":
+        return import_module("datavector.simulation.api").simulate
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

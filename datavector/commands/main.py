@@ -18,6 +18,7 @@ import typer
 
 from datavector.commands import certs as certs
 from datavector.commands import models as models
+from datavector.commands import simulate as simulate
 from datavector.commands.groups import app
 from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted, UsageError

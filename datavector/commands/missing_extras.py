@@ -15,13 +15,14 @@ _COMMANDS_BY_EXTRA = {
         "aggregator", "accept", "admit", "approve", "backup", "base import", "release-quarantine", "restore", "status",
     ),
     "base": ("base",),
-    "exchange": ("carry", "certs", "rejoin", "release", "uses", "withdraw"),
+    "exchange": ("carry", "certs", "rejoin", "relay", "release", "uses", "withdraw"),
     "merge": ("merge",),
     "operator": ("receiver",),
     "serve": ("serve",),
+    "simulate": ("demo", "simulate"),
 }  # fmt: skip
 _PACS_OPTIONS = {"--pacs", "--archive", "--dicom"}  # with any of these, a command needs the extra `archive`
-_EXTRAS_WITH_TORCH = {"agent", "base"}  # other extras need `networks` as well to read PyTorch files
+_EXTRAS_WITH_TORCH = {"agent", "base", "simulate"}  # other extras need `networks` as well to read PyTorch files
 
 
 def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVectorError:

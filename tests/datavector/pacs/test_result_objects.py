@@ -112,4 +112,4 @@ def test_the_next_model_never_looks_at_an_answer(asked: SamplePrediction, tmp_pa
         each.save_as(folder / f"{name}.dcm", enforce_file_format=True)
     found = ImageDataset.from_case_files([folder], Classes(CLASSES, pictures=5))
     assert sorted(found.image_refs) == sorted(asked.images)
-    assert found.case_notes == ["Left out: 2 model's answers."]
+    assert found.case_notes == ["Left out: 2 model predictions."]

@@ -1,0 +1,124 @@
+"""`datavector simulate`: the command line of `datavector.simulate`."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+
+from datavector.commands.groups import (
+    ANYWHERE_PANEL,
+    ImagesPerCaseOption,
+    LabelsOption,
+    PercentilesOption,
+    PixelValues,
+    SetOption,
+    WindowOption,
+    app,
+    parse_assignments,
+)
+
+IMAGES = "Images"
+FEDERATION = "Training and merging"
+BASE_MODEL = "Base model, as in `base create`"
+
+
+def _option(panel: str, text: str, **options: Any) -> Any:
+    return typer.Option(help=text, rich_help_panel=panel, show_default=False, **options)
+
+
+@app.command(rich_help_panel=ANYWHERE_PANEL)
+def simulate(
+    data: Annotated[
+        list[Path], typer.Argument(help="A folder or manifest for each hospital, or a single one for all of them.")
+    ],
+    test: Annotated[
+        Path | None, _option(IMAGES, "Common test set. Default: images marked test, or else 20% of the patients.")
+    ] = None,
+    hospital_column: Annotated[
+        str | None, _option(IMAGES, "Column of a single manifest that names the hospital. Default: hospital.")
+    ] = None,
+    hospitals: Annotated[int | None, _option(IMAGES, "Deal a single data set to this many hospitals.", min=2)] = None,
+    skew: Annotated[
+        float | None, _option(IMAGES, "Dirichlet concentration of that deal; smaller is more unequal. Default: 0.5.")
+    ] = None,
+    aggregator_images: Annotated[
+        Path | None, _option(IMAGES, "The aggregator's labelled images. Default: a manifest's rows without a hospital.")
+    ] = None,
+    output: Annotated[Path, typer.Option(help="Folder for the results. The same command resumes in it.")] = Path(
+        "simulation"
+    ),
+    rows: Annotated[
+        str, typer.Option(help="Rows of the table. The quickest useful choice is alone,merged with --generations 0.")
+    ] = "base,alone,sum,merged,zero,random,pooled",
+    method: Annotated[str, _option(FEDERATION, "Merge method. Default: the base model's.")] = "auto",
+    generations: Annotated[
+        int | None, _option(FEDERATION, "How often hospitals retrain from the merged model. Default: 1.", min=0)
+    ] = None,
+    policy: Annotated[str, _option(FEDERATION, "Name of the policy and its versions. Default: simulation.")] = (
+        "simulation"
+    ),
+    epochs: Annotated[int | None, _option(FEDERATION, "Epochs of each training. Default: the recipe's.", min=1)] = None,
+    seed: Annotated[int | None, _option(FEDERATION, "Seed of the deal and of training. Default: 0.", min=0)] = None,
+    config: Annotated[
+        Path | None, _option(FEDERATION, "An agent's TOML file; its tables data, training and visits apply.")
+    ] = None,
+    settings: SetOption = None,
+    base: Annotated[Path | None, _option(BASE_MODEL, "An existing base model, instead of the options below.")] = None,
+    architecture: Annotated[str | None, _option(BASE_MODEL, "Network. Default: dinov2_small.")] = None,
+    weights: Annotated[str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or hub page.")] = None,
+    size: Annotated[int | None, _option(BASE_MODEL, "Side of the square input, in pixels.")] = None,
+    blocks: Annotated[int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)] = None,
+    mirror: Annotated[
+        Literal["none", "left-right", "both"] | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")
+    ] = None,
+    fit: Annotated[
+        Literal["pad", "crop", "stretch"] | None, _option(BASE_MODEL, "How an image becomes square. Default: pad.")
+    ] = None,
+    values: Annotated[PixelValues | None, _option(BASE_MODEL, "Kind of pixel values. Default: colour.")] = None,
+    window: WindowOption = None,
+    percentiles: PercentilesOption = None,
+    labels: LabelsOption = "one",
+    pictures: ImagesPerCaseOption = 1,
+) -> None:
+    """Try federated learning on your images, in one process: print the merged model beside its baselines."""
+    from datavector.simulation.api import simulate as run_simulation
+
+    network: dict[str, Any] = {
+        "architecture": architecture,
+        "weights": weights,
+        "size": size,
+        "blocks": blocks,
+        "mirror": mirror,
+        "fit": fit,
+        "values": values,
+        "window": window,
+        "percentiles": percentiles,
+    }
+    result = run_simulation(
+        data,
+        test=test,
+        output=output,
+        hospital_column=hospital_column,
+        hospitals=hospitals,
+        skew=skew,
+        aggregator_images=aggregator_images,
+        rows=rows,
+        method=method,
+        generations=generations,
+        policy=policy,
+        epochs=epochs,
+        seed=seed,
+        config=config,
+        settings=parse_assignments(settings),
+        base=base,
+        labels="one" if labels == "one" else "multilabel",
+        pictures=pictures,
+        **{name: value for name, value in network.items() if value is not None},
+    )
+    typer.echo(f"\n{result}\n")
+    typer.echo(f"Saved in {output}: results.txt, results.json and results.png")
+    if result.release is not None:
+        typer.echo(f"Use the merged model: datavector predict --unsigned {shlex.quote(str(result.release))} IMAGE")

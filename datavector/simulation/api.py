@@ -1,0 +1,128 @@
+"""`datavector.simulate`: from folders of images to the table, its chart and a release."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, Unpack
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import NetworkOptions
+from datavector.errors import UsageError
+from datavector.labels import Classes
+from datavector.simulation import workspace
+from datavector.simulation.chart import draw_chart
+from datavector.simulation.experiment import Experiment
+from datavector.simulation.options import PolicyOptions, RowKind, load_agent_settings, parse_rows
+from datavector.simulation.partition import Sources, read_partition
+from datavector.simulation.results import SimulationResult
+from datavector.utils.fs import atomic_write, claim_folder, locked, write_json
+
+PathLike = str | os.PathLike[str]
+
+
+def simulate(
+    data: PathLike | Sequence[PathLike],
+    *,
+    test: PathLike | None = None,
+    output: PathLike = "simulation",
+    hospital_column: str | None = None,
+    hospitals: int | None = None,
+    skew: float | None = None,
+    aggregator_images: PathLike | None = None,
+    rows: str | Iterable[str] | None = None,
+    method: str = "auto",
+    generations: int | None = None,
+    policy: str = "simulation",
+    epochs: int | None = None,
+    seed: int | None = None,
+    config: PathLike | None = None,
+    settings: Mapping[str, Any] | None = None,
+    base: PathLike | None = None,
+    labels: Literal["one", "multilabel"] = "one",
+    pictures: int = 1,
+    **network: Unpack[NetworkOptions],
+) -> SimulationResult:
+    """Simulate a consortium on local images, and compare the merged model with its baselines.
+
+    Progress is printed. The same call resumes after an interruption, and a call with more rows adds them.
+
+    Args:
+        data: a folder or manifest for each hospital, or a single one that `hospital_column` or `hospitals` divides.
+        test: the common test set. By default the images that `data` marks as test, or else 20% of the patients.
+        output: the folder for results.txt, results.json, results.png, release/ and the working files.
+        hospital_column: the manifest's column that names the hospital; by default "hospital".
+        hospitals: deal the patients to this many hospitals.
+        skew: the Dirichlet concentration for that deal, by default 0.5; smaller is more unequal.
+        aggregator_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
+        rows: of the table, from base, alone, sum, merged, zero, random and pooled; by default all.
+        method, generations, policy: the MergePolicy's method, `generations.most` and name.
+        epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the deal and the head.
+        config: an agent's TOML file, whose tables `data`, `training` and `visits` apply to every hospital.
+        settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
+        base: a base model's folder. By default one is created, with the remaining arguments.
+        labels, pictures, network: the options of `datavector base create`, such as `architecture` and `size`.
+    Raises:
+        DataVectorError: with a `message` and a `remedy`.
+    """
+    kinds = parse_rows(rows)
+    paths = [Path(data)] if isinstance(data, str | os.PathLike) else [Path(path) for path in data]
+    sources = Sources(paths, _path(test), _path(aggregator_images), hospital_column, hospitals, skew)
+    policy_options = PolicyOptions(policy, method, generations)
+    shortcuts = {"training.epochs": epochs, "training.seed": seed}
+    overrides = {**(settings or {}), **{name: value for name, value in shortcuts.items() if value is not None}}
+    agent = load_agent_settings(_path(config), overrides)
+    _check_base_options(base is not None, labels, pictures, aggregator_images is not None, network)
+    base_model = None if base is None else BaseModel.load(Path(base))
+
+    classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", pictures=pictures)
+    partition = read_partition(sources, agent.require_data().manifest_options(classes), agent.training.seed)
+
+    folder = Path(output)
+    folder.mkdir(parents=True, exist_ok=True)
+    claim_folder(folder, "simulation")
+    with locked(folder / ".lock", UsageError(f"another simulation runs in {folder}", remedy="give another --output")):
+        work = folder / "work"
+        inputs = {
+            "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": pictures},
+            "settings": agent.model_dump(mode="json", include={"data", "training", "visits"}, exclude_defaults=True),
+            "method": method,
+            "policy name": policy,
+        }
+        workspace.require_same_inputs(work, partition, inputs)
+        workspace.write_manifests(work, partition)
+        base_model = base_model or workspace.create_base_model(work, partition, network, agent.training.seed)
+        experiment = Experiment(workspace.load_federation(work, partition, base_model, agent, policy_options))
+        result = experiment.run(kinds)
+        result = replace(result, notes=[*workspace.notes_on_test_set(experiment.federation), *result.notes])
+        return _save(result, experiment, folder)
+
+
+def _path(path: PathLike | None) -> Path | None:
+    return None if path is None else Path(path)
+
+
+def _check_base_options(has_base: bool, labels: str, pictures: int, has_images: bool, network: NetworkOptions) -> None:
+    unknown = sorted(network.keys() - NetworkOptions.__annotations__.keys())
+    if unknown:
+        raise TypeError(f"simulate() got an unexpected keyword argument {unknown[0]!r}")
+    if labels not in ("one", "multilabel", "several"):
+        raise UsageError(f"--labels is {labels!r}", remedy="give one or multilabel")
+    chosen = {"labels": labels != "one", "pictures": pictures != 1, "aggregator-images": has_images}
+    conflicting = [*network, *(name for name, is_chosen in chosen.items() if is_chosen)]
+    if has_base and conflicting:
+        raise UsageError(f"--base excludes --{conflicting[0]}", remedy="leave it out: the base model decides that")
+
+
+def _save(result: SimulationResult, experiment: Experiment, folder: Path) -> SimulationResult:
+    generations = sum(row.kind is RowKind.MERGED for row in result.rows)
+    if generations:
+        experiment.generation(generations - 1).export(folder / "release")
+        result = replace(result, release=folder / "release")
+    write_json(folder / "results.json", result.to_dict())
+    with atomic_write(folder / "results.txt") as file:
+        file.write(f"{result}\n".encode())
+    draw_chart(result, folder / "results.png")
+    return result

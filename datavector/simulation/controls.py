@@ -1,0 +1,101 @@
+"""The models beside which the merged one is shown: the paper's plain sum, zero and random vectors, pooled training."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from agent.training.evaluation_visit import compute_disclosable_statistics
+from aggregator.pipeline.head_refit import BIAS_RETENTION
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, is_batchnorm_statistic
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.vector import open_vector, write_vector
+from datavector.head.linear import LinearHead, one_vs_rest_classes
+from datavector.head.ridge import is_solvable
+from datavector.labels import mask_rare_classes
+from datavector.merge import MergeInput, merge_vectors
+from datavector.merge.batchnorm import pool_batchnorm_statistics
+from datavector.simulation.federation import Federation
+from datavector.simulation.hospital import Hospital, concatenate
+from datavector.training.head_init import RIDGE_PENALTY, sample_probe_indices, solve_initial_head
+
+POOLED = "pooled"  # the name of the hospital that has all images
+
+
+def plain_sum(federation: Federation) -> Path:
+    """Write the paper's model, the base model plus the sum of all vectors, without a refitted head."""
+    vectors = [*federation.vectors().values()]
+    path = federation.folder / "sum.safetensors"
+    inputs = [MergeInput(vector, vector.name) for vector in vectors]
+    merge_vectors(
+        federation.base,
+        inputs,
+        "sum",
+        {},
+        path,
+        batchnorm_statistics=pool_batchnorm_statistics(federation.base, vectors),
+    )
+    return path
+
+
+def pooled(federation: Federation) -> Federation:
+    """A federation whose only hospital, POOLED, has the images of all."""
+    train = concatenate([hospital.train for hospital in federation.hospitals.values()])
+    val = concatenate([hospital.val for hospital in federation.hospitals.values()])
+    return replace(
+        federation, hospitals={POOLED: Hospital.from_images(train, val, federation.base, federation.settings)}
+    )
+
+
+def zero_vectors(federation: Federation) -> dict[str, Path]:
+    """Write vectors that leave the backbone as it is. They show what refitting the head achieves alone."""
+    paths = {name: federation.vector_path(name, "zero") for name in federation.hospitals}
+    for name, path in paths.items():
+        write_vector(path, federation.base, _untrained_weights(federation, name))
+    return paths
+
+
+def random_vectors(federation: Federation) -> dict[str, Path]:
+    """Write vectors whose backbone tensors have the lengths of the trained ones, but random directions."""
+    base = federation.base
+    paths = {name: federation.vector_path(name, "random") for name in federation.hospitals}
+    for name, path in paths.items():
+        random = np.random.default_rng([federation.settings.training.seed, *name.encode()])
+        weights = _untrained_weights(federation, name)
+        with open_vector(federation.train(name), base) as trained:
+            for tensor, values in weights.items():
+                if tensor in base.head_tensors or is_batchnorm_statistic(tensor):
+                    continue
+                noise = random.standard_normal(values.shape, dtype=np.float32)
+                weights[tensor] = values + noise * (np.linalg.norm(trained.read(tensor)) / np.linalg.norm(noise))
+        write_vector(path, base, weights)
+    return paths
+
+
+def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArray]:
+    """The base model's weights with a ridge head on a hospital's frozen features.
+
+    The aggregator derives its projection from the hospitals' heads, so a control without them would be too weak.
+    """
+    base = federation.base
+    with base.open() as file:
+        weights = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors}
+        if not base.head:
+            return weights
+        head = LinearHead.read(file, base)
+    images = federation.hospitals[name].train
+    outputs = federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, images)
+    if base.recipe.refits_head:
+        labels = mask_rare_classes(images.labels.numpy(), len(base.classes))
+        chosen = sample_probe_indices(torch.from_numpy(labels))
+        return weights | solve_initial_head(base, outputs.features.numpy()[chosen], labels[chosen])
+    every_class = np.ones(len(base.classes), dtype=np.bool_)
+    _, statistics = compute_disclosable_statistics(
+        outputs, images, np.eye(base.features, dtype=np.float32), base.classes, every_class, 1
+    )
+    if is_solvable(statistics, one_vs_rest_classes(base.classes).softmax_size):
+        head = head.refit(statistics, penalty=RIDGE_PENALTY, prior_bias_fraction=BIAS_RETENTION)
+    return weights | head.tensors(base)

@@ -1,0 +1,92 @@
+"""Run networks of one base model on images, and cache the outputs on disk."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.backbones.factory import build_model, load_weights
+from datavector.case_pooling import pool_logits
+from datavector.data import DecodedImages
+from datavector.head.linear import LinearHead
+from datavector.simulation.metrics import bootstrap
+from datavector.simulation.options import RowKind
+from datavector.simulation.partition import patient_id
+from datavector.simulation.results import Row
+from datavector.training.activation_cache import compute_shared_activations
+from datavector.training.inference import ModelOutputs, run_inference
+from datavector.utils.fs import atomic_write
+
+
+@dataclass(frozen=True)
+class Evaluator:
+    """Runs networks, and compares them on a test set. Networks that differ only in the head share a forward pass.
+
+    Attributes:
+        folder: for the cached features.
+    """
+
+    base: BaseModel
+    test: DecodedImages
+    folder: Path
+    device: torch.device
+
+    @cached_property
+    def test_patients(self) -> list[str]:
+        """The patient of each test image."""
+        return [patient_id(record) for record in self.test.records]
+
+    def test_logits(self, weights: Path) -> FloatArray:
+        return self.outputs(weights, self.test).logits.numpy()
+
+    def row(self, kind: RowKind, model: str, logits: FloatArray) -> Row:
+        """Make a row of the table from a model's `test_logits`."""
+        return Row(kind, model, bootstrap(logits, self.test.labels.numpy(), self.test_patients))
+
+    def outputs(self, weights: Path, images: DecodedImages) -> ModelOutputs:
+        """Compute a network's logits and features.
+
+        Args:
+            weights: file with the tensors that the base model trains.
+        """
+        if not self.base.head:
+            return self._run(weights, images)
+        features = self._features(weights, images)
+        with self.base.open_weights(weights) as file:
+            image_logits = LinearHead.read(file, self.base).logits(features)
+        logits = pool_logits(image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
+        return ModelOutputs(torch.from_numpy(logits), torch.from_numpy(features), torch.from_numpy(image_logits))
+
+    def _features(self, weights: Path, images: DecodedImages) -> FloatArray:
+        key = hashlib.sha256(images.images.contiguous().numpy().data)
+        with self.base.open_weights(weights) as file:
+            for spec in self.base.trainable_layout.tensors:
+                if spec.name not in self.base.head_tensors:
+                    key.update(file.read(spec.name).data)
+        path = self.folder / f"{key.hexdigest()[:24]}.npy"
+        if not path.is_file():
+            features = self._run(weights, images).features.numpy()
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with atomic_write(path) as output:
+                np.save(output, features)
+        cached: FloatArray = np.load(path)
+        return cached
+
+    def _run(self, weights: Path, images: DecodedImages) -> ModelOutputs:
+        network = build_model(self.base)
+        load_weights(network, self.base, weights)
+        inputs = self._test_inputs if images is self.test else images.images
+        return run_inference(network, self.base, inputs, case_sizes=images.case_sizes, device=self.device)
+
+    @cached_property
+    def _test_inputs(self) -> torch.Tensor:
+        """The test images after the frozen blocks, if there are any: all networks of the base model share these."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return compute_shared_activations(self.base, self.test.images, self.folder, self.device)

@@ -1,0 +1,93 @@
+"""The settings of a simulation, and the rows that its table can have. Importing this module needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
+from aggregator.resources.policy import MergePolicy
+from datavector.artifacts.base_model import BaseModel
+from datavector.config import load_settings
+from datavector.errors import UsageError
+
+PURPOSE = "The result of a simulation on one machine, not for use with patients."
+
+
+class RowKind(StrEnum):
+    """What a row of the table shows. The values are those of `--rows`, in the table's order."""
+
+    BASE = "base"
+    ALONE = "alone"
+    SUM = "sum"
+    MERGED = "merged"
+    ZERO = "zero"
+    RANDOM = "random"
+    POOLED = "pooled"
+
+
+def parse_rows(rows: str | Iterable[str] | None) -> frozenset[RowKind]:
+    """Parse names of rows, also several in one string with commas. None means all."""
+    if rows is None:
+        return frozenset(RowKind)
+    joined = rows if isinstance(rows, str) else ",".join(rows)
+    names = {name.strip() for name in joined.split(",") if name.strip()}
+    unknown = sorted(names - set(RowKind))
+    if unknown or not names:
+        problem = f"the table has no row {unknown[0]!r}" if unknown else "no row is chosen"
+        raise UsageError(problem, remedy=f"choose --rows from: {','.join(RowKind)}")
+    return frozenset(map(RowKind, names))
+
+
+def load_agent_settings(config: Path | None, overrides: Mapping[str, Any]) -> AgentSettings:
+    """Load the settings that all simulated agents share. Only `data`, `training` and `visits` have an effect."""
+    settings = load_settings(
+        AgentSettings, config, {**PLACEHOLDER_CONNECTION, **overrides, "data.path": "."}, prefix="", environment={}
+    )
+    if settings.visits.as_guest or not settings.training.enabled:
+        raise UsageError(
+            "with these settings no hospital would train",
+            remedy="remove visits.guarantee and training.enabled: they apply to all simulated hospitals",
+        )
+    return settings
+
+
+@dataclass(frozen=True)
+class PolicyOptions:
+    """The parts of the aggregator's MergePolicy that a simulation can change.
+
+    Attributes:
+        name: of the policy. Versions are named after it, and their names seed the hospitals' retraining.
+        method: the merge method; "auto" is the base model's.
+        generations: how often hospitals retrain from a merged model; None is the policy's default.
+    """
+
+    name: str = "simulation"
+    method: str = "auto"
+    generations: int | None = None
+
+    def __post_init__(self) -> None:
+        self._parse("unknown").spec.check()
+
+    def for_base(self, base: BaseModel) -> MergePolicy:
+        return self._parse(base.digest)
+
+    def _parse(self, base_model_ref: str) -> MergePolicy:
+        spec = {
+            "baseModelRef": base_model_ref,
+            "method": {"name": self.method},
+            "generations": {} if self.generations is None else {"most": self.generations},
+            "about": {"purpose": PURPOSE},
+        }
+        try:
+            return MergePolicy.parse({"metadata": {"name": self.name}, "spec": spec})
+        except ValidationError as error:
+            raise UsageError(
+                f"the name {self.name!r} or the number of generations ({self.generations}) is not valid",
+                remedy="give a name of lower-case letters, digits and hyphens, and 0 to 100 generations",
+            ) from error

@@ -1,0 +1,264 @@
+"""Read the user's images, and divide them among the hospitals, the aggregator and a common test set."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
+from datavector.data import ImageDataset, ImageRecord, ManifestOptions
+from datavector.errors import DataError, UsageError
+from datavector.labels import Classes
+from datavector.utils.console import format_count, format_list, print_line
+
+HOSPITAL_COLUMN = "hospital"
+DEFAULT_SKEW = 0.5
+TEST_SHARE = 0.2  # of the patients of each class, where the user gives no test images
+MAX_DRAWS = 100  # of class shares, until every hospital has two classes
+RESERVED_NAMES = ("aggregator", "ca", "pooled", "releases")
+
+
+@dataclass(frozen=True)
+class Partition:
+    """The images of a consortium.
+
+    Attributes:
+        hospitals: each hospital's images, as its agent would read them; those marked "test" never train.
+        aggregator: labelled images for the base model; may be empty.
+        test: the images on which all models are compared.
+    """
+
+    classes: Classes
+    hospitals: Mapping[str, Sequence[ImageRecord]]
+    aggregator: Sequence[ImageRecord]
+    test: Sequence[ImageRecord]
+
+
+@dataclass(frozen=True)
+class Sources:
+    """Where the images are.
+
+    Attributes:
+        paths: a folder or manifest for each hospital, or a single one for all of them.
+        test, aggregator: a folder or manifest of the test images, and of the aggregator's.
+        hospital_column: the column of a single manifest that names the hospital.
+        num_hospitals: deal a single source to this many hospitals instead.
+        skew: the concentration of the Dirichlet distribution that deals each class; smaller is more unequal.
+    """
+
+    paths: Sequence[Path]
+    test: Path | None = None
+    aggregator: Path | None = None
+    hospital_column: str | None = None
+    num_hospitals: int | None = None
+    skew: float | None = None
+
+    def __post_init__(self) -> None:
+        if not self.paths:
+            raise UsageError("no images are named", remedy="give a folder or manifest for each hospital")
+        if len(self.paths) > 1 and (self.hospital_column or self.num_hospitals):
+            raise UsageError(
+                f"--hospitals and --hospital-column divide one data set, but {len(self.paths)} are given",
+                remedy="give one folder or manifest, or leave the option out",
+            )
+        if self.hospital_column and self.num_hospitals:
+            raise UsageError("--hospitals excludes --hospital-column", remedy="give one of them")
+        if self.num_hospitals is not None and self.num_hospitals < 2:
+            raise UsageError(f"--hospitals is {self.num_hospitals}", remedy="give 2 or more")
+        if self.skew is not None and not (self.num_hospitals and 0 < self.skew < float("inf")):
+            raise UsageError(
+                f"--skew {self.skew:g} must be above 0, and needs --hospitals", remedy="try --hospitals 4 --skew 0.5"
+            )
+        if len({path.resolve() for path in self.paths}) < len(self.paths):
+            raise UsageError("a hospital's images are named twice", remedy="name each folder or manifest once")
+
+
+def read_partition(sources: Sources, table: ManifestOptions, seed: int) -> Partition:
+    """Read all images as an agent does, and divide them. The images of a patient stay together.
+
+    Args:
+        table: the meaning of columns and labels. Without classes, these are the labels that the images have.
+    """
+    groups = _read_groups(sources, table)
+    test = [] if sources.test is None else [*_read(sources.test, table)]
+    if not test:
+        groups = _hold_out_patients(groups, table.classes)
+        test = [record for records in groups.values() for record in records if record.split == "test"]
+    unassigned = [record for record in groups.pop("", ()) if record.split != "test"]
+    if sources.num_hospitals:
+        (records,) = groups.values()
+        groups = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed)
+    aggregator = _aggregator_images(sources, table, unassigned)
+    names = hospital_names(groups)
+    hospitals = dict(sorted((names[value], records) for value, records in groups.items()))
+    training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
+    _require_disjoint(training, test)
+    classes = table.classes or ImageDataset(training, table.classes).observed_classes
+    with reading("test set"):
+        ImageDataset(test, classes).require_known_labels()
+    return Partition(classes, hospitals, aggregator, sorted(test))
+
+
+@contextmanager
+def reading(owner: str) -> Iterator[None]:
+    """Say in any DataError of the block whose images it is about."""
+    try:
+        yield
+    except DataError as error:
+        raise DataError(f"{owner}: {error.message}", remedy=error.remedy) from error
+
+
+def _read(source: Path, table: ManifestOptions) -> ImageDataset:
+    images = ImageDataset.read(source, table)
+    for note in images.notes:
+        print_line(f"{source}: {note}")
+    return images
+
+
+def _read_groups(sources: Sources, table: ManifestOptions) -> dict[str, list[ImageRecord]]:
+    """Read the records by hospital. Those under "" belong to none; under --hospitals there is one group."""
+    if len(sources.paths) > 1 or sources.num_hospitals:
+        named = zip(_source_names(sources.paths), sources.paths, strict=True)
+        return {name: [*_read(path, table)] for name, path in named}
+    (path,) = sources.paths
+    column = sources.hospital_column or HOSPITAL_COLUMN
+    remedy = (
+        "name the manifest's column of hospitals with --hospital-column, give a folder for each hospital, or let "
+        "--hospitals 4 divide the images"
+    )
+    try:
+        images = _read(path, replace(table, subgroup_columns=(column,)))
+    except UsageError as error:
+        raise UsageError(error.message, remedy=f"{remedy}; {error.remedy}") from error
+    groups: dict[str, list[ImageRecord]] = {}
+    for record in images:
+        groups.setdefault(next(iter(record.subgroups.values()), ""), []).append(record)
+    # A hospital with nothing but test images is an external test set.
+    for value in [value for value, records in groups.items() if all(record.split == "test" for record in records)]:
+        groups[""] = [*groups.pop(value), *groups.get("", ())]
+    if len(groups.keys() - {""}) < 2:
+        raise UsageError(f"{path} does not name two hospitals with training images", remedy=remedy)
+    return groups
+
+
+def _source_names(paths: Sequence[Path]) -> list[str]:
+    """Name each source by the last part of its path that tells all of them apart, such as north in north/train."""
+    parts = [(path.with_suffix("") if path.is_file() else path).resolve().parts[::-1] for path in paths]
+    for names in zip(*parts, strict=False):
+        if len(set(names)) == len(paths):
+            return [*names]
+    return [f"hospital-{number}" for number in range(1, len(paths) + 1)]
+
+
+def _hold_out_patients(groups: Mapping[str, Sequence[ImageRecord]], classes: Classes) -> dict[str, list[ImageRecord]]:
+    """Mark TEST_SHARE of the patients as "test", unless the data mark some already."""
+    records = [record for group in groups.values() for record in group]
+    if any(record.split == "test" for record in records):
+        return {name: [*group] for name, group in groups.items()}
+    held_out = {
+        record.image_refs
+        for record in ImageDataset(records, classes).with_splits(validation=0, seed=0, test=TEST_SHARE).subset("test")
+    }
+    if not held_out:
+        raise DataError(
+            f"{format_count(len(records), classes.unit)} are too few to hold out test patients",
+            remedy="give test images with --test, or at least 25 patients of each class",
+        )
+    print_line(f"no test images are given, so {TEST_SHARE:.0%} of the patients are held out")
+    return {
+        name: [replace(record, split="test") if record.image_refs in held_out else record for record in group]
+        for name, group in groups.items()
+    }
+
+
+def _aggregator_images(
+    sources: Sources, table: ManifestOptions, unassigned: Sequence[ImageRecord]
+) -> list[ImageRecord]:
+    """The images of --aggregator-images, or else the manifest's rows that name no hospital, if they suffice."""
+    if sources.aggregator is not None:
+        records = [record for record in _read(sources.aggregator, table) if record.split != "test"]
+    else:
+        records = [*unassigned] if len(unassigned) >= MIN_REFERENCE_IMAGES else []
+    if unassigned and (sources.aggregator is not None or not records):
+        print_line(f"left out: {format_count(len(unassigned), 'row')} without a hospital")
+    return [replace(record, split="") for record in records]
+
+
+def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecord]) -> None:
+    """Refuse test images that also train, and warn of test patients whose names do."""
+    files = {(path.resolve(), frame) for record in training for path, frame in record.image_refs}
+    shared = sum(any((path.resolve(), frame) in files for path, frame in record.image_refs) for record in test)
+    if shared:
+        raise DataError(
+            f"{shared} of the {len(test)} test images are also training images",
+            remedy="give a test set of other patients, or leave --test out to hold some out",
+        )
+    patients = {record.group for record in training} & {record.group for record in test} - {""}
+    if patients:
+        print_line(
+            f"warning: {format_count(len(patients), 'patient ID')} of the test set also occur in training; if these "
+            "are the same people, all figures are too high"
+        )
+
+
+def by_patient(records: Iterable[ImageRecord]) -> list[list[ImageRecord]]:
+    """Group records by patient, in a fixed order. An image without a patient counts as one."""
+    patients: dict[str, list[ImageRecord]] = {}
+    for record in sorted(records):
+        patients.setdefault(patient_id(record), []).append(record)
+    return [*patients.values()]
+
+
+def patient_id(record: ImageRecord) -> str:
+    return record.group or str(record.path)
+
+
+def deal_patients(
+    records: Sequence[ImageRecord], hospitals: int, skew: float, seed: int
+) -> dict[str, list[ImageRecord]]:
+    """Deal patients to hospitals with unequal class mixes: the usual non-IID split (arXiv 1909.06335).
+
+    The shares of each class are drawn from a symmetric Dirichlet distribution of concentration `skew`, and drawn again
+    until every hospital has training images of two classes.
+    """
+    random = np.random.default_rng(seed)
+    by_label: dict[str, list[list[ImageRecord]]] = {}
+    for patient in by_patient(records):
+        by_label.setdefault(patient[0].label, []).append(patient)
+    for _ in range(MAX_DRAWS):
+        dealt: list[list[ImageRecord]] = [[] for _ in range(hospitals)]
+        for _label, patients in sorted(by_label.items()):
+            bounds = random.dirichlet([skew] * hospitals).cumsum()[:-1]
+            for position, index in enumerate(random.permutation(len(patients))):
+                dealt[int(np.searchsorted(bounds, (position + 0.5) / len(patients)))].extend(patients[index])
+        if all(len({record.label for record in group if record.split != "test"}) > 1 for group in dealt):
+            return {f"hospital-{number}": sorted(group) for number, group in enumerate(dealt, start=1)}
+    raise DataError(
+        f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be dealt so that each of "
+        f"{hospitals} hospitals has two classes",
+        remedy="give fewer --hospitals, or a larger --skew",
+    )
+
+
+def hospital_names(values: Iterable[str]) -> dict[str, str]:
+    """Give each value a name that resources and certificates can have: `Site A` becomes site-a, or else site-a-2."""
+    names: dict[str, str] = {}
+    for value in sorted(values, key=lambda value: value != _slug(value)):
+        name = _slug(value)
+        number = 2
+        while name in RESERVED_NAMES or name in names.values():
+            name = f"{_slug(value)}-{number}"
+            number += 1
+        names[value] = name
+    return names
+
+
+def _slug(value: str) -> str:
+    letters = unicodedata.normalize("NFKD", value.casefold()).encode("ascii", "ignore").decode()
+    return re.sub("[^a-z0-9]+", "-", letters).strip("-")[:60].strip("-") or "hospital"

@@ -1,0 +1,128 @@
+"""Set up the working folder of a simulation: manifests, base model and decoded images."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from agent.settings import AgentSettings
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
+from datavector.backbones.factory import NetworkOptions
+from datavector.data import DecodedImages, ImageDataset, ManifestOptions
+from datavector.data.index.manifest import write_manifest
+from datavector.errors import UsageError
+from datavector.simulation.evaluator import Evaluator
+from datavector.simulation.federation import Federation
+from datavector.simulation.hospital import Hospital, decode
+from datavector.simulation.options import PolicyOptions
+from datavector.simulation.partition import Partition, reading
+from datavector.training.create_base import create_and_warm_start
+from datavector.training.device import choose_device
+from datavector.utils.console import format_count, print_line
+from datavector.utils.fs import write_json
+
+INPUTS = "inputs.json"
+RESULTS = ("vectors", "logits")  # folders
+
+
+def require_same_inputs(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
+    """Record what a simulation depends on, and refuse a folder whose results were made from something else.
+
+    Args:
+        options: by the name under which a difference is reported.
+    """
+    inputs = json.loads(json.dumps({"images": _fingerprint(partition), **options}, default=str))
+    path = folder / INPUTS
+    if path.is_file() and any((folder / name).is_dir() and any((folder / name).iterdir()) for name in RESULTS):
+        earlier = json.loads(path.read_bytes())
+        changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
+        if changed:
+            raise UsageError(
+                f"{folder.parent} holds a simulation with other {', '.join(changed)}",
+                remedy="give another folder with --output, or remove this one",
+            )
+    elif not path.is_file() or json.loads(path.read_bytes()) != inputs:
+        shutil.rmtree(folder, ignore_errors=True)  # nothing was trained yet, as when an error was corrected
+    folder.mkdir(parents=True, exist_ok=True)
+    write_json(path, inputs)
+
+
+def _fingerprint(partition: Partition) -> str:
+    digest = hashlib.sha256()
+    for owner, records in (("", partition.aggregator), ("", partition.test), *partition.hospitals.items()):
+        for record in records:
+            files = [(str(path.resolve()), frame, _size(path)) for path, frame in record.image_refs]
+            digest.update(json.dumps([owner, record.labels, record.split, record.group, files]).encode())
+    return digest.hexdigest()
+
+
+def _size(path: Path) -> int:
+    """The size of a file; -1 if it cannot be read, which decoding reports."""
+    try:
+        return path.stat().st_size
+    except OSError:
+        return -1
+
+
+def write_manifests(folder: Path, partition: Partition) -> None:
+    """Write each party's images as a manifest, with which real agents can repeat the simulation."""
+    (folder / "hospitals").mkdir(parents=True, exist_ok=True)
+    for name, records in partition.hospitals.items():
+        write_manifest(folder / "hospitals" / f"{name}.csv", records, folder=folder)
+    write_manifest(folder / "test.csv", partition.test, folder=folder)
+
+
+def create_base_model(folder: Path, partition: Partition, network: NetworkOptions, seed: int) -> BaseModel:
+    """Create the base model as `datavector base create` does, unless the folder has it."""
+    if (folder / "base" / BASE_GRAPH_FILE).is_file():
+        return BaseModel.load(folder / "base")
+    print_line("creating the base model")
+    classes = folder / "classes.txt"
+    classes.write_text("".join(f"{name}\n" for name in partition.classes.output_names), encoding="utf-8")
+    images = folder / "aggregator.csv" if partition.aggregator else None
+    if images is not None:
+        write_manifest(images, partition.aggregator, folder=folder)
+    with reading("aggregator"):
+        table = ManifestOptions(classes=partition.classes)
+        return create_and_warm_start(
+            folder / "base", classes=classes, images=images, manifest_options=table, seed=seed, **network
+        )
+
+
+def load_federation(
+    folder: Path, partition: Partition, base: BaseModel, settings: AgentSettings, policy: PolicyOptions
+) -> Federation:
+    """Decode and check all images."""
+    device = choose_device(settings.training.device)
+    cache = folder / "images"
+    hospitals = {
+        name: Hospital.load(name, records, base, settings, cache) for name, records in partition.hospitals.items()
+    }
+    max_corrupt = settings.require_data().max_corrupt
+    with reading("test set"):
+        images = ImageDataset(partition.test, base.classes)
+        test = decode("test set", images, base, cache, max_corrupt)
+        images.require_few_failures(test.corrupt, max_corrupt)
+    print_line(f"test set: {format_count(len(test), base.classes.unit)}; device: {device}")
+    evaluator = Evaluator(base, test, folder / "features", device)
+    return Federation(folder, base, hospitals, settings, policy.for_base(base), evaluator)
+
+
+def notes_on_test_set(federation: Federation) -> list[str]:
+    """Name what makes the test set's figures less telling: missing classes, and copies of training images."""
+    test = federation.evaluator.test
+    counts = ImageDataset(test.records, federation.base.classes).class_counts
+    notes = [f"the test set has no image of {name!r}" for name in federation.base.classes if not counts[name]]
+    trained = {digest for hospital in federation.hospitals.values() for digest in _pixel_digests(hospital.train)}
+    copies = sum(digest in trained for digest in _pixel_digests(test))
+    if copies:
+        notes.append(f"{copies} of the {len(test.images)} test images have the same pixels as a training image")
+    return notes
+
+
+def _pixel_digests(images: DecodedImages) -> list[bytes]:
+    return [hashlib.sha256(image.tobytes()).digest() for image in images.images.numpy()]

@@ -1,0 +1,98 @@
+import csv
+import json
+
+import numpy as np
+import pytest
+
+import datavector
+from datavector.errors import UsageError
+from datavector.release.predict import predict
+from datavector.simulation.federation import Federation
+from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
+from tests.integration.conftest import CLASSES, draw_images
+
+pytestmark = pytest.mark.slow
+
+HOSPITALS = ("north", "south")
+SMALL = {"architecture": ARCHITECTURE, "weights": "random", "size": 28, "epochs": 1}
+
+
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("images")
+    for seed, name in enumerate((*HOSPITALS, "test", "aggregator")):
+        draw_images(folder / name, seed=seed, images=30 if name in HOSPITALS else 12)
+    return folder
+
+
+@pytest.fixture
+def simulate(images, tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+
+    def run(data=tuple(images / name for name in HOSPITALS), **options):
+        return datavector.simulate(data, **{"test": images / "test", "output": tmp_path / "out", **SMALL, **options})
+
+    return run
+
+
+def test_the_table_has_every_row_and_the_release_predicts_as_its_row_says(simulate, images, tmp_path):
+    result = simulate(aggregator_images=str(images / "aggregator"))
+    kinds = ["base", "alone", "alone", "sum", "merged", "merged", "zero", "random", "pooled"]
+    assert [row.kind for row in result.rows] == kinds
+
+    files = sorted((images / "test").rglob("*.png"))
+    labels = [prediction["label"] for prediction in predict(result.release, files)]
+    accuracy = np.mean([label == file.parent.name for label, file in zip(labels, files, strict=True)])
+    assert result.merged.accuracy.value == pytest.approx(accuracy)
+
+    saved = json.loads((tmp_path / "out/results.json").read_bytes())
+    best = max(result[f"{name} alone"].accuracy.value for name in HOSPITALS)
+    assert saved["rows"][5]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
+    assert (tmp_path / "out/results.txt").read_text(encoding="utf-8") == f"{result}\n"
+    assert (tmp_path / "out/results.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_an_interrupted_simulation_resumes_and_other_inputs_are_refused(simulate, tmp_path, monkeypatch):
+    train = Federation.train
+
+    def interrupt_at_south(federation, name, *arguments):
+        if name == "south":
+            raise KeyboardInterrupt
+        return train(federation, name, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Federation, "train", interrupt_at_south)
+        with pytest.raises(KeyboardInterrupt):
+            simulate(rows="alone")
+    vectors = tmp_path / "out/work/vectors"
+    written = (vectors / "north.0.safetensors").stat().st_mtime_ns
+
+    result = simulate(rows=["alone", "merged"], generations=0)
+    assert [row.model for row in result.rows] == ["north alone", "south alone", "Merged, generation 0"]
+    assert sorted(path.name for path in vectors.iterdir()) == ["north.0.safetensors", "south.0.safetensors"]
+    assert (vectors / "north.0.safetensors").stat().st_mtime_ns == written
+    with pytest.raises(UsageError, match="other settings"):
+        simulate(rows="alone", epochs=2)
+
+
+@pytest.mark.parametrize("kind", [{"labels": "multilabel"}, {"pictures": 2}], ids=["multi-label", "cases"])
+def test_other_kinds_of_labels_are_simulated_too(simulate, images, tmp_path, kind):
+    manifest = tmp_path / "manifest.csv"
+    with manifest.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(("file", "label", "patient", "hospital"))
+        for name in HOSPITALS:
+            for image in sorted((images / name).rglob("*.png")):
+                label = image.parent.name
+                writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
+    result = simulate(manifest, test=None, rows="merged,zero", generations=0, **kind)
+    assert result.test_patients == 6 * len(CLASSES)
+    assert result.test_images == result.test_patients * (1 if "pictures" in kind else 2)
+    assert all(row.auroc.value > 0.7 for row in result.rows)
+
+
+@pytest.mark.parametrize("options", [{"rows": "best"}, {"method": "average"}, {"policy": "A B"}, {"epochs": -1}])
+def test_wrong_options_are_refused_before_anything_is_written(simulate, tmp_path, options):
+    with pytest.raises(UsageError):
+        simulate(**options)
+    assert not (tmp_path / "out").exists()

@@ -1,0 +1,73 @@
+import numpy as np
+import pytest
+
+from datavector.labels import UNKNOWN
+from datavector.simulation.metrics import auroc, bootstrap, metrics
+
+
+def auroc_by_pairs(scores, is_positive):
+    differences = scores[is_positive][:, None] - scores[~is_positive][None]
+    return np.mean((differences > 0) + 0.5 * (differences == 0))
+
+
+def sample(images=200, classes=3, seed=0):
+    random = np.random.default_rng(seed)
+    labels = random.choice(classes, images, p=np.arange(1, classes + 1) / sum(range(classes + 1)))
+    return random.normal(size=(images, classes)) + np.eye(classes)[labels], labels
+
+
+def test_the_metrics_equal_their_definitions():
+    logits, labels = sample()
+    predicted = logits.argmax(axis=1)
+    probabilities = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
+    expected = (
+        np.mean(predicted == labels),
+        np.mean([np.mean(predicted[labels == label] == label) for label in range(3)]),
+        np.mean([auroc_by_pairs(probabilities[:, label], labels == label) for label in range(3)]),
+    )
+    assert metrics(logits, labels)[0] == pytest.approx(expected)
+
+
+def test_tied_scores_count_half():
+    scores = np.array([0.0, 1, 1, 1, 2, 2])
+    is_positive = np.array([False, True, False, False, True, False])
+    assert auroc(scores, is_positive)[0] == pytest.approx(auroc_by_pairs(scores, is_positive))
+
+
+def test_a_weight_counts_like_a_repeated_image():
+    logits, labels = sample(60)
+    weights = np.random.default_rng(1).integers(0, 4, 60)
+    repeated = metrics(np.repeat(logits, weights, axis=0), np.repeat(labels, weights))
+    assert metrics(logits, labels, weights[None].astype(float)) == pytest.approx(repeated)
+
+
+def test_a_class_without_test_images_is_left_out_of_the_means():
+    logits = np.array([[2.0, 0, 0], [0, 2, 0], [0, 0, 2], [0, 2, 0]])
+    assert metrics(logits, np.array([0, 1, 1, 1]))[0, :2] == pytest.approx((3 / 4, (1 + 2 / 3) / 2))
+
+
+def test_findings_are_averaged_over_the_images_whose_label_is_known():
+    first_logits, first = sample(classes=2, seed=1)
+    second_logits, second = sample(classes=2, seed=2)
+    second[:50] = UNKNOWN
+    expected = (metrics(first_logits, first) + metrics(second_logits[50:], second[50:])) / 2
+    assert metrics(np.hstack([first_logits, second_logits]), np.column_stack([first, second])) == pytest.approx(
+        expected
+    )
+
+
+def test_copies_of_a_patients_image_do_not_narrow_the_interval():
+    logits, labels = sample()
+    patients = [f"{number:03}" for number in range(len(labels))]
+    once = bootstrap(logits, labels, patients).estimate("accuracy")
+    copied = bootstrap(np.tile(logits, (4, 1)), np.tile(labels, 4), patients * 4).estimate("accuracy")
+    assert copied == pytest.approx(once)
+    normal_width = 2 * 1.96 * np.sqrt(once.value * (1 - once.value) / len(labels))
+    assert once.high - once.low == pytest.approx(normal_width, rel=0.1)
+
+
+def test_differences_are_paired():
+    logits, labels = sample()
+    patients = [str(number) for number in range(len(labels))]
+    difference = bootstrap(logits, labels, patients) - bootstrap(2 * logits, labels, patients)
+    assert difference.estimate("accuracy") == (0, 0, 0)

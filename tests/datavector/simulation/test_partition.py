@@ -1,0 +1,116 @@
+import csv
+from pathlib import Path
+
+import pytest
+
+from datavector.data import ImageRecord, ManifestOptions
+from datavector.errors import DataError, UsageError
+from datavector.simulation.partition import Sources, deal_patients, hospital_names, read_partition
+from tests.integration.conftest import CLASSES, draw_images
+
+
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("images")
+    for seed, name in enumerate(("North", "south", "test")):
+        draw_images(folder / name / "scans", seed=seed, images=15)
+    return folder
+
+
+def write_manifest(path, images, hospital_of, column="hospital"):
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(("file", "label", "patient", column))
+        for number, image in enumerate(sorted(images.rglob("*.png"))):
+            writer.writerow((image, image.parent.name, f"p{number}", hospital_of(number, image)))
+    return path
+
+
+def paths(records):
+    return {record.path for record in records}
+
+
+def test_folders_are_hospitals_named_by_what_tells_them_apart(images):
+    sources = Sources([images / "North/scans", images / "south/scans"], test=images / "test/scans")
+    partition = read_partition(sources, ManifestOptions(), seed=0)
+    assert {name: len(records) for name, records in partition.hospitals.items()} == {"north": 45, "south": 45}
+    assert paths(partition.test) == set((images / "test").rglob("*.png"))
+    assert partition.classes == CLASSES
+    assert not partition.aggregator
+
+
+def test_without_test_images_a_fifth_of_the_patients_is_held_out(images):
+    partition = read_partition(Sources([images / "North/scans", images / "south/scans"]), ManifestOptions(), seed=0)
+    records = [record for records in partition.hospitals.values() for record in records]
+    assert 15 <= len(partition.test) <= 36  # files of the same name count as one patient
+    assert paths(partition.test) == paths(record for record in records if record.split == "test")
+    assert {record.label for record in partition.test} == set(CLASSES)
+
+
+def test_a_manifests_rows_without_a_hospital_are_the_aggregators(images, tmp_path):
+    manifest = write_manifest(
+        tmp_path / "all.csv", images, lambda number, _: ("", "Klinik Süd", "b")[number % 3], "site"
+    )
+    partition = read_partition(Sources([manifest], hospital_column="site"), ManifestOptions(), seed=0)
+    assert [*partition.hospitals] == ["b", "klinik-sud"]
+    assert len(partition.aggregator) >= 30
+    assert not paths(partition.aggregator) & paths(partition.test)
+
+
+def test_a_missing_hospital_column_is_wrong_usage_that_names_the_columns(images, tmp_path):
+    manifest = write_manifest(tmp_path / "all.csv", images, lambda number, _: "ab"[number % 2], "clinic")
+    with pytest.raises(UsageError) as raised:
+        read_partition(Sources([manifest]), ManifestOptions(), seed=0)
+    assert "--hospital-column" in raised.value.remedy
+    assert "clinic" in raised.value.remedy
+
+
+def test_a_single_folder_needs_a_number_of_hospitals(images):
+    with pytest.raises(UsageError, match="--hospitals"):
+        read_partition(Sources([images / "North/scans"]), ManifestOptions(), seed=0)
+    sources = Sources([images / "North/scans"], test=images / "test/scans", num_hospitals=3)
+    assert sum(map(len, read_partition(sources, ManifestOptions(), seed=0).hospitals.values())) == 45
+
+
+def test_test_images_that_also_train_are_refused(images):
+    sources = Sources([images / "North/scans", images / "south/scans"], test=images / "south/../North/scans")
+    with pytest.raises(DataError, match="45 of the 45"):
+        read_partition(sources, ManifestOptions(), seed=0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"skew": 0.5},
+        {"num_hospitals": 1},
+        {"num_hospitals": 2, "skew": 0},
+        {"num_hospitals": 2, "hospital_column": "a"},
+    ],
+)
+def test_options_that_contradict_each_other_are_wrong_usage(options):
+    with pytest.raises(UsageError):
+        Sources([Path("images")], **options)
+
+
+def test_a_deal_keeps_patients_together_and_is_more_unequal_with_less_skew():
+    records = [
+        ImageRecord(Path(f"{number}.png"), ("abcd"[number // 2 % 4],), group=f"p{number // 2}") for number in range(800)
+    ]
+
+    def largest_share(skew):
+        dealt = deal_patients(records, 4, skew, seed=0).values()
+        assert sorted(record for group in dealt for record in group) == sorted(records)
+        assert sum(len({record.group for record in group}) for group in dealt) == 400
+        return max(sum(record.label == label for record in group) for group in dealt for label in "abcd") / 200
+
+    assert largest_share(100) < 0.35
+    assert largest_share(0.3) > 0.6
+
+
+def test_hospitals_get_distinct_names_that_certificates_can_have():
+    assert hospital_names(["Site A", "site-a", "ca", "東京"]) == {
+        "site-a": "site-a",
+        "Site A": "site-a-2",
+        "ca": "ca-2",
+        "東京": "hospital",
+    }

@@ -1,0 +1,53 @@
+"""`datavector simulate` releases what real agents and a real aggregator release."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from datavector.utils.fs import sha256_file
+from tests.integration.conftest import draw_images
+from tests.integration.processes import until
+
+HOSPITALS = ("north", "south")
+
+
+@pytest.mark.slow
+def test_the_simulation_releases_the_weights_of_a_real_consortium(new_site, tmp_path):
+    site = replace(new_site, base=tmp_path / "base", data=tmp_path / "data", training={"epochs": 1})
+    for seed, name in enumerate((*HOSPITALS, "test")):
+        draw_images(site.data / name, seed=seed, images=30)
+    site.start(
+        "base", "create", "--weights", "random", "--size", "28", "--blocks", "1", "--name", "small",
+        "--images", site.data / "test", "--epochs", "1", "--output", site.base, log="base",
+    ).succeed()  # fmt: skip
+    printed = site.start(
+        "simulate", *(site.data / name for name in HOSPITALS), "--test", site.data / "test", "--base", site.base,
+        "--rows", "merged", "--epochs", "1", "--policy", "trial", "--output", tmp_path / "simulation", log="simulate",
+    ).succeed()  # fmt: skip
+    assert "Merged, generation 1" in printed
+    simulated = json.loads((tmp_path / "simulation/release/release.json").read_bytes())
+    assert simulated["head"]["kind"] == "hospitals"
+
+    def connect_then_merge(visits, generation, refitted):
+        """Let every hospital connect once while the policy is suspended, then wait for the next version."""
+        policy = {"baseModelRef": "small", "trigger": {"quietPeriodSeconds": 0}}
+        aggregator = site.aggregator({**policy, "suspend": True})
+        for name in HOSPITALS:
+            site.agent(name, aggregator.address, "--once", visits={"enabled": visits}).succeed()
+        assert aggregator.process.terminate() == 0
+        aggregator = site.aggregator(policy)
+
+        def ready_versions():
+            versions = [version for version in aggregator.versions().values() if version.status.phase.value == "Ready"]
+            wanted = (generation, refitted)
+            return [version for version in versions if (version.spec.generation, bool(version.spec.visits)) == wanted]
+
+        (version,) = until(lambda: ready_versions() or None, "the next version", process=aggregator.process)
+        assert aggregator.process.terminate() == 0
+        return version.name, sha256_file(aggregator.store.weights(version.name))
+
+    connect_then_merge(visits=False, generation=0, refitted=False)
+    connect_then_merge(visits=True, generation=1, refitted=False)
+    released = connect_then_merge(visits=True, generation=1, refitted=True)
+    assert released == (simulated["version"], simulated["weights_sha256"])
