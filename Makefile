@@ -23,7 +23,7 @@ test test-all test-oldest test-released e2e-api: export OMP_NUM_THREADS := 1
 .PHONY: demo test test-all test-oldest test-released e2e e2e-api e2e-node check bench bench-gpu stubs crds values lock format clean
 
 demo: $(READY)          ## from images to one merged ONNX model, in minutes
-	$(BIN)/python -m demo --output $(OUT)
+	$(BIN)/datavector demo --output $(OUT)
 
 test: $(READY)          ## what everybody can run, in minutes: real TLS, real processes, the whole story once
 	$(BIN)/$(TESTS) $(QUICK)

@@ -12,7 +12,7 @@ from bench.accuracy import divide_anew
 from datavector.artifacts.base_model import MirrorMode
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
-from demo.sources import by_column
+from datavector.demo.sources import by_column
 
 AGGREGATOR_IMAGES = 160  # of which `base create` holds out a fifth
 

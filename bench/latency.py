@@ -22,11 +22,11 @@ from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.artifacts.vector import write_vector
+from datavector.demo.deployment import LocalDeployment, wait_for_model
+from datavector.demo.images.synthetic import synthesise
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.training.create_base import create_and_warm_start
 from datavector.wire.v1.exchange_pb2 import VectorInfo
-from demo.images.synthetic import synthesise
-from demo.sites import Sites, wait_for_model
 
 HOSPITALS = ("east", "north", "south", "west")
 SITE_IMAGES, HOSPITAL_IMAGES = 120, 100
@@ -72,7 +72,7 @@ class Bench:
                 "trigger": {"minHospitals": 2, "quietPeriodSeconds": QUIET_SECONDS},
             },
         }
-        sites = Sites(folder, self.certificates)
+        sites = LocalDeployment(folder, self.certificates)
         with (
             sites.aggregator(self.base.path, policy) as store,
             closing(SqliteRegistry(store / REGISTRY_FILE)) as registry,

@@ -36,10 +36,10 @@ from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.data.index.manifest import read_manifest
+from datavector.demo.sources import by_column
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
 from datavector.merge.apply_vector import write_local_weights
 from datavector.training.inference import run_inference
-from demo.sources import by_column
 
 OTHERS = 200  # images of a hospital that it did not train on
 

@@ -25,13 +25,13 @@ from datavector.artifacts.reference_images import load_reference
 from datavector.data import ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.io.resize import to_network_input
+from datavector.demo.images.lesions import LABELS, draw_lesion, photograph
+from datavector.demo.images.synthetic import hospital_look
+from datavector.demo.sources import by_column
 from datavector.release import OOD_OUTPUT_DECLARATION, OOD_SCORE
 from datavector.release.onnx_graph import add_ood_score, embed, extract_features, feature_tensor_name, fill_graph
 from datavector.release.onnx_session import open_model
 from datavector.release.ood import THRESHOLD_STDS, OodDetector
-from demo.images.lesions import LABELS, draw_lesion, photograph
-from demo.images.synthetic import hospital_look
-from demo.sources import by_column
 
 KINDS = ("skin", "brain", "lesions drawn", "films drawn")
 LIMITS = (2.0, 2.5, THRESHOLD_STDS, 3.5, 4.0)  # as FAR

@@ -13,7 +13,7 @@ import pytest
 LIGHT = [
     "aggregator.receiver.main", "aggregator.control.policy_planner", "aggregator.embedded.registry",
     "aggregator.store.files",
-    "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge", "demo.options",
+    "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge", "datavector.demo.options",
 ]  # fmt: skip
 
 

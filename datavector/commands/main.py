@@ -10,18 +10,18 @@ import io
 import os
 import sys
 from collections.abc import Callable
-from importlib import import_module, metadata
-from importlib.util import find_spec
+from importlib import metadata
 from typing import Annotated
 
 import typer
 
 from datavector.commands import certs as certs
+from datavector.commands import demo as demo
 from datavector.commands import models as models
 from datavector.commands import simulate as simulate
 from datavector.commands.groups import app
 from datavector.commands.missing_extras import explain_import_error
-from datavector.errors import DataVectorError, Interrupted, UsageError
+from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.log import log_to_stdout
 
 _PATH_ERRNOS = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
@@ -86,18 +86,6 @@ def _show_version(requested: bool) -> None:
     if requested:
         typer.echo(f"datavector {metadata.version('datavector')}")
         raise typer.Exit
-
-
-@app.command(
-    hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True}
-)
-def demo(context: typer.Context, with_controls: Annotated[bool, typer.Option("--with-controls")] = False) -> None:
-    """Run `python -m demo`; kept for scripts written for older versions."""
-    if find_spec("demo") is None:
-        raise UsageError("the demo is not installed with datavector", remedy="run `python -m demo` in a checkout")
-    if with_controls:
-        typer.echo("--with-controls is ignored: the demo has no controls any more", err=True)
-    import_module("demo.__main__").app(context.args, prog_name="datavector demo")
 
 
 @app.callback()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from demo.clock import TRAINING, Clock
+from datavector.demo.clock import TRAINING, Clock
 
 
 class Time:

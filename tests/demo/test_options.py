@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from datavector.demo.options import DemoOptions, check
+from datavector.demo.sources import Source, hospital_names
 from datavector.errors import UsageError
-from demo.options import DemoOptions, check
-from demo.sources import Source, hospital_names
 
 HEADER = "file,label,split,site,clinic"
 

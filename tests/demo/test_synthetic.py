@@ -12,10 +12,10 @@ from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset
 from datavector.data.decode import decode
 from datavector.data.index.loader import read_records
+from datavector.demo.images.lesions import LABELS
+from datavector.demo.images.synthetic import hospital_look, hospital_name, synthesise
 from datavector.errors import UsageError
 from datavector.labels import Classes
-from demo.images.lesions import LABELS
-from demo.images.synthetic import hospital_look, hospital_name, synthesise
 
 INPUT = Input(48, (0.5,) * 3, (0.5,) * 3)
 SMALL = {"hospitals": 3, "images": 15, "test_images": 10, "size": 48}

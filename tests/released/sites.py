@@ -12,7 +12,7 @@ from typing import Any
 
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
-from demo.sites import write_toml
+from datavector.demo.deployment import write_toml
 from tests.forking import start
 from tests.integration.processes import ENVIRONMENT, Aggregator, Process, policy_file
 

@@ -13,10 +13,10 @@ import numpy as np
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import RecordsWithRows, read_manifest
+from datavector.demo.images.synthetic import hospital_name, synthesise
 from datavector.errors import UsageError
 from datavector.utils.console import ProgressCallback, format_list, print_line
 from datavector.utils.cpu_memory import available_cores
-from demo.images.synthetic import hospital_name, synthesise
 
 RESERVED = ("aggregator", "ca")  # names of other certificates
 

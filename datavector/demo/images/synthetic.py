@@ -21,10 +21,10 @@ from typing import Final
 
 import numpy as np
 
+from datavector.demo.images.lesions import LABELS, Look, draw_lesion, photograph
 from datavector.errors import UsageError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, translate_disk_full
-from demo.images.lesions import LABELS, Look, draw_lesion, photograph
 
 HOSPITALS: Final = ("north", "south", "east", "west")
 SEEDS: Final = {"train": 0, "test": 2}  # images of different splits are drawn from different random numbers

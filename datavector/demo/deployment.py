@@ -22,7 +22,7 @@ LISTENING = "listening on "  # the aggregator logs this, and its address
 START_SECONDS, READY_SECONDS = 120, 600  # longest waits for the aggregator's start, and for a merged model
 
 
-class Sites:
+class LocalDeployment:
     """Starts processes. Each has a folder in `folder`, and writes `folder`/<name>.log.
 
     Attributes:

@@ -21,6 +21,12 @@ from datavector.backbones.factory import DEFAULT, DEFAULT_TRAINABLE_BLOCKS
 from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
+from datavector.demo import report
+from datavector.demo.clock import TRAINING, Clock
+from datavector.demo.deployment import LocalDeployment, wait_for_company, wait_for_model
+from datavector.demo.options import DemoOptions
+from datavector.demo.report import HOSPITAL, MERGED, SITE, Row
+from datavector.demo.sources import Source, draw_source
 from datavector.errors import BaseModelError
 from datavector.evaluation.classification import confusion_matrix
 from datavector.merge.apply_vector import write_local_weights
@@ -29,12 +35,6 @@ from datavector.release.onnx_graph import embed, extract_features
 from datavector.release.predict import predict
 from datavector.training.create_base import create_and_warm_start
 from datavector.utils.console import print_line
-from demo import report
-from demo.clock import TRAINING, Clock
-from demo.options import DemoOptions
-from demo.report import HOSPITAL, MERGED, SITE, Row
-from demo.sites import Sites, wait_for_company, wait_for_model
-from demo.sources import Source, draw_source
 
 SHOWN_PREDICTIONS = 3
 PURPOSE = "A demonstration on one machine, not for use with patients."
@@ -49,7 +49,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
     """Runs the demo, and leaves a release, report.json and report.png in the output folder.
 
     Args:
-        options: as `demo.options.check` has checked them.
+        options: as `datavector.demo.options.check` has checked them.
         given: the user's images; None draws some.
     """
     output, clock = options.output, Clock(options.output / "sites")
@@ -75,7 +75,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
         base = _make_base(options, source)
         certificates = _issue_certificates(output / "certs", list(hospitals))
 
-    sites, models = Sites(output / "sites", certificates), dict[str, Path]()
+    sites, models = LocalDeployment(output / "sites", certificates), dict[str, Path]()
     with (
         sites.aggregator(base.path, _policy(options, base)) as folder,
         closing(SqliteRegistry(folder / REGISTRY_FILE)) as registry,
@@ -154,7 +154,7 @@ def run_demo(options: DemoOptions, given: Source | None) -> None:
     print_line(f"use it: {shlex.join(map(str, use))}")
 
 
-def _join(sites: Sites, registry: SqliteRegistry, hospitals: Sequence[str]) -> ModelVersion:
+def _join(sites: LocalDeployment, registry: SqliteRegistry, hospitals: Sequence[str]) -> ModelVersion:
     """The model that all these hospitals are in. If one has no company, hospitals come by and train once more."""
     while True:
         newest, status = wait_for_company(registry, hospitals)

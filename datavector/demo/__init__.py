@@ -1,0 +1,1 @@
+"""`datavector demo`: an aggregator and several hospitals on one machine. Start reading at `story`."""
