@@ -13,7 +13,7 @@ IMAGE = " registry.example.org/datavector-agent:"  # and a version
 
 
 def test_the_docker_run_of_the_page_mounts_what_its_settings_name():
-    shown = blocks(section(page("docs/hospital.md"), "Without Kubernetes"))
+    shown = blocks(section(page("docs/hospital.md"), "Docker"))
     (settings,) = (tomllib.loads(text) for language, text in shown if language == "toml")
     (run,) = (line for line in commands() if "--detach" in line)
     mounted = {found[1]: found[2] for found in re.finditer(r"--volume \S+?:([\w/]+)(:ro)?", run)}
@@ -31,7 +31,7 @@ def test_what_runs_in_the_container_are_commands_of_the_agent():
 
 def commands() -> list[str]:
     """The section's commands of Docker, each on one line."""
-    shown = blocks(section(page("docs/hospital.md"), "Without Kubernetes"))
+    shown = blocks(section(page("docs/hospital.md"), "Docker"))
     text = "".join(content for language, content in shown if language == "sh").replace("\\\n", " ")
     lines = [" ".join(shlex.split(line, comments=True)) for line in text.splitlines()]
     return [line for line in lines if line.startswith("docker ")]

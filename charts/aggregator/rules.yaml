@@ -1,4 +1,4 @@
-# Alerting rules, which Prometheus can load as they are; see docs/metrics.md.
+# Alerting rules, which Prometheus can load as they are; see docs/monitoring.md.
 # A component is identified by its scrape job, such as datavector-receiver. `runbook` is a page of the manual.
 # The chart adds the namespace of its release to each selector with braces, also to empty ones. Selectors without braces
 # are about agents, servers and certificates, which may be in any namespace.
@@ -21,7 +21,7 @@ groups:
             neither upload nor withdraw, and their agents keep retrying. Check why its Pod is not running: `kubectl -n
             {{ $labels.namespace }} describe pods -l app.kubernetes.io/name=datavector-receiver`. If it is running,
             check what blocks Prometheus from its metrics port.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorOperatorDown
         # Without Kubernetes there is no operator: the receiver's process runs the reconciler.
         expr: >-
@@ -38,7 +38,7 @@ groups:
             merged, withdrawn vectors are not erased, and the deny list is not updated. Uploads continue. Check why its
             Pod is not running: `kubectl -n {{ $labels.namespace }} describe pods -l
             app.kubernetes.io/name=datavector-operator`.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorServingDown
         expr: >-
           min by (namespace, job) (up{job="datavector-serving"}) == 0
@@ -53,7 +53,7 @@ groups:
             {{ $labels.namespace }}, or none is left; requests to it get no prediction. Check why its Pod
             is not running: `kubectl -n {{ $labels.namespace }} describe pods -l
             app.kubernetes.io/name=datavector-serving`. If it was turned off on purpose, this alert ends within a day.
-          runbook: docs/kubernetes.md#answer-inside-the-cluster
+          runbook: docs/troubleshooting.md#serving
 
   - name: datavector-receiver
     rules:
@@ -68,7 +68,7 @@ groups:
             resource for 5 minutes, and are not merged. See `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-operator`: the operator is not running, cannot reach the API server, or
             its Role lacks a permission.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorCallsRefused
         expr: >-
           sum by (namespace, job, reason) (increase(
@@ -82,7 +82,7 @@ groups:
             app.kubernetes.io/name=datavector-receiver --tail=-1 --since=1h | grep {{ $labels.reason }}`. Each line has
             hospital= and error=. CertificateError and Denied: a client keeps retrying with an expired, foreign or
             denied certificate; ask its hospital before you renew anything. QuotaExceeded: a hospital exceeds limits.*.
-          runbook: docs/errors.md#errors
+          runbook: docs/troubleshooting.md#error-classes
       - alert: DataVectorCallsFailed
         # increase() misses a counter's first sample, so a new series counts too.
         expr: >-
@@ -99,7 +99,7 @@ groups:
             log has the call, then the exception: `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-receiver --tail=-1 --since=1h | grep -B 1 -A 40 Traceback`. An OSError
             points to the volume; anything else is probably a bug in DataVector: report it with these lines.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorUploadsInterrupted
         expr: sum by (namespace, job) (increase(datavector_receiver_uploads_total{outcome="interrupted"}[1h])) > 20
         labels: {severity: warning}
@@ -112,7 +112,7 @@ groups:
             interrupted`. Always the same hospital=: its network or proxy. Always the same seconds= or bytes=: a limit of
             the proxy or load balancer in front of the receiver. All at once: the receiver restarted (`kubectl -n
             {{ $labels.namespace }} get pods`).
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorVisitsRefused
         # The first refusal creates the counter and so has no increase. Prometheus extrapolates a single later one to 1.01.
         expr: sum by (namespace, job) (increase(datavector_receiver_visits_total{left="refusal"}[1d])) > 1.5
@@ -125,7 +125,7 @@ groups:
             {{ $labels.namespace }} logs -l app.kubernetes.io/name=datavector-receiver --tail=-1 --since=24h | grep
             refusal`. A release that is too far from the base model indicates an outlier vector, or a modified
             store: `kubectl -n {{ $labels.namespace }} describe datavectors`.
-          runbook: docs/privacy.md#what-a-hospital-can-set
+          runbook: docs/privacy.md#what-leaves-a-hospital
       - alert: DataVectorHospitalAway
         # The chart sets these days: prometheusRule.hospitalAwayDays.
         expr: >-
@@ -141,7 +141,7 @@ groups:
             its certificate is valid. `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-receiver --tail=-1 | grep {{ $labels.hospital }}` shows each call that was
             refused. If the hospital has left permanently, put it on the deny list, which ends this alert.
-          runbook: docs/kubernetes.md#refuse-a-hospital
+          runbook: docs/kubernetes.md#deny-list
 
   - name: datavector-operator
     rules:
@@ -155,7 +155,7 @@ groups:
             The operator in namespace {{ $labels.namespace }} is paused until they are upgraded: nothing is merged, and
             withdrawn vectors are not erased. Install the CRDs of the operator's version (helm upgrade --install
             --take-ownership datavector-crds charts/crds --namespace default).
-          runbook: docs/kubernetes.md#change-upgrade-roll-back
+          runbook: docs/kubernetes.md#upgrade-and-rollback
       - alert: DataVectorReconcileFailing
         expr: >-
           sum by (namespace, job) (
@@ -170,7 +170,7 @@ groups:
             mergepolicies`, and in the operator's log: `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-operator --tail=99 | grep "trying again"`. The operator retries every 10
             seconds; other policies are not affected.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorNothingSettles
         # An operator that is waiting for the Lease, or hangs, has no rounds at all.
         expr: >-
@@ -189,7 +189,7 @@ groups:
             "another operator": the namespace has two Helm releases; uninstall one. No output for minutes: the operator
             hangs, usually on its volume; delete its Pod (`kubectl -n {{ $labels.namespace }} delete pods -l
             app.kubernetes.io/name=datavector-operator`).
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorDenyListUnclear
         expr: max by (namespace, job) (datavector_policy_trouble{reason="DenyListUnclear"}) == 1
         for: 1m
@@ -200,7 +200,7 @@ groups:
             The deny list of namespace {{ $labels.namespace }} is missing, so all clients are denied, or has an invalid
             line, so a client that should be denied may get in. The policies' condition Guarded names the line
             (`kubectl -n {{ $labels.namespace }} describe mergepolicies`). Earlier entries stay denied.
-          runbook: docs/security.md#refuse-a-hospital
+          runbook: docs/security.md#deny-list
       - alert: DataVectorPolicyStopped
         expr: >-
           max by (namespace, job, policy)
@@ -213,7 +213,7 @@ groups:
             The policy {{ $labels.policy }} in namespace {{ $labels.namespace }} merges nothing: its method is invalid,
             or its base model is missing. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies` says what to do.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorConsentUnconfirmed
         expr: >-
           max by (namespace, job, policy)
@@ -227,7 +227,7 @@ groups:
             have not connected since the backup was made. If one of them withdrew after the backup, a revoked model is
             served. The condition ConsentConfirmed names them: `kubectl -n {{ $labels.namespace }} describe mergepolicy
             {{ $labels.policy }}`. Ask them to run their agents.
-          runbook: docs/kubernetes.md#restore
+          runbook: docs/kubernetes.md#changes-since-the-last-backup
       - alert: DataVectorStoreHasNoRoom
         expr: max by (namespace, job) (datavector_policy_trouble{reason="DiskFull"}) == 1
         for: 5m
@@ -238,7 +238,7 @@ groups:
             Uploads to namespace {{ $labels.namespace }} are rejected; hospitals keep their vectors. Withdrawals still
             work, using reserved space. Raise the chart's value store.size and upgrade the release now;
             agents will retry.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorMergeStuck
         expr: max by (namespace, job, policy) (last_over_time(datavector_merge_trouble{}[3m])) == 1
         for: 15m
@@ -250,7 +250,7 @@ groups:
             15 minutes. New vectors are not reaching a model, and after a withdrawal there may be no model at all.
             The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says
             why; problems with memory, nodes, quotas or the image are fixed in the policy's spec.job.
-          runbook: docs/recipes.md#what-a-policys-jobs-need
+          runbook: docs/kubernetes.md#merge-jobs
       - alert: DataVectorModelLost
         # DataVectorNoModel covers policies that have had no model for longer than this window.
         expr: >-
@@ -265,7 +265,7 @@ groups:
             for 15 minutes: servers reject requests. Usually a withdrawal has left too few hospitals. The column
             WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` shows which hospitals are needed:
             ask these hospitals to run their agents, or lower trigger.minHospitals.
-          runbook: docs/kubernetes.md#a-models-life
+          runbook: docs/kubernetes.md#status
       - alert: DataVectorApprovalWaiting
         expr: max by (namespace, job, policy) (last_over_time(datavector_versions_at_gate{waits_for="person"}[3m])) > 0
         for: 15m
@@ -277,7 +277,7 @@ groups:
             until a person approves it. `kubectl -n {{ $labels.namespace }} get modelversions -o wide` shows it as
             Ready, with AtGate in the column GATE. To approve VERSION: `kubectl -n {{ $labels.namespace }} patch mergepolicy
             {{ $labels.policy }} --type=merge -p '{"spec":{"gate":{"approved":"VERSION","approvedBy":"YOUR NAME"}}}'`.
-          runbook: docs/policy.md#a-gate-before-readers
+          runbook: docs/aggregator.md#release-gate
       - alert: DataVectorGateHolds
         expr: max by (namespace, job, policy) (last_over_time(datavector_versions_at_gate{waits_for="figures"}[1h])) > 0
         for: 3d
@@ -289,7 +289,7 @@ groups:
             column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says which metric is missing,
             or how many hospitals must still evaluate it. Ask them to run their agents, or approve the version as it is. A
             policy without spec.gate holds a version back until it has thresholds; otherwise check the gate's criteria.
-          runbook: docs/policy.md#a-gate-before-readers
+          runbook: docs/aggregator.md#release-gate
       - alert: DataVectorNoModel
         expr: >-
           time() - max by (namespace, job, policy)
@@ -302,7 +302,7 @@ groups:
             Clients get no release of policy {{ $labels.policy }} in namespace {{ $labels.namespace }}, for
             {{ $value | humanizeDuration }} now. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies` says what it is waiting for: ask the hospitals that it names, or lower trigger.minHospitals.
-          runbook: docs/kubernetes.md#a-models-life
+          runbook: docs/kubernetes.md#status
       - alert: DataVectorJobsFailing
         # The threshold is explained at DataVectorVisitsRefused.
         expr: sum by (namespace, job) (increase(datavector_operator_jobs_total{result="Failed"}[3h])) > 1.5
@@ -315,7 +315,7 @@ groups:
             get modelversions -o wide` says why; lack of memory or of a node is fixed in the policy's spec.job. The
             Job's log has details: `kubectl -n {{ $labels.namespace }} logs -l app.kubernetes.io/name=datavector-job
             --tail=20`. Transient failures are retried indefinitely.
-          runbook: docs/recipes.md#what-a-policys-jobs-need
+          runbook: docs/kubernetes.md#merge-jobs
       - alert: DataVectorVersionFailed
         expr: max by (namespace, job) (datavector_versions{phase="Failed"}) > 0
         for: 1m
@@ -327,7 +327,7 @@ groups:
             message has the cause (`kubectl -n {{ $labels.namespace }} describe modelversions`). After fixing it, delete
             the ModelVersion: it is rebuilt if its inputs are still current. Deleting an obsolete one also
             ends this alert.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorQuarantined
         expr: max by (namespace, job) (datavector_operator_objects{kind="DataVector", state="Quarantined"}) > 0
         for: 1m
@@ -338,7 +338,7 @@ groups:
             {{ $value }} DataVectors in namespace {{ $labels.namespace }} are quarantined and are not merged. The
             condition gives the reason and the value (`kubectl -n {{ $labels.namespace }} describe datavectors`). Ask the
             hospital; then set spec.accepted to true, or have it withdraw the vector and send another.
-          runbook: docs/policy.md#vectors-out-of-line
+          runbook: docs/aggregator.md#quarantine
       - alert: DataVectorFilesMissing
         expr: >-
           max by (namespace, job)
@@ -350,7 +350,7 @@ groups:
           description: >-
             {{ $value }} DataVectors in namespace {{ $labels.namespace }} have no file: they were created by hand, or the
             volume lost it. They are not merged. Restore the volume, have the hospital upload again, or delete them.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorQueueOld
         expr: max by (namespace, job, policy) (last_over_time(datavector_queue_age_seconds{}[3m])) > 7 * 86400
         for: 1h
@@ -363,7 +363,7 @@ groups:
             mergepolicies` gives the cause: too few hospitals (ask them, or lower trigger.minHospitals); too small a
             cohort (another hospital must send a new vector: ask one whose agent is 0.4.0 or later and may retrain); a
             suspended policy; or a failure.
-          runbook: docs/kubernetes.md#a-models-life
+          runbook: docs/kubernetes.md#status
 
       - alert: DataVectorBackupOld
         # The chart sets these hours: prometheusRule.backupHours.
@@ -379,7 +379,7 @@ groups:
             the volume now would lose everything since, including withdrawals. The last Job's log says why: `kubectl -n
             {{ $labels.namespace }} logs -l app.kubernetes.io/name=datavector-backup --tail=20`; if there is no Job, see
             `kubectl -n {{ $labels.namespace }} describe cronjobs`.
-          runbook: docs/kubernetes.md#back-up
+          runbook: docs/kubernetes.md#backup
 
   # At hospitals, and wherever else releases are fetched.
   - name: datavector-agent
@@ -394,7 +394,7 @@ groups:
             {{ $value }} releases that the agent in namespace {{ $labels.namespace }} has fetched contain data that a
             hospital has withdrawn. Its log says STOP USING, and names the folder. Fetch a newer release there
             (datavector release fetch), or delete the folder.
-          runbook: docs/inference.md#where-it-comes-from-and-whether-it-still-counts
+          runbook: docs/troubleshooting.md#agent
       - alert: DataVectorRevokedReleaseAnswers
         expr: max by (namespace, job) (datavector_agent_revoked_release_answering) == 1
         for: 1m
@@ -405,7 +405,7 @@ groups:
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
             retrying, says why (MAY STILL ANSWER). If this does not resolve soon, stop that Triton server.
-          runbook: docs/triton.md#a-release-in-triton-or-kserve
+          runbook: docs/inference.md#triton-and-kserve
 
   - name: datavector-serving
     rules:
@@ -420,7 +420,7 @@ groups:
             {{ $value | humanizeDuration }} ago, so it still serves any model revoked since then. Restart it,
             in a cluster with `kubectl -n {{ $labels.namespace }} delete pods -l
             app.kubernetes.io/name=datavector-serving`. If that does not help, check the volume with the releases.
-          runbook: docs/kubernetes.md#answer-inside-the-cluster
+          runbook: docs/troubleshooting.md#serving
       - alert: DataVectorReleaseUnconfirmed
         # A server polls every few seconds. An agent does not poll while it trains.
         expr: >-
@@ -435,7 +435,7 @@ groups:
             aggregator {{ $value | humanizeDuration }} ago. If a hospital has withdrawn its data since then, the revoked
             model is still being served. The log there says why the aggregator is unreachable: a proxy, a firewall, a
             certificate, or an outage. Meanwhile, ask the aggregator's team whether the model is valid, or stop using it.
-          runbook: docs/inference.md#where-it-comes-from-and-whether-it-still-counts
+          runbook: docs/troubleshooting.md#serving
 
   # No `for`: the alerts name the instance, and the Pods of an agent in mode cronjob live for minutes.
   - name: datavector-certificates
@@ -477,7 +477,7 @@ groups:
             {{ $value | humanizePercentage }} of {{ $labels.persistentvolumeclaim }} in namespace
             {{ $labels.namespace }} are left. Raise the chart's value store.size, or lower limits.vectorsPerHospital
             and the policies' historyLimit. Remove nothing from the volume by hand.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorStoreFull
         expr: >-
           kubelet_volume_stats_available_bytes{persistentvolumeclaim=~".*store.*"}
@@ -492,4 +492,4 @@ groups:
             {{ $labels.namespace }} are left. Uploads and merges are failing, or about to. Withdrawals still work, using
             reserved space. No stored data is lost. Raise the chart's value store.size and upgrade the
             release now.
-          runbook: docs/kubernetes.md#when-something-is-wrong
+          runbook: docs/troubleshooting.md#aggregator

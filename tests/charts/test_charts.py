@@ -479,9 +479,9 @@ def test_the_rules_judge_the_releases_namespace_by_its_own_settings(helm: Path):
     seen = f'datavector_receiver_hospital_last_seen_timestamp_seconds{{namespace="{NAMESPACE}",}}'
     away = rules(hospitalAwayDays=7)["DataVectorHospitalAway"]
     assert away["expr"] == f"time() - max by (namespace, job, hospital) (last_over_time({seen}[3m])) > 7 * 86400"
-    assert away["annotations"]["runbook"] == "docs/kubernetes.md#refuse-a-hospital"
+    assert away["annotations"]["runbook"] == "docs/kubernetes.md#deny-list"
     linked = rules(docsUrl="https://git.example.org/docs/")["DataVectorHospitalAway"]["annotations"]
-    assert linked["runbook_url"] == "https://git.example.org/docs/kubernetes.md#refuse-a-hospital"
+    assert linked["runbook_url"] == "https://git.example.org/docs/kubernetes.md#deny-list"
 
 
 def test_what_answers_sees_releases_and_neither_vectors_nor_the_receivers_key(helm: Path):

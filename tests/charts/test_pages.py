@@ -17,7 +17,7 @@ from tests.e2e.pages import ROOT, blocks, page, section, steps
 
 PAGES = (
     "docs/kubernetes.md",
-    "docs/recipes.md",
+    "docs/upgrading.md",
     "docs/hospital.md",
     "README.md",
     *(f"charts/{chart}/README.md" for chart in ("agent", "aggregator", "crds")),
@@ -32,7 +32,7 @@ def test_every_helm_command_that_a_page_shows_renders_a_chart(helm: Path, name: 
         if file:
             (tmp_path / file).write_text(content)
     write_hospital_values(tmp_path)
-    copies = dict(blocks(section(page("docs/kubernetes.md"), "Back up")))["yaml"]  # which people add to it
+    copies = dict(blocks(section(page("docs/kubernetes.md"), "Backup")))["yaml"]  # which people add to it
     with (tmp_path / "site.yaml").open("a") as site:
         site.write(copies)
     for line in commands(text, "helm"):
@@ -68,7 +68,7 @@ def test_an_upgrade_on_the_hospitals_page_takes_values_that_the_chart_has(helm: 
 
 
 def test_a_page_is_followed_in_its_order_with_the_files_that_it_names():
-    text = section(page("docs/kubernetes.md", {"base create": "base create --size 42"}), "Set up")
+    text = section(page("docs/kubernetes.md", {"base create": "base create --size 42"}), "Install")
     done = list(steps(text))
     files = [name for name, _ in done if name]
     assert files == ["site.yaml"]
@@ -87,7 +87,7 @@ def test_certificate_and_gateway_of_the_pages_are_for_the_service_that_the_chart
     service = find(objects, "Service", "site-receiver")
     port = service["spec"]["ports"][0]
     assert port["appProtocol"] == "tls"
-    ((_, gateway),) = blocks(section(page("docs/recipes.md"), "Behind a gateway"))
+    ((_, gateway),) = blocks(section(page("docs/kubernetes.md"), "Gateways and ingress"))
     routes = list(yaml.safe_load_all(gateway))
     (backend,) = find(routes, "TLSRoute")["spec"]["rules"][0]["backendRefs"]
     assert (backend["name"], backend["port"]) == (service["metadata"]["name"], port["port"])

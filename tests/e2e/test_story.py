@@ -47,11 +47,11 @@ def test_a_platform_team_sets_up_the_site(platform: Terminal, site: Space):
         },
     )
     draw_images(platform.folder / "site-images", seed=9)
-    platform.follow(section(shown, "Set up"))
+    platform.follow(section(shown, "Install"))
     assert "Phase:          Succeeded" in platform.type(in_text(shown, "helm test site"))
     site.until(lambda: "0 of 1 hospitals" in site.kubectl("get", "mergepolicies"))
     listed = platform.type(f"kubectl -n {SITE} get mergepolicies")
-    assert not_printed(shown.partition("[Repair it]")[0], listed) == []
+    assert not_printed(section(shown, "Status"), listed) == []
 
 
 def test_a_hospital_installs_the_agent_which_trains_and_delivers(
@@ -61,18 +61,17 @@ def test_a_hospital_installs_the_agent_which_trains_and_delivers(
     draw_images(drawn, seed=0, images=25)  # enough for a test part
     data = f"data.hostPath={drawn}" if north.cluster.is_local else "data.existingClaim=images"
     shown = hospitals_page({"--set data.hostPath=/srv/images": f"--set {data} {QUICK}"})
-    for _, line in steps(section(shown, "The certificate")):
-        printed = hospital.type(line)
-        if "certs request" in line:
-            sign(platform, hospital, fingerprint=printed.split()[-1])
+    request, create_secret, install = (line for _, line in steps(section(shown, "Install")))
+    sign(platform, hospital, fingerprint=hospital.type(request).split()[-1])
+    hospital.type(create_secret)
     if not north.cluster.is_local:
         north.fill_claim("images", drawn, AGGREGATOR.tag)
-    hospital.follow(section(shown, "Install"))
+    hospital.type(install)
     assert "ok    data" in north.kubectl("logs", "deployment/north"), "ready means that the checks have passed"
     assert "ready" in hospital.type(in_text(shown, "helm test north"))
     site.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
     north.until(lambda: "looking at" in north.kubectl("logs", "deployment/north"))
-    for heading in ("Watch", "What left the building"):
+    for heading in ("Status and logs", "Ledger"):
         part = section(shown, heading)
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []
 
@@ -168,14 +167,14 @@ def test_the_hospital_takes_its_vector_back_and_leaves(
 ):
     names, shown = [vector["metadata"]["name"] for vector in site.items("datavectors")], hospitals_page()
     version = json.loads(one(platform.follow(answering), "/predict"))["version"]
-    printed = hospital.follow(section(shown, "Take it back"))
+    printed = hospital.follow(section(shown, "Withdrawal"))
     ask = next(line for _, line in steps(answering) if "/predict" in line)
     site.until(lambda: f'"version":"{version}"' not in platform.type(ask))
     assert f"withdrawn: {', '.join(names)}" in one(printed, "datavector withdraw")
     assert "takes part again" in one(printed, "datavector rejoin")
     for name in names:
         site.wait(f"datavectors/{name}", "jsonpath={.spec.consent}=Withdrawn")
-    hospital.follow(section(shown, "Upgrade, roll back"))
+    hospital.follow(section(shown, "Upgrade and rollback"))
     hospital.type("kubectl -n north rollout status deployment/north")
     hospital.follow(section(shown, "Uninstall"))
     assert '"what": "withdrawal"' in (hospital.folder / "north-ledger.jsonl").read_text()
@@ -185,9 +184,9 @@ def test_the_hospital_takes_its_vector_back_and_leaves(
 def test_the_site_is_upgraded_and_uninstalled_and_keeps_what_it_has(platform: Terminal, site: Space):
     shown = page("docs/kubernetes.md", NAMES)
     platform.type(in_text(shown, "kubectl config set-context"))
-    printed = platform.follow(section(shown, "Change, upgrade, roll back"))
+    printed = platform.follow(section(shown, "Upgrade and rollback"))
     assert "deployed" in one(printed, "helm history site")
-    platform.follow(section(shown, "New certificates"))
+    platform.follow(section(shown, "Certificate renewal"))
     platform.follow(section(shown, "Uninstall"))
     kept = site.kubectl("get", "pvc,modelversions,datavectors", "--output=name")
     for name in ("site-store", "brain-mri-", "north-"):
@@ -210,7 +209,7 @@ def test_everything_is_removed_and_installed_again(platform: Terminal, site: Spa
     if not site.cluster.is_local:
         pytest.skip("the cluster is not ours alone")
     shown = page("docs/kubernetes.md", NAMES)
-    platform.follow(section(shown, "Remove everything"))
+    platform.follow(section(shown, "Complete removal"))
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in site.cluster.kubectl("get", kinds, "--output=name")
     assert "datavector" not in platform.type("helm list --all-namespaces --all")
@@ -284,7 +283,7 @@ def answering(platform: Terminal) -> Iterator[str]:
         "curl ": "curl --silent --retry 9 --retry-connrefused --retry-max-time 20 ",
         "http://localhost:8000/predict": f"http://localhost:{port}/predict/brain-mri",  # there may be a second one
     }
-    yield section(page("docs/kubernetes.md", instead), "Answer inside the cluster")
+    yield section(page("docs/kubernetes.md", instead), "Serving")
     platform.close()
 
 

@@ -26,7 +26,7 @@ from tests.integration.conftest import POLICY
 from tests.integration.processes import ROOT, Site, free_port, policy_file, serving, until
 from tests.monitoring.conftest import RULES
 
-PAGE = ROOT / "docs" / "metrics.md"
+PAGE = ROOT / "docs" / "monitoring.md"
 
 
 @pytest.mark.slow

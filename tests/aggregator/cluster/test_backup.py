@@ -62,7 +62,7 @@ class Site:
             "kubectl -n datavector ": f"{kubectl} --namespace={self.space.name} ",
         }
         terminal = Terminal(files, {"PATH": "/usr/bin:/bin", "HOME": str(files)}, files / "transcript")
-        for _, line in steps(section(page("docs/kubernetes.md"), "Save and restore by hand")):
+        for _, line in steps(section(page("docs/kubernetes.md"), "Manual backup and restore")):
             if (" tar -cf " in line) is (what != "save"):
                 continue
             if "scale deployment/site-operator --replicas=0" in line:
