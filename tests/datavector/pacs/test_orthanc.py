@@ -30,7 +30,7 @@ class Orthanc:
             "LuaScripts": [str(folder / "forward.lua")],
         }  # fmt: skip
         (folder / "orthanc.json").write_text(json.dumps(settings))
-        page = (ROOT / "docs" / "archive.md").read_text()
+        page = (ROOT / "docs" / "pacs.md").read_text()
         (folder / "forward.lua").write_text(page.partition("```lua\n")[2].partition("```")[0])
         command = ["Orthanc", str(folder / "orthanc.json")]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=folder)

@@ -1,4 +1,4 @@
-"""Folders as hospitals have them, one after the other through the check. docs/agent.md says what becomes of each.
+"""Folders as hospitals have them, one after the other through the check. docs/data.md says what becomes of each.
 
 They are made by a script that lies beside the project, where it does, and that needs packages of its own. CASES_PYTHON
 names a Python that has them.
