@@ -20,7 +20,7 @@ endif
 # A worker for each core, and one for the time that others wait.
 test test-all test-oldest test-released e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: demo test test-all test-oldest test-released e2e e2e-api e2e-node check bench bench-gpu stubs crds values lock format clean
+.PHONY: demo test test-all test-oldest test-released e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(READY)          ## from images to one merged ONNX model, in minutes
 	$(BIN)/datavector demo --output $(OUT)
@@ -53,15 +53,23 @@ e2e-api: $(READY)
 e2e-node: $(READY)
 	$(BIN)/pytest tests/e2e
 
-check: $(READY)         ## style, types, architecture, generated code, charts
+check: docs             ## style, types, architecture, generated files, charts, the manual
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/python tests/check_style.py
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python tests/check_stubs.py
 	$(BIN)/python tests/check_crds.py
 	$(BIN)/python tests/charts/check_values.py
+	$(BIN)/python -m tests.check_reference
 	$(BIN)/python -m tests.charts.lint
+
+docs: $(READY)          ## the manual as a searchable site in build/site; fails on a broken link or anchor
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+
+reference: $(READY)     ## the tables of docs/reference.md, from commands, settings, policy fields, methods and metrics
+	$(BIN)/python -m tests.check_reference --write
 
 bench: $(READY)         ## tables of measured speed; asserts nothing
 	$(BIN)/python -m bench
@@ -94,4 +102,4 @@ $(READY): pyproject.toml $(LOCK) images/install.sh
 	touch $(READY)
 
 clean:
-	rm -rf $(VENV) .venv-oldest .cache .tests-* demo-out
+	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out

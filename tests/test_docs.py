@@ -1,10 +1,13 @@
-"""The documentation keeps up with the program: commands, flags, settings and metrics, and every error is explained."""
+"""The documentation keeps up with the program: links, commands, flags, settings, conditions and metrics."""
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 import tomllib
+from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -16,7 +19,8 @@ from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
-from aggregator.resources.policy import PolicySpec
+from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
+from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
 from datavector.commands.main import command_line
 from datavector.pacs.settings import ArchiveSettings
@@ -25,6 +29,7 @@ from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference.md"
 NEWS = "CHANGELOG.md"  # which also names what is gone
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
 PAGES += sorted((ROOT / "charts").glob("*/README.md"))
@@ -34,6 +39,8 @@ SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveS
 # What looks like a setting, and is none.
 FILE = re.compile(r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|py|safetensors|sig|sqlite|toml|txt|yaml)")
 OTHER = re.compile(r"datavector\.|merge\.example\.org|resources\.|spec\.")
+SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "demo", "images", "proto"
+SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=PAGE_NAMES)
@@ -55,6 +62,29 @@ def test_every_heading_that_a_page_links_to_exists(page: Path):
     assert [link for link in links if link[1] not in anchors((page.parent / link[0]) if link[0] else page)] == []
 
 
+def test_every_page_and_anchor_that_code_charts_or_alerts_name_exists():
+    files = [path for folder in SOURCE_FOLDERS for path in (ROOT / folder).rglob("*") if path.suffix in SOURCE_SUFFIXES]
+    mentions = [
+        (str(path.relative_to(ROOT)), page, anchor)
+        for path in (*files, *ROOT.glob("Dockerfile.*"), ROOT / "Makefile")
+        for page, anchor in re.findall(r"(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?", path.read_text())
+    ]
+    assert any(source == "charts/aggregator/rules.yaml" and anchor for source, _, anchor in mentions)
+    broken = [
+        f"{source}: {page}#{anchor}"
+        for source, page, anchor in mentions
+        if not (ROOT / page).exists() or (anchor and anchor not in anchors(ROOT / page))
+    ]
+    assert broken == []
+
+
+def test_every_path_that_the_development_page_names_exists():
+    text = (DOCS / "development.md").read_text()
+    paths = re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)}|docs|tests)/[a-z_][\w./]*)`", text)
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
 def test_pages_and_charts_name_the_images_of_this_version():
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     others = *ROOT.glob("Dockerfile.*"), *ROOT.glob("charts/*/Chart.yaml"), ROOT / "tests/cluster/images.py"
@@ -63,18 +93,30 @@ def test_pages_and_charts_name_the_images_of_this_version():
     assert set(named) == {version}
 
 
-def test_the_page_of_policies_lists_every_field_with_its_default():
-    rows = re.findall(r"^\| (`.+?`) \| (.*?) \|", (DOCS / "policy.md").read_text().partition("\n## ")[0], re.MULTILINE)
-    listed = {setting: default.strip("`") for names, default in rows for setting in re.findall(r"`(.+?)`", names)}
-    found = dict(fields(PolicySpec, whole={"job"}))
-    assert listed.keys() == found.keys()
-    for setting, field in found.items():
+@pytest.mark.parametrize(
+    ("heading", "schema"),
+    [
+        ("Agent settings", AgentSettings),
+        ("Aggregator settings", AggregatorSettings),
+        ("DICOM listener settings", ArchiveSettings),
+        ("Policy fields", PolicySpec),
+    ],
+)
+def test_the_reference_lists_every_field_with_its_default(heading: str, schema: type[Schema]):
+    text = reference_section(heading)
+    listed = {name: default.strip("`") for name, default in re.findall(r"^\| `(.+?)` \| (.*?) \|", text, re.MULTILINE)}
+    declared = dict(fields(schema, whole={"job.resources", "job.tolerations"}))
+    ignored = {name for name, field in declared.items() if field.description == IGNORED_DESCRIPTION}
+    assert [name for name in ignored if f"`{name}`" not in text] == []
+    assert listed.keys() == declared.keys() - ignored
+    for name, field in declared.items():
         default = field.get_default(call_default_factory=True)
         if field.is_required():
-            assert listed[setting].startswith("required"), setting
-        elif isinstance(default, bool | int | float | str) and default != "":
-            expected = f"{default:g}" if type(default) is float else str(default)
-            assert listed[setting].lower() == expected.lower(), setting
+            assert listed[name].startswith("required"), name
+        elif type(default) in (int, float):
+            assert float(listed[name]) == default, name
+        elif isinstance(default, bool | str):
+            assert listed[name].lower() == str(default).lower(), name
 
 
 @pytest.mark.parametrize("page", PAGES, ids=PAGE_NAMES)
@@ -90,11 +132,48 @@ def test_every_setting_that_a_page_names_exists(page: Path):
     assert named - known == set()
 
 
-def test_the_page_of_metrics_lists_every_metric():
-    listed = re.findall(r"^\| `(datavector_\w+)` \|", (DOCS / "metrics.md").read_text(), re.MULTILINE)
+def test_the_reference_lists_every_metric():
+    listed = re.findall(r"^\| `(datavector_\w+)` \|", reference_section("Metrics"), re.MULTILINE)
     registries = Metrics().registry, OperatorMetrics().registry, AgentMetrics().registry, SERVING
     families = [family for registry in registries for family in registry.collect()]
     assert set(listed) == {family.name + "_total" * (family.type == "counter") for family in families}
+
+
+def test_the_reference_lists_every_condition_and_reason():
+    """The table is written by hand, because the reconciler has no list of its reasons."""
+    in_code = {*RETRY_REASONS, *(phase.value for phase in Phase)}
+    for module in ("aggregator.control.status", "aggregator.resources.common", "aggregator.resources.version"):
+        in_code.update(condition_names(module))
+    job_source = (ROOT / "aggregator/cluster/jobs.py").read_text()
+    in_code.update(re.findall(r'return "(\w+)", f"', job_source))  # the (reason, message) of a stuck Job
+    assert set(re.findall(r"`([A-Z]\w+)`", reference_section("Conditions"))) == in_code
+
+
+def condition_names(module_name: str) -> Iterator[str]:
+    """Yield the condition types and reasons that a module sets, as literals or as constants."""
+    module = import_module(module_name)
+    expressions: list[ast.expr | None] = []
+    for node in ast.walk(ast.parse(Path(module.__file__).read_text())):
+        match node:
+            case ast.Tuple(elts=[ast.Constant("True" | "False"), reason, _]):
+                expressions.append(reason)
+            case ast.Call(func=ast.Name("ready_conditions" | "not_ready_conditions"), args=[reason, *_]):
+                expressions.append(reason)
+            case ast.Assign(targets=[ast.Name("unavailable_reason")], value=reason):
+                expressions += [reason.body, reason.orelse] if isinstance(reason, ast.IfExp) else [reason]
+            case ast.Dict(keys=condition_types):
+                expressions += condition_types
+    for expression in expressions:
+        match expression:
+            case ast.Constant(str(name)) if name[:1].isupper():
+                yield name
+            case ast.Name(constant) if constant.isupper():
+                yield getattr(module, constant)
+
+
+def reference_section(heading: str) -> str:
+    """Return the text under a heading of the reference."""
+    return REFERENCE.read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
 
 
 def anchors(page: Path) -> set[str]:

@@ -1,8 +1,8 @@
-"""Generate the charts' values, schemas and the manual's tables from the settings. Without --write, only compare.
+"""Generate the charts' values, schemas and READMEs from the settings. Without --write, only compare.
 
 | declared in | copied to |
 |---|---|
-| agent/settings.py, aggregator/settings.py | tables in docs/, and charts' values that are settings, with their schema |
+| agent/settings.py, aggregator/settings.py | charts' values that are settings, with their schema |
 | values.yaml | the table in the chart's README.md |
 | datavector/errors.py | the list in docs/troubleshooting.md |
 """
@@ -24,10 +24,10 @@ from pydantic import BaseModel
 from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 
-from agent.settings import AgentSettings, Data, Training, VisitSettings
+from agent.settings import Data, Training, VisitSettings
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.policy import MergePolicy
-from aggregator.settings import AggregatorSettings, Limits, OperatorSettings
+from aggregator.settings import Limits, OperatorSettings
 from datavector.errors import ClusterError, DataError, DataVectorError, Interrupted, ReleaseError, UsageError
 from tests.check_crds import schema as definition
 
@@ -38,7 +38,6 @@ CHARTS = ROOT / "charts"
 BEGIN = "<!-- made by `make values` -->\n"
 END = "<!-- end -->\n"
 
-PAGES: dict[str, type[BaseModel]] = {"agent.md": AgentSettings, "aggregator.md": AggregatorSettings}
 # By chart, the value groups generated from a settings class, starting at the named field. They end their group.
 WITH_VALUES: dict[str, dict[str, tuple[type[BaseModel], str]]] = {
     "agent": {"data": (Data, "columns"), "training": (Training, "epochs"), "visits": (VisitSettings, "enabled")},
@@ -161,37 +160,35 @@ def value_rows(
             yield from value_rows(inner, value, descriptions, f"{path}{name}.")
 
 
-def page_with_table(page: Path, headings: tuple[str, str], content: Iterable[tuple[str, str, str]]) -> str:
-    """Return the text of a page with its generated table replaced.
-
-    Args:
-        headings: titles of the first two columns; the third is "meaning".
+def page_with_table(page: Path, rows: Iterable[tuple[str, str, str]]) -> str:
+    """Return the text of a chart's README with its table of values replaced.
 
     Raises:
-        SystemExit: a value or a setting has no description.
+        SystemExit: a value has no description.
     """
-    table = f"| {' | '.join(headings)} | meaning |\n|---|---|---|\n"
-    for name, default, meaning in content:
-        if not meaning:
+    table = "| Value | Default | Description |\n|---|---|---|\n"
+    for name, default, description in rows:
+        if not description:
             sys.exit(f"{name} has no description")
-        table += f"| `{name}` | {default} | {meaning} |\n"
-    table = re.sub(r"(`.*?`)|<", lambda match: match[1] or r"\<", table)  # no HTML, but code as it is
-    table = re.sub(r"docs/(\w+\.md)", lambda match: f"[{match[1]}]({relpath(ROOT / match[0], page.parent)})", table)
-    return replace_generated_part(page, table)
+        table += f"| `{name}` | {default} | {description} |\n"
+    return replace_generated_part(page, format_markdown(table, page))
+
+
+def format_markdown(text: str, page: Path) -> str:
+    """Prepare descriptions for `page`: escape `<` outside code spans, and link the pages that they name."""
+
+    def link(match: re.Match[str]) -> str:
+        target = relpath(ROOT / "docs" / match[1], page.parent)
+        return f"[{match[1]}]({target}{match[2] or ''})"
+
+    text = re.sub(r"(`.*?`)|<", lambda match: match[1] or "&lt;", text)
+    return re.sub(r"docs/([\w-]+\.md)(#[\w-]+)?", link, text)
 
 
 def replace_generated_part(page: Path, content: str) -> str:
     """Return the text of a page with `content` between the BEGIN and END markers."""
     before, _, rest = page.read_text().partition(BEGIN)
-    return f"{before}{BEGIN}{content}{END}{rest.partition(END)[2]}"
-
-
-def setting_rows(kind: type[BaseModel]) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, default and description of every setting, groups last."""
-    for name, field in sorted(fields(kind), key=lambda item: "." in item[0]):
-        default = json.dumps(field.get_default(call_default_factory=True), default=str).strip('"')
-        default_cell = "required" if field.is_required() else "" if default == "null" else f"`{default}`"
-        yield name, default_cell, field.description or ""
+    return f"{before}{BEGIN}\n{content}\n{END}{rest.partition(END)[2]}"
 
 
 def reason_lines(kind: type[DataVectorError] = DataVectorError) -> Iterator[str]:
@@ -204,10 +201,8 @@ def reason_lines(kind: type[DataVectorError] = DataVectorError) -> Iterator[str]
 
 def expected_contents() -> dict[Path, str]:
     """Return the expected text of each generated file."""
-    pages = {ROOT / "docs" / name: kind for name, kind in PAGES.items()}
-    contents = {page: page_with_table(page, ("setting", "default"), setting_rows(kind)) for page, kind in pages.items()}
     page = ROOT / "docs" / "troubleshooting.md"
-    contents[page] = replace_generated_part(page, "".join(reason_lines()))
+    contents = {page: replace_generated_part(page, "".join(reason_lines()))}
     for chart, groups in WITH_VALUES.items():
         text = (CHARTS / chart / "values.yaml").read_text()
         schema = json.loads((CHARTS / chart / "values.schema.json").read_text())
@@ -222,7 +217,7 @@ def expected_contents() -> dict[Path, str]:
         contents[CHARTS / chart / "values.yaml"] = text
         contents[CHARTS / chart / "values.schema.json"] = format_schema(schema) + "\n"
         readme = CHARTS / chart / "README.md"
-        contents[readme] = page_with_table(readme, ("value", "default"), value_rows(schema, values, sentences(text)))
+        contents[readme] = page_with_table(readme, value_rows(schema, values, sentences(text)))
     return contents
 
 
@@ -238,7 +233,7 @@ def main() -> None:
     elif names := stale_files():
         sys.exit(f"not current: {', '.join(names)}; run `make values`")
     else:
-        print("settings and values are current in charts and pages")
+        print("the charts' values and the list of error classes are current")
 
 
 if __name__ == "__main__":

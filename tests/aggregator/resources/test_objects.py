@@ -33,7 +33,7 @@ def test_a_policy_needs_only_a_base_model(tmp_path):
 
 
 def test_the_example_of_the_documentation_is_a_policy(tmp_path):
-    text = (Path(__file__).parents[3] / "docs" / "policy.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "aggregator.md").read_text()
     (example,) = read(tmp_path, text.split("```yaml\n")[1].split("```")[0])
     example.spec.method.check()
 

@@ -1,0 +1,72 @@
+# `make docs` builds the manual into build/site. The site loads nothing from other hosts.
+site_name: DataVector
+site_description: Asynchronous federated learning for medical image classification
+site_dir: build/site
+use_directory_urls: false
+strict: true
+hooks: [docs/site/hook.py]
+exclude_docs: |
+  /site/hook.py
+  __pycache__/
+extra_css: [site/style.css]
+watch: [README.md, CHANGELOG.md]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # system fonts
+  icon: {logo: material/call-merge}
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette: {primary: blue grey, accent: teal}
+extra: {generator: false}
+
+plugins:
+  - search: {separator: '[\s\-_.,:=/()]+'}
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+nav:
+  - Overview: index.md
+  - Get started:
+      - Quickstart: quickstart.md
+      - Simulation: simulation.md
+      - Architecture: architecture.md
+      - Benchmarks: benchmarks.md
+  - Hospitals:
+      - Run the agent: hospital.md
+      - Prepare the data: data.md
+  - Aggregator teams:
+      - Base model: base-model.md
+      - Aggregator: aggregator.md
+      - Kubernetes: kubernetes.md
+  - Model users:
+      - Inference: inference.md
+      - PACS integration: pacs.md
+      - Python API: python.md
+  - Operations:
+      - Monitoring: monitoring.md
+      - Troubleshooting: troubleshooting.md
+      - Upgrading: upgrading.md
+  - Risk reviewers:
+      - Privacy: privacy.md
+      - Security: security.md
+      - Compliance: compliance.md
+  - Reference:
+      - Commands and settings: reference.md
+      - Agent chart: charts/agent.md
+      - Aggregator chart: charts/aggregator.md
+      - CRD chart: charts/crds.md
+      - Changelog: changelog.md
+  - Contributors:
+      - Contributing: contributing.md
+      - Development: development.md
+      - Run the benchmarks: bench.md
+      - Report a vulnerability: security-policy.md

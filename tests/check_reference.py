@@ -1,0 +1,171 @@
+"""Generate the tables of docs/reference.md from the code. Without --write, only compare.
+
+Each table stands between `<!-- make reference: NAME -->` and `<!-- end -->`; the text around it is edited in the page.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+from prometheus_client import CollectorRegistry
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from agent.metrics import Metrics as AgentMetrics
+from agent.settings import AgentSettings
+from aggregator.cluster.metrics import OperatorMetrics
+from aggregator.receiver.metrics import Metrics as ReceiverMetrics
+from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
+from aggregator.settings import AggregatorSettings
+from datavector.commands.main import command_line
+from datavector.merge.registry import get_method, method_names
+from datavector.pacs.settings import ArchiveSettings
+from datavector.serving.metrics import METRICS as SERVING_METRICS
+from tests.charts.check_values import fields, format_markdown
+
+Row = Sequence[str]
+
+PAGE = Path(__file__).parent.parent / "docs" / "reference.md"
+GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
+KUBERNETES_TYPES = ("job.resources", "job.tolerations")  # policy fields that are listed without their subfields
+
+
+def command_rows(command: Any, name: str = "") -> Iterator[Row]:
+    """Yield the usage, summary and flags of a Typer command and its subcommands. Hidden aliases are left out."""
+    subcommands = getattr(command, "commands", {})
+    if name and (command.params or not subcommands):
+        parameters = [parameter for parameter in command.params if not parameter.hidden]
+        arguments = [format_argument(argument) for argument in parameters if argument.param_type_name == "argument"]
+        flags = [format_flag(option) for option in parameters if option.param_type_name == "option"]
+        summary = command.help.partition("\n\n")[0].replace("\n", " ")
+        yield f"`{' '.join([name, *arguments])}`", summary, " ".join(flags)
+    for subname, subcommand in sorted(subcommands.items()):
+        if not subcommand.hidden:
+            yield from command_rows(subcommand, f"{name} {subname}".strip())
+
+
+def format_argument(argument: Any) -> str:
+    usage = argument.name.upper() + ("..." if argument.nargs == -1 else "")
+    return usage if argument.required else f"[{usage}]"
+
+
+def format_flag(option: Any) -> str:
+    """Format an option by its first name, in bold if it is required."""
+    flag = f"`{option.opts[0]}`"
+    return f"**{flag}**" if option.required else flag
+
+
+def setting_rows(schema: type[BaseModel], whole: Collection[str] = ()) -> Iterator[Row]:
+    """Yield the name, default and description of every setting, sections last.
+
+    Args:
+        whole: sections that are listed as one setting.
+
+    Raises:
+        SystemExit: a setting has no description.
+    """
+    all_fields = dict(fields(schema, whole=whole))
+    for name in sorted(all_fields, key=lambda name: "." in name):
+        field = all_fields[name]
+        if not field.description:
+            sys.exit(f"{name} has no description")
+        if field.description == IGNORED_DESCRIPTION:
+            continue
+        default = format_default(field)
+        section = name.rpartition(".")[0]
+        if field.is_required() and section and is_optional_section(schema, section):
+            default = f"required in `{section}`"
+        yield f"`{name}`", default, field.description
+
+
+def is_optional_section(schema: type[BaseModel], section: str) -> bool:
+    """Whether a section may be left out, so that its required settings apply only if it is present."""
+    return not dict(fields(schema, whole={section}))[section].is_required()
+
+
+def format_default(field: FieldInfo) -> str:
+    if field.is_required():
+        return "required"
+    default = json.dumps(field.get_default(call_default_factory=True), default=str).strip('"')
+    return "" if default in ("null", "") else f"`{default}`"
+
+
+def method_rows() -> Iterator[Row]:
+    """Yield the name, parameters, cohort protection and summary of every merge method."""
+    for method in map(get_method, method_names()):
+        parameters = [
+            f"`{name}={default:g}` ({method.ranges[name].low:.10g} to {method.ranges[name].high:.10g})"
+            for name, default in method.parameters.items()
+        ]
+        yield f"`{method.name}`", ", ".join(parameters), "no" if method.exposure else "yes", method.summary
+
+
+def metric_rows() -> Iterator[Row]:
+    """Yield the name, type, labels and help text of every metric, by name."""
+    registries = ReceiverMetrics().registry, OperatorMetrics().registry, AgentMetrics().registry, SERVING_METRICS
+    rows = {}
+    for registry in registries:
+        for family in registry.collect():
+            name = f"{family.name}_total" if family.type == "counter" else family.name
+            labels = ", ".join(f"`{label}`" for label in label_names(registry, family.name))
+            rows[name] = f"`{name}`", family.type, labels, family.documentation
+    for name in sorted(rows):
+        yield rows[name]
+
+
+def label_names(registry: CollectorRegistry, metric: str) -> Sequence[str]:
+    """Return a metric's label names, for which prometheus_client has no public accessor while there is no sample."""
+    for collector in registry._collector_to_names:
+        for family in collector.collect():
+            if family.name == metric:
+                return getattr(collector, "_labelnames", None) or getattr(family, "_labelnames", ())
+    raise KeyError(metric)
+
+
+def format_table(headings: Row, rows: Iterable[Row]) -> str:
+    lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
+    lines += [f"| {' | '.join(row)} |" for row in rows]
+    return format_markdown("\n".join(lines) + "\n", PAGE)
+
+
+def expected_text() -> str:
+    """Return the page with current tables.
+
+    Raises:
+        SystemExit: the page lacks the markers of a table.
+    """
+    setting_headings = "Setting", "Default", "Description"
+    commands = command_rows(typer.main.get_command(command_line()))
+    tables = {
+        "commands": format_table(("Command", "Description", "Flags"), commands),
+        "agent settings": format_table(setting_headings, setting_rows(AgentSettings)),
+        "aggregator settings": format_table(setting_headings, setting_rows(AggregatorSettings)),
+        "listener settings": format_table(setting_headings, setting_rows(ArchiveSettings)),
+        "policy fields": format_table(("Field", "Default", "Description"), setting_rows(PolicySpec, KUBERNETES_TYPES)),
+        "merge methods": format_table(("Method", "Parameters", "Cohorts", "Description"), method_rows()),
+        "metrics": format_table(("Metric", "Type", "Labels", "Description"), metric_rows()),
+    }
+    text = GENERATED_PART.sub(lambda match: f"{match[1]}\n{tables.pop(match[2])}\n{match[3]}", PAGE.read_text("utf-8"))
+    if tables:
+        sys.exit(f"docs/reference.md has no markers for: {', '.join(tables)}")
+    return text
+
+
+def main() -> None:
+    text = expected_text()
+    if "--write" in sys.argv:
+        PAGE.write_text(text, encoding="utf-8")
+    elif PAGE.read_text("utf-8") != text:
+        sys.exit("not current: docs/reference.md; run `make reference`")
+    else:
+        print("docs/reference.md is current")
+
+
+if __name__ == "__main__":
+    main()
