@@ -9,6 +9,7 @@ import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from typing import get_args
 
 import click
 import pytest
@@ -19,6 +20,7 @@ from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
+from aggregator.resources.common import ConditionStatus, field_paths
 from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
 from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
@@ -128,6 +130,7 @@ def test_every_setting_that_a_page_names_exists(page: Path):
     spans = re.findall(r"`(?:--set )?([a-z]+(?:\.[a-zA-Z_]+)+)(?:=[^`]*)?`", text)
     named = {span for span in spans if not FILE.fullmatch(span) and not OTHER.match(span)}
     known = {name for schema in SETTINGS for name, _ in fields(schema)}
+    known |= set(field_paths(PolicySpec))  # with its groups, such as gate.demands
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
     assert named - known == set()
 
@@ -165,7 +168,7 @@ def condition_names(module_name: str) -> Iterator[str]:
                 expressions += condition_types
     for expression in expressions:
         match expression:
-            case ast.Constant(str(name)) if name[:1].isupper():
+            case ast.Constant(str(name)) if name[:1].isupper() and name not in get_args(ConditionStatus):
                 yield name
             case ast.Name(constant) if constant.isupper():
                 yield getattr(module, constant)
