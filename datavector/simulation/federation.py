@@ -157,19 +157,20 @@ class Federation:
 
         Args:
             vectors: the files by hospital.
-            control: the name of a control experiment. It gets a store of its own, and no hospital refuses its model.
+            control: the name of a control experiment. It gets a store of its own, and no guard rejects its vectors.
         """
         store = Store(self.folder / "stores" / (control or "default"))
         state = previous.state if previous else PolicyState(self.policy, store.import_base(self.base.path))
         uploaded = [self._upload(store, name, file, previous) for name, file in vectors.items()]
         notes: list[str] = []
-        state, provisional = _merge(store, replace(state, vectors=(*state.vectors, *uploaded)), notes)
+        state = replace(state, vectors=(*state.vectors, *uploaded))
+        state, provisional = _merge(store, state, notes, quarantine=not control)
         visitors = [*provisional.hospitals] if self.settings.visits.enabled else []
         if not control:
             visitors = [name for name in visitors if self._accepts(name, store.weights(provisional.name), notes)]
         self._collect_statistics(store, provisional, visitors)
         body = provisional.spec.body
-        _, final = _merge(store, replace(state, visits={body: store.visits(body)}), notes)
+        _, final = _merge(store, replace(state, visits={body: store.visits(body)}), notes, quarantine=not control)
         head = final.status.head
         if head is not None and head.kind != "hospitals" and self.base.head:
             notes.append("the head is not refitted from the hospitals' feature statistics")
@@ -222,7 +223,7 @@ class Federation:
                 store.save_feature_statistics(version.spec.body, name, statistics)
 
 
-def _merge(store: Store, state: PolicyState, notes: list[str]) -> tuple[PolicyState, ModelVersion]:
+def _merge(store: Store, state: PolicyState, notes: list[str], *, quarantine: bool) -> tuple[PolicyState, ModelVersion]:
     """Run the Job of the version that the planner wants, again without any vector that the Job quarantines.
 
     Returns:
@@ -233,7 +234,7 @@ def _merge(store: Store, state: PolicyState, notes: list[str]) -> tuple[PolicySt
         store.write_version(version.name, version.dump())
         report = build_version(store, version.name)
         outliers = report["outliers"]
-        if not outliers:
+        if not outliers or not (quarantine or "failure" in report):
             head = HeadReport.model_validate(report["head"])
             return state, version.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now(), head=head)
         notes += [

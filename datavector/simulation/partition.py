@@ -79,27 +79,27 @@ class Sources:
             raise UsageError("a hospital's images are named twice", remedy="name each folder or manifest once")
 
 
-def read_partition(sources: Sources, table: ManifestOptions, seed: int) -> Partition:
+def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Partition:
     """Read all images as an agent does, and divide them. The images of a patient stay together.
 
     Args:
-        table: the meaning of columns and labels. Without classes, these are the labels that the images have.
+        options: the meaning of columns and labels. Without classes, these are the labels that the images have.
     """
-    groups = _read_groups(sources, table)
-    test = [] if sources.test is None else [*_read(sources.test, table)]
+    groups = _read_groups(sources, options)
+    test = [] if sources.test is None else [*_read(sources.test, options)]
     if not test:
-        groups = _hold_out_patients(groups, table.classes)
+        groups = _hold_out_patients(groups, options.classes)
         test = [record for records in groups.values() for record in records if record.split == "test"]
     unassigned = [record for record in groups.pop("", ()) if record.split != "test"]
     if sources.num_hospitals:
         (records,) = groups.values()
         groups = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed)
-    aggregator = _aggregator_images(sources, table, unassigned)
+    aggregator = _aggregator_images(sources, options, unassigned)
     names = hospital_names(groups)
     hospitals = dict(sorted((names[value], records) for value, records in groups.items()))
     training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
     _require_disjoint(training, test)
-    classes = table.classes or ImageDataset(training, table.classes).observed_classes
+    classes = options.classes or ImageDataset(training, options.classes).observed_classes
     with reading("test set"):
         ImageDataset(test, classes).require_known_labels()
     return Partition(classes, hospitals, aggregator, sorted(test))
@@ -114,18 +114,18 @@ def reading(owner: str) -> Iterator[None]:
         raise DataError(f"{owner}: {error.message}", remedy=error.remedy) from error
 
 
-def _read(source: Path, table: ManifestOptions) -> ImageDataset:
-    images = ImageDataset.read(source, table)
+def _read(source: Path, options: ManifestOptions) -> ImageDataset:
+    images = ImageDataset.read(source, options)
     for note in images.notes:
         print_line(f"{source}: {note}")
     return images
 
 
-def _read_groups(sources: Sources, table: ManifestOptions) -> dict[str, list[ImageRecord]]:
+def _read_groups(sources: Sources, options: ManifestOptions) -> dict[str, list[ImageRecord]]:
     """Read the records by hospital. Those under "" belong to none; under --hospitals there is one group."""
     if len(sources.paths) > 1 or sources.num_hospitals:
         named = zip(_source_names(sources.paths), sources.paths, strict=True)
-        return {name: [*_read(path, table)] for name, path in named}
+        return {name: [*_read(path, options)] for name, path in named}
     (path,) = sources.paths
     column = sources.hospital_column or HOSPITAL_COLUMN
     remedy = (
@@ -133,7 +133,7 @@ def _read_groups(sources: Sources, table: ManifestOptions) -> dict[str, list[Ima
         "--hospitals 4 divide the images"
     )
     try:
-        images = _read(path, replace(table, subgroup_columns=(column,)))
+        images = _read(path, replace(options, subgroup_columns=(column,)))
     except UsageError as error:
         raise UsageError(error.message, remedy=f"{remedy}; {error.remedy}") from error
     groups: dict[str, list[ImageRecord]] = {}
@@ -158,13 +158,16 @@ def _source_names(paths: Sequence[Path]) -> list[str]:
 
 def _hold_out_patients(groups: Mapping[str, Sequence[ImageRecord]], classes: Classes) -> dict[str, list[ImageRecord]]:
     """Mark TEST_SHARE of the patients as "test", unless the data mark some already."""
-    records = [record for group in groups.values() for record in group]
-    if any(record.split == "test" for record in records):
+    if any(record.split == "test" for group in groups.values() for record in group):
         return {name: [*group] for name, group in groups.items()}
-    held_out = {
-        record.image_refs
-        for record in ImageDataset(records, classes).with_splits(validation=0, seed=0, test=TEST_SHARE).subset("test")
-    }
+    # Without a patient ID the file name stands for the patient, and hospitals may number their files alike.
+    records = [
+        replace(record, group=record.group or f"{name}/{record.label}/{record.study or record.path.name}")
+        for name, group in groups.items()
+        for record in group
+    ]
+    divided = ImageDataset(records, classes).with_splits(validation=0, seed=0, test=TEST_SHARE)
+    held_out = {record.image_refs for record in divided.subset("test")}
     if not held_out:
         raise DataError(
             f"{format_count(len(records), classes.unit)} are too few to hold out test patients",
@@ -178,11 +181,11 @@ def _hold_out_patients(groups: Mapping[str, Sequence[ImageRecord]], classes: Cla
 
 
 def _aggregator_images(
-    sources: Sources, table: ManifestOptions, unassigned: Sequence[ImageRecord]
+    sources: Sources, options: ManifestOptions, unassigned: Sequence[ImageRecord]
 ) -> list[ImageRecord]:
     """The images of --aggregator-images, or else the manifest's rows that name no hospital, if they suffice."""
     if sources.aggregator is not None:
-        records = [record for record in _read(sources.aggregator, table) if record.split != "test"]
+        records = [record for record in _read(sources.aggregator, options) if record.split != "test"]
     else:
         records = [*unassigned] if len(unassigned) >= MIN_REFERENCE_IMAGES else []
     if unassigned and (sources.aggregator is not None or not records):

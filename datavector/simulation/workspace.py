@@ -87,9 +87,9 @@ def create_base_model(folder: Path, partition: Partition, network: NetworkOption
     if images is not None:
         write_manifest(images, partition.aggregator, folder=folder)
     with reading("aggregator"):
-        table = ManifestOptions(classes=partition.classes)
+        options = ManifestOptions(classes=partition.classes)
         return create_and_warm_start(
-            folder / "base", classes=classes, images=images, manifest_options=table, seed=seed, **network
+            folder / "base", classes=classes, images=images, manifest_options=options, seed=seed, **network
         )
 
 

@@ -18,7 +18,7 @@ def test_the_simulation_releases_the_weights_of_a_real_consortium(new_site, tmp_
     for seed, name in enumerate((*HOSPITALS, "test")):
         draw_images(site.data / name, seed=seed, images=30)
     site.start(
-        "base", "create", "--weights", "random", "--size", "28", "--blocks", "1", "--name", "small",
+        "base", "create", "--weights", "random", "--size", "42", "--blocks", "1", "--name", "small",
         "--images", site.data / "test", "--epochs", "1", "--output", site.base, log="base",
     ).succeed()  # fmt: skip
     printed = site.start(

@@ -9,12 +9,12 @@ from datavector.errors import UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
-from tests.integration.conftest import CLASSES, draw_images
+from tests.integration.conftest import draw_images
 
 pytestmark = pytest.mark.slow
 
 HOSPITALS = ("north", "south")
-SMALL = {"architecture": ARCHITECTURE, "weights": "random", "size": 28, "epochs": 1}
+SMALL = {"architecture": ARCHITECTURE, "weights": "random", "size": 42, "epochs": 1}
 
 
 @pytest.fixture(scope="module")
@@ -84,9 +84,11 @@ def test_other_kinds_of_labels_are_simulated_too(simulate, images, tmp_path, kin
         for name in HOSPITALS:
             for image in sorted((images / name).rglob("*.png")):
                 label = image.parent.name
+                if "labels" in kind and label == "nevus":
+                    label = "No Finding"
                 writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
     result = simulate(manifest, test=None, rows="merged,zero", generations=0, **kind)
-    assert result.test_patients == 6 * len(CLASSES)
+    assert 0.15 <= result.test_patients / 90 <= 0.45  # a fifth of each class; with findings, also of their absence
     assert result.test_images == result.test_patients * (1 if "pictures" in kind else 2)
     assert all(row.auroc.value > 0.7 for row in result.rows)
 

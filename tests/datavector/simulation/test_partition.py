@@ -42,7 +42,7 @@ def test_folders_are_hospitals_named_by_what_tells_them_apart(images):
 def test_without_test_images_a_fifth_of_the_patients_is_held_out(images):
     partition = read_partition(Sources([images / "North/scans", images / "south/scans"]), ManifestOptions(), seed=0)
     records = [record for records in partition.hospitals.values() for record in records]
-    assert 15 <= len(partition.test) <= 36  # files of the same name count as one patient
+    assert len(partition.test) == 18
     assert paths(partition.test) == paths(record for record in records if record.split == "test")
     assert {record.label for record in partition.test} == set(CLASSES)
 
