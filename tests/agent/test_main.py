@@ -156,7 +156,7 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
     site.receiver.reconcile()
     with pytest.raises(AlreadyWithdrawn, match="the aggregator withdrew this hospital's vector on"):
         poll_releases(north, ready, sent, once=True)
-    assert f"the aggregator has withdrawn vector {vector.file[1][:16]}" in capsys.readouterr().out
+    assert f"the aggregator has withdrawn vector {vector.blob_key[1][:16]}" in capsys.readouterr().out
 
     restored = start_receiver(store=tmp_path / "backup")
     assert [each.granted for each in restored.records.vectors()] == [True]

@@ -228,7 +228,7 @@ def test_hospitals_that_came_by_make_a_head_that_is_better_for_them(store, prepa
 
     def recognised(version: ModelVersion) -> float:
         counts, _ = evaluate_locally(
-            base, store.weights(version.name), store.directions(version.spec.body), images, labels
+            base, store.weights(version.name), store.load_projection(version.spec.body), images, labels
         )
         return accuracy(counts.confusion)
 
@@ -271,9 +271,7 @@ def test_the_same_inputs_give_the_same_bytes_in_any_order(tmp_path, prepare, tau
         build_version(store, (first := prepare(store, taught_base, *order)).name)
         simulate_visits(store, taught_base, first, *HOSPITALS)
         for name in order:  # as if they had come in this order
-            store.save_feature_statistics(
-                first.spec.backbone, name, store.load_feature_statistics(first.spec.backbone, name)
-            )
+            store.save_feature_statistics(first.spec.body, name, store.load_feature_statistics(first.spec.body, name))
         build_version(store, (second := prepare(store, taught_base, *order)).name)
         models = [(store.release(each.name) / "1/model.onnx").read_bytes() for each in (first, second)]
         made.append((first.name, second.name, models))

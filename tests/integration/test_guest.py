@@ -34,7 +34,7 @@ def test_a_guest_leaves_a_kilobyte_which_counts_and_can_be_taken_back(site_with_
     for hospital in ("north", "south"):
         site.agent(hospital, aggregator.address, "--once").succeed()
     printed = site.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE).succeed()
-    assert "ok    guarantee    AUROC 0.7, 4 of 4 looks left" in printed
+    assert "ok    guarantee    AUROC 0.7, 4 of 4 DP queries left" in printed
     assert "86 images of 18 patients" in printed
     assert "privacy budget: 3 of 4 DP queries left" in printed
 

@@ -76,7 +76,7 @@ def test_what_leaves_are_counts_of_held_out_images_and_sums_over_training_images
     store, network = site.receiver.store, build_model(site.base)
     load_weights(network, site.base, store.weights(VERSION))
     expected = run_inference(network, site.base, VALIDATION.images).confusion(VALIDATION.labels)
-    np.testing.assert_array_equal(store.trials(VERSION)["north"].counts.confusion, expected)
+    np.testing.assert_array_equal(store.load_evaluations(VERSION)["north"].counts.confusion, expected)
     features = run_inference(network, site.base, train_set.images).features.numpy() @ store.load_projection(BODY).T
     sums, found = (
         compute_feature_statistics(features, train_set.labels, 3),
@@ -95,7 +95,10 @@ def test_the_ledger_has_every_number_that_leaves(site, look):
     assert set(sending.payload) == {"version", "validation", "sums", "touched", "patients"}
     assert sum(map(int, sending.payload["validation"]["images"])) == len(VALIDATION)
     assert [int(count) for count in sending.payload["sums"]["counts"]] == [9, 9, 8]
-    assert sending.payload["sums"]["second"] == site.receiver.store.sums(BODY, "north").second.ravel().tolist()
+    assert (
+        sending.payload["sums"]["second"]
+        == site.receiver.store.load_feature_statistics(BODY, "north").second.ravel().tolist()
+    )
 
 
 def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, look):
@@ -108,7 +111,7 @@ def test_patients_whose_images_the_release_does_not_know_are_told_apart(site, lo
     look(shown, smallest_class=3)
     counts = site.receiver.store.load_evaluations(VERSION)["north"].counts
     labels = VALIDATION.labels.numpy()
-    assert counts.refused.tolist() == np.bincount(labels[far], minlength=3).tolist()
+    assert counts.ood_patients.tolist() == np.bincount(labels[far], minlength=3).tolist()
     known = ~far
     np.testing.assert_array_equal(
         counts.confusion,
@@ -125,7 +128,7 @@ def test_a_damaged_description_of_what_is_familiar_is_refused(site, look):
 
 def test_a_class_with_few_images_is_in_no_sum(site, look):
     look(site.release(directions=2), smallest_class=9)
-    assert site.receiver.store.sums(BODY, "north").counts.tolist() == [9, 9, 0]
+    assert site.receiver.store.load_feature_statistics(BODY, "north").counts.tolist() == [9, 9, 0]
 
 
 def test_nothing_is_told_of_classes_with_few_patients_held_out(site, look):
@@ -151,7 +154,7 @@ def test_patients_of_rare_classes_count_together_or_are_said_to_be_left_out(site
 
 def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
     look(site.release(directions=2), announced=(9, 0, 8), smallest_class=1)
-    assert site.receiver.store.sums(BODY, "north").counts.tolist() == [9, 0, 8]
+    assert site.receiver.store.load_feature_statistics(BODY, "north").counts.tolist() == [9, 0, 8]
 
 
 def test_in_more_directions_than_an_eighth_of_its_images_a_hospital_sums_nothing(site, look):
@@ -214,7 +217,7 @@ def with_directions(shown: BeginVisitReply, directions: np.ndarray) -> BeginVisi
 def test_directions_that_are_not_orthonormal_are_refused(site, look):
     """One very long one would give single images away."""
     shown = site.release()
-    directions = site.receiver.store.directions(BODY)
+    directions = site.receiver.store.load_projection(BODY)
     for wrong in (1.01 * directions, directions[[0, 0]], np.nan * directions):
         assert refused(site, look(with_directions(shown, wrong))).startswith("its projection is not orthonormal")
 

@@ -304,7 +304,7 @@ def test_a_withdrawal_whose_answer_was_lost_takes_no_later_vector_back(south: So
 def test_a_site_that_is_killed_over_a_letter_withdraws_once(south: South, receiver: Serving, again, monkeypatch):
     again()
     with monkeypatch.context() as patched:
-        patched.setattr("aggregator.receiver.offline.files_named", lambda _: 1 / 0)
+        patched.setattr("aggregator.receiver.offline.referenced_files", lambda _: 1 / 0)
         with pytest.raises(DataVectorError):
             south.carry()
     south.journey()

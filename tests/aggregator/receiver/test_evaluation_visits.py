@@ -156,7 +156,10 @@ def test_an_answer_that_got_lost_is_given_again_and_changes_nothing(receiver, ho
     north.tell(north.report(shown))
     kept = receiver.store.visits(first.spec.body), receiver.store.load_evaluations(first.name)["north"].counts.patients
     assert north.tell(north.report(shown, images=20)) == "nothing new"
-    assert kept == (receiver.store.visits(first.spec.body), receiver.store.trials(first.name)["north"].counts.patients)
+    assert kept == (
+        receiver.store.visits(first.spec.body),
+        receiver.store.load_evaluations(first.name)["north"].counts.patients,
+    )
 
 
 def test_a_hospital_that_is_not_in_the_version_only_tells_how_good_it_is(receiver, hospital, first):

@@ -203,7 +203,7 @@ def test_a_store_with_generations_is_refused_by_software_that_knows_none(start, 
     site.send(*HOSPITALS)
     site.receiver.release()
     site.teach("north")
-    monkeypatch.setattr("datavector.utils.fs.NEWEST", {})
+    monkeypatch.setattr("datavector.utils.fs.NEWEST_FOLDER_FORMATS", {})
     with pytest.raises(UsageError, match=r"datavector-aggregator/2.*needs DataVector 0\.2\.0 or newer"):
         Store(site.receiver.store.root)
 

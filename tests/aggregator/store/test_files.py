@@ -168,7 +168,7 @@ def some_sums() -> FeatureStatistics:
 def test_sums_come_back_to_the_last_bit_and_their_digest_tells_them_from_others(store):
     left = some_sums()
     store.save_feature_statistics("b0dy", "st.mary", left)
-    found = store.sums("b0dy", "st.mary")
+    found = store.load_feature_statistics("b0dy", "st.mary")
     assert all(np.array_equal(value, getattr(found, name)) for name, value in vars(left).items())
     store.save_feature_statistics("b0dy", "north", replace(left, second=2 * left.second))
     assert set(store.visits("b0dy")) == {"st.mary", "north"}
@@ -176,13 +176,13 @@ def test_sums_come_back_to_the_last_bit_and_their_digest_tells_them_from_others(
 
 
 def test_the_directions_of_a_network_are_kept_until_its_visits_are_erased(store):
-    assert store.directions("b0dy") is None
+    assert store.load_projection("b0dy") is None
     store.save_projection("b0dy", directions := np.eye(2, 5, dtype=np.float32))
     store.save_feature_statistics("b0dy", "north", some_sums())
     store.save_feature_statistics("0ther", "north", some_sums())
-    assert np.array_equal(store.directions("b0dy"), directions)
+    assert np.array_equal(store.load_projection("b0dy"), directions)
     store.erase_visits("b0dy")
-    assert (store.directions("b0dy"), store.visits("b0dy"), store.visited()) == (None, {}, {"0ther"})
+    assert (store.load_projection("b0dy"), store.visits("b0dy"), store.visited()) == (None, {}, {"0ther"})
 
 
 def test_trials_come_back_by_hospital(store):
@@ -195,7 +195,7 @@ def test_trials_come_back_by_hospital(store):
     found = store.load_evaluations("brain-1")["north"]
     for kind in ("confusion", "bins", "scores"):
         assert np.array_equal(getattr(found.counts, kind), getattr(left.counts, kind))
-    assert np.array_equal(found.groups["sex", "female"], groups["sex", "female"])
+    assert np.array_equal(found.subgroups["sex", "female"], groups["sex", "female"])
     assert (found.about, found.untouched) == (left.about, False)
 
 
@@ -206,7 +206,7 @@ def test_patients_of_rare_classes_are_kept(store):
     found = store.load_evaluations("brain-1")["north"]
     assert (found.flow, found.counts.patients) == (left.flow, 15)
     for name, values in vars(left.counts.rare_classes).items():
-        assert np.array_equal(getattr(found.counts.rest, name), values)
+        assert np.array_equal(getattr(found.counts.rare_classes, name), values)
 
 
 def test_counts_of_older_software_are_a_trial(store):
@@ -230,10 +230,10 @@ def test_a_hospital_is_asked_again_for_what_a_power_cut_has_damaged_of_it(store)
                 assert store.evaluators("brain-1") == frozenset(), damage
             if file.parent.name == "b0dy" and file.suffix == ".json":
                 with pytest.raises(FileNotFoundError, match="they will be requested again"):
-                    store.sums("b0dy", "north")
+                    store.load_feature_statistics("b0dy", "north")
                 assert store.visits("b0dy") == {}, damage
             if file.suffix == ".npy" and "half zeros" not in damage:
-                assert store.directions("b0dy") is None, damage
+                assert store.load_projection("b0dy") is None, damage
 
 
 # --- Reports, erasure

@@ -39,7 +39,7 @@ def test_in_any_blocks_and_threads(base, inputs, expected, tmp_path, monkeypatch
         if method not in BY_INNER_PRODUCTS:
             monkeypatch.setattr(vector_set, "MAX_ROW_ELEMENTS", length)
         monkeypatch.setattr(engine, "BLOCKS_PER_TASK", run)
-        monkeypatch.setattr(pool, "MOST_THREADS", threads)
+        monkeypatch.setattr(pool, "MAX_THREADS", threads)
         assert merged_bytes(base, inputs, tmp_path / str(length), method) == expected[method]
 
 

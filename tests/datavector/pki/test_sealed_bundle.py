@@ -32,7 +32,7 @@ def write(authority: Path, tmp_path: Path) -> Write:
             path.open("wb") as file,
             write_bundle(
                 file, folder / f"{name}.crt", folder / f"{name}.key",
-                number=7, answers=3, to=SITE.public_key(), reply_to=SOUTH.public_key(),
+                sequence=7, acknowledged=3, recipient_key=SITE.public_key(), reply_to=SOUTH.public_key(),
             ) as seal,
         ):  # fmt: skip
             for part in parts:

@@ -100,7 +100,7 @@ def test_only_the_signer_of_releases_may_sign_them(
     with pytest.raises(CertificateError, match=r"is not for signing releases .*certs issue --releases"):
         sign(name)
     with monkeypatch.context() as forger:
-        forger.setattr(signature, "identity_of", lambda _: Identity("datavector.local", "releases"))
+        forger.setattr(signature, "parse_identity", lambda _: Identity("datavector.local", "releases"))
         release = sign(name)
     with pytest.raises(ReleaseError, match=f"{name}, who may not sign releases"):
         read_signature(release, ca)

@@ -112,7 +112,7 @@ def test_a_gpu_that_cannot_compute_is_named_before_anything_begins(
     fake_gpus(monkeypatch, "Tesla V100", fault=fault)
     with pytest.raises(DataVectorError, match=message):
         check_device()
-    monkeypatch.setattr(preflight, "are_now", lambda _hours: False)
+    monkeypatch.setattr(preflight, "is_within_hours", lambda _hours: False)
     assert check_device().startswith("1 x Tesla V100"), "outside of the hours of training others may have it"
     assert choose_device("cpu").type == "cpu"
     with pytest.raises(RuntimeError, match="another fault"), translate_device_errors():

@@ -83,7 +83,7 @@ def test_four_images_of_each_class_teach_a_network_that_knows_none(base, tmp_pat
 def test_images_for_testing_teach_nothing(create, images, tmp_path):
     some(images, tmp_path / "given" / "train", dark=10, red=10)
     some(images, tmp_path / "given" / "test", dark=3, red=3)
-    taught = create(images=tmp_path / "given").taught
+    taught = create(images=tmp_path / "given").reference_summary
     assert taught["images"] == {"dark": 16, "red": 16}
     assert taught["held_out"]["images"] == 8 + 12
 

@@ -45,7 +45,7 @@ def test_chexpert_has_a_column_for_each_finding_and_patients_in_its_paths(tmp_pa
     table = replace(
         TABLE,
         labels={"Pleural Effusion": "effusion"},
-        only={"Frontal/Lateral": "frontal"},
+        filters={"Frontal/Lateral": "frontal"},
         uncertain="unknown",
         blank="unknown",
     )
@@ -109,9 +109,9 @@ def test_findings_that_a_list_never_names_are_unknown_unless_readers_looked_for_
     assert labels(path, table) == {"a": "effusion", "b": "no effusion"}
     read_records(path, table, said.append)
     assert said == ["The manifest does not annotate Pleural_Thickening: unknown for all its images."]
-    known = replace(table, known=("effusion", "pleural thickening"))
+    known = replace(table, annotated_findings=("effusion", "pleural thickening"))
     assert labels(path, known)["a"] == "effusion|no Pleural_Thickening"
-    assert labels(path, replace(known, known=("pleural thickening",))) == {
+    assert labels(path, replace(known, annotated_findings=("pleural thickening",))) == {
         "a": "effusion|no Pleural_Thickening",
         "b": "no effusion|no Pleural_Thickening",
     }
@@ -152,7 +152,7 @@ def test_padchest_lists_findings_as_python_does(tmp_path: Path) -> None:
     )
     path = make(tmp_path, text, "0/1_a.png", "0/1_b.png", *(f"3/1_{name}.png" for name in "cdef"))
     names = {"pleural effusion": "effusion", "normal": "", "exclude": "unknown"}
-    table = replace(TABLE, labels=names, only={"Projection": "PA|AP"}, blank="unknown")
+    table = replace(TABLE, labels=names, filters={"Projection": "PA|AP"}, blank="unknown")
     assert labels(path, table) == {
         "1_a": "effusion|nodule",
         "1_c": "no effusion|no nodule",
@@ -241,7 +241,9 @@ def test_a_table_with_both_forms_needs_a_word_which_counts(tmp_path: Path) -> No
     with pytest.raises(DataError, match=r"a column 'labels', which lists findings, and columns .* 'Effusion'; choose"):
         read_records(path, TABLE)
     assert labels(path, replace(TABLE, columns={"label": ""})) == {"a": "effusion|nodule"}
-    assert labels(path, replace(TABLE, columns={"label": "labels"}, known=FINDINGS)) == {"a": "effusion|no nodule"}
+    assert labels(path, replace(TABLE, columns={"label": "labels"}, annotated_findings=FINDINGS)) == {
+        "a": "effusion|no nodule"
+    }
 
 
 @pytest.mark.parametrize(
@@ -290,7 +292,10 @@ def test_main_diagnoses_do_not_say_what_else_there_is(tmp_path: Path) -> None:
     path = make(tmp_path, "file,label\na.png,effusion\nb.png,nodule\n")
     with pytest.raises(DataError, match=r"names one finding of each image, and never 'No Finding'.* known = "):
         read_records(path, TABLE)
-    assert labels(path, replace(TABLE, known=("effusion",))) == {"a": "effusion", "b": "no effusion|nodule"}
+    assert labels(path, replace(TABLE, annotated_findings=("effusion",))) == {
+        "a": "effusion",
+        "b": "no effusion|nodule",
+    }
 
 
 def test_names_that_do_not_fit_are_told(tmp_path: Path) -> None:
@@ -320,7 +325,7 @@ def test_folders_tell_of_one_finding_each(tmp_path: Path) -> None:
         (tmp_path / name / f"{name}.png").touch()
     table = replace(TABLE, labels={"normal": "No Finding"})
     assert labels(tmp_path, table) == {"Effusion": "effusion", "normal": "no effusion"}
-    assert labels(tmp_path, replace(table, known=FINDINGS))["Effusion"] == "effusion|no nodule"
+    assert labels(tmp_path, replace(table, annotated_findings=FINDINGS))["Effusion"] == "effusion|no nodule"
     assert labels(tmp_path, replace(table, labels={"normal": "no effusion"}))["normal"] == "no effusion"
     with pytest.raises(DataError, match=r"the model has no class 'normal' \(1 images\)"):
         require_known_labels(read_records(tmp_path, replace(TABLE, labels={"normal": "x"})), TABLE.classes)

@@ -357,8 +357,8 @@ def test_without_the_extra_the_message_says_what_to_install() -> None:
 import sys
 from pathlib import Path
 sys.modules["pydicom"] = None
-from datavector.data.io.dicom import identify
-identify(Path({str(FILES / "MR_small.dcm")!r}))
+from datavector.data.io.dicom import read_dicom_info
+read_dicom_info(Path({str(FILES / "MR_small.dcm")!r}))
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert "run: pip install 'datavector[dicom]'" in done.stderr.splitlines()[-1]
