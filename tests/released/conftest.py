@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import subprocess
 import tarfile
@@ -22,7 +23,7 @@ from tests.released.sites import EPOCHS, POLICY, Place, stored
 COMMITS = dict(
     line.split(maxsplit=1)
     for line in (Path(__file__).parent / "commits.txt").read_text().splitlines()
-    if not line.startswith("#")
+    if not line.startswith("#") and (" * " in line or os.environ.get("RELEASES") != "promised")
 )
 HOSPITALS = ("north", "south", "west", "east", "centre")
 COLOURS = {"keratosis": (150, 110, 70), "nevus": (190, 130, 120)}
