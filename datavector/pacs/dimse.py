@@ -27,7 +27,7 @@ from pynetdicom.sop_class import (  # type: ignore[attr-defined]
 from pynetdicom.transport import ThreadedAssociationServer
 
 from datavector.errors import DataVectorError, TryAgain, UsageError
-from datavector.pacs.patient_identification import OPTIONAL, REQUIRED
+from datavector.pacs.copy_patient_attributes import OPTIONAL, REQUIRED
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import OUT_OF_RESOURCES, SUCCESS, Outcome, Response, classify
 from datavector.pacs.study_spool import MAX_IDLE_SECONDS, StudySpool

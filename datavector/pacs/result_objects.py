@@ -43,7 +43,7 @@ from pydicom.uid import SecondaryCaptureImageStorage
 from datavector.artifacts.base_model import Input
 from datavector.data import DATAVECTOR_MANUFACTURER, ImageDataset, ImageRecord, ImageRef, file_error
 from datavector.errors import DataErrorCode
-from datavector.pacs.patient_identification import KEYWORDS, copy_identification, placeholder_identification
+from datavector.pacs.copy_patient_attributes import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page, reached_thresholds
 

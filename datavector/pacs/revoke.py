@@ -14,8 +14,8 @@ from pydicom import Dataset
 from pydicom.sr.codedict import codes
 
 from datavector.errors import DataVectorError, TryAgain, UsageError
+from datavector.pacs.copy_patient_attributes import copy_identification, placeholder_identification
 from datavector.pacs.dimse import check_connection, find_study, store
-from datavector.pacs.patient_identification import copy_identification, placeholder_identification
 from datavector.pacs.result_objects import common_attributes, make_page, make_repeatable
 from datavector.pacs.result_page import draw_note
 from datavector.pacs.settings import ArchiveSettings

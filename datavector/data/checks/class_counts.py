@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from datavector.data.checks.confounding import require_no_series_confounding
-from datavector.data.checks.files import check_files
+from datavector.data.checks.ignored_files_and_headers import check_files
 from datavector.data.checks.patient_leakage import check_patients
-from datavector.data.checks.remarks import Remark
+from datavector.data.checks.remark_type import Remark
 from datavector.data.records import (
     ImageRecord,
     collect_classes,

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.class_counts import DataSummary
-from datavector.data.checks.remarks import Remark, Severity
+from datavector.data.checks.remark_type import Remark, Severity
 from datavector.data.checks.result import CheckResult, DecodeReport
 from datavector.data.dataset import ImageDataset
 from datavector.data.decode import stored_size

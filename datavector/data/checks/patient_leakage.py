@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from statistics import median
 
-from datavector.data.checks.remarks import Remark
+from datavector.data.checks.remark_type import Remark
 from datavector.data.records import ImageRecord
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data.checks.remarks import Remark, severity_for
+from datavector.data.checks.remark_type import Remark, severity_for
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.class_counts import DataSummary
-from datavector.data.checks.files import check_dicom_headers
+from datavector.data.checks.ignored_files_and_headers import check_dicom_headers
 from datavector.data.checks.pixels import (
     ImageSignatures,
     check_pixels,
@@ -16,7 +16,7 @@ from datavector.data.checks.pixels import (
     concatenate_signatures,
     report_decode_failures,
 )
-from datavector.data.checks.remarks import Remark, Verdict, compute_verdict
+from datavector.data.checks.remark_type import Remark, Verdict, compute_verdict
 from datavector.data.dataset import DecodedImages, ImageDataset
 from datavector.data.input_errors import DecodeFailure, WarningNote
 from datavector.data.records import ImageRecord, ManifestOptions

@@ -6,7 +6,7 @@ import pytest
 
 from datavector.data import ImageRecord
 from datavector.data.checks.class_counts import summarise
-from datavector.data.checks.remarks import compute_verdict
+from datavector.data.checks.remark_type import compute_verdict
 from datavector.errors import DataError
 from datavector.labels import Classes, multilabel_classes
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from datavector.data import ImageRecord
-from datavector.data.checks.files import check_dicom_headers
+from datavector.data.checks.ignored_files_and_headers import check_dicom_headers
 from datavector.data.checks.patient_leakage import check_patients, find_reused_patient_numbers
 from datavector.data.records import collect_classes
 from datavector.labels import Classes

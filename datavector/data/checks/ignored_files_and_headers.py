@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from datavector.data.checks.patient_leakage import find_split_leaks
-from datavector.data.checks.remarks import Remark, Severity
+from datavector.data.checks.remark_type import Remark, Severity
 from datavector.data.index.dicom_headers import format_kind_counts, read_headers
 from datavector.data.index.image_folder import count_ignored_files
 from datavector.data.index.patient_ids import Owner, find_owners, find_patient_ids

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from datavector.data import ImageRecord
-from datavector.data.checks.files import check_files
+from datavector.data.checks.ignored_files_and_headers import check_files
 
 
 def kinds(root: Path, *names: str) -> dict[str, str]:
