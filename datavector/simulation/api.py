@@ -91,7 +91,7 @@ def simulate(
             "method": method,
             "policy name": policy,
         }
-        workspace.require_same_inputs(work, partition, inputs)
+        workspace.prepare_folder(work, partition, inputs)
         workspace.write_manifests(work, partition)
         base_model = base_model or workspace.create_base_model(work, partition, network, agent.training.seed)
         experiment = Experiment(workspace.load_federation(work, partition, base_model, agent, policy_options))

@@ -1,4 +1,4 @@
-"""Draw the table of a simulation as a chart: each model's metrics with their confidence intervals."""
+"""Draw a simulation's results as a chart: each model's metrics with their confidence intervals."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import TITLES, SimulationResult
+from datavector.simulation.results import METRIC_TITLES, SimulationResult
 
 COLOURS = {RowKind.MERGED: "#1f6f54", RowKind.ALONE: "#3f6f9f", RowKind.POOLED: "#b8791f"}
-CONTROL_COLOUR = "#777777"
+BASELINE_COLOUR = "#777777"
 
 
 def draw_chart(result: SimulationResult, path: Path) -> None:
     figure = Figure(figsize=(11, 0.35 * len(result.rows) + 1.3), layout="constrained")
-    panels = figure.subplots(1, len(TITLES), sharey=True)
-    for axes, (metric, title) in zip(panels, TITLES.items(), strict=True):
+    panels = figure.subplots(1, len(METRIC_TITLES), sharey=True)
+    for axes, (metric, title) in zip(panels, METRIC_TITLES.items(), strict=True):
         for position, row in enumerate(result.rows):
-            value, low, high = (100 * share for share in row.bootstrap.estimate(metric))
-            colour = COLOURS.get(row.kind, CONTROL_COLOUR)
+            value, low, high = (100 * fraction for fraction in row.bootstrap.estimate(metric))
+            colour = COLOURS.get(row.kind, BASELINE_COLOUR)
             axes.hlines(position, low, high, color=colour, linewidth=2, alpha=0.5)
             axes.plot(value, position, "o", color=colour)
         best = result.best_hospital(metric)
@@ -31,5 +31,5 @@ def draw_chart(result: SimulationResult, path: Path) -> None:
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_yticks(range(len(result.rows)), [row.model for row in result.rows])
     panels[0].invert_yaxis()
-    figure.suptitle(f"{result.test_images:,} test images; bars are 95% confidence intervals by patient", fontsize=10)
+    figure.suptitle(f"{result.test_images:,} test images; bars are 95% bootstrap confidence intervals", fontsize=10)
     figure.savefig(path, dpi=130)

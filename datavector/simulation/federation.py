@@ -33,7 +33,7 @@ from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import write_local_weights
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.partition import reading
+from datavector.simulation.partition import prefix_data_errors
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import sha256_file
@@ -123,7 +123,7 @@ class Federation:
             settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, previous.provisional.name)})
         hospital = self.hospitals[name]
         checkpoints = self.folder / "training" / path.stem
-        with reading(name):
+        with prefix_data_errors(name):
             result = train(base, hospital.train, hospital.val, settings, checkpoints, on_step=on_step)
         write_vector(path, base, result.tensors(base))
         shutil.rmtree(checkpoints)

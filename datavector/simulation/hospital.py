@@ -1,4 +1,4 @@
-"""A simulated hospital: its images, split, decoded and checked as its agent would."""
+"""The images of a simulated hospital, split, decoded and checked as its agent would do it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
-from datavector.simulation.partition import reading
+from datavector.simulation.partition import prefix_data_errors
 from datavector.utils.console import print_line, progress
 
 
@@ -47,7 +47,7 @@ class Hospital:
             cache: a folder for the decoded pixels.
         """
         data = settings.require_data()
-        with reading(name):
+        with prefix_data_errors(name):
             images = ImageDataset(records, base.classes)
             images = images.with_splits(validation=data.validation, seed=settings.training.seed, test=data.test)
             summary = images.summary().raise_for_faults()

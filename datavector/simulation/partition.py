@@ -100,14 +100,14 @@ def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Par
     training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
     _require_disjoint(training, test)
     classes = options.classes or ImageDataset(training, options.classes).observed_classes
-    with reading("test set"):
+    with prefix_data_errors("test set"):
         ImageDataset(test, classes).require_known_labels()
     return Partition(classes, hospitals, aggregator, sorted(test))
 
 
 @contextmanager
-def reading(owner: str) -> Iterator[None]:
-    """Say in any DataError of the block whose images it is about."""
+def prefix_data_errors(owner: str) -> Iterator[None]:
+    """Prefix any DataError of the block with the name of the images' owner, such as a hospital."""
     try:
         yield
     except DataError as error:

@@ -12,7 +12,7 @@ from datavector.simulation.metrics import METRICS, Bootstrap, Estimate
 from datavector.simulation.options import RowKind
 
 FORMAT = "datavector-simulation/1"
-TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
+METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class SimulationResult:
         lines = [
             f"{self.test_images:,} test images of {self.test_patients:,} patients. In %, "
             "with 95% confidence intervals:",
-            *format_table(TITLES.values(), figures),
+            *format_table(METRIC_TITLES.values(), figures),
         ]
         differences = {
             row.model: [format_difference(estimate) for estimate in self.differences_to_best_hospital(row).values()]
@@ -88,7 +88,7 @@ class SimulationResult:
         }
         if any(differences.values()):
             lines += ["", "Minus the best hospital alone in each metric. In points, with paired intervals:"]
-            lines += format_table(TITLES.values(), differences)
+            lines += format_table(METRIC_TITLES.values(), differences)
         if self.notes:
             lines += ["", *(f"Note: {note}" for note in self.notes)]
         return "\n".join(lines)

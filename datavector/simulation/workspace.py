@@ -19,34 +19,36 @@ from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital, decode
 from datavector.simulation.options import PolicyOptions
-from datavector.simulation.partition import Partition, reading
+from datavector.simulation.partition import Partition, prefix_data_errors
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import write_json
 
-INPUTS = "inputs.json"
-RESULTS = ("vectors", "logits")  # folders
+INPUTS_FILE = "inputs.json"
+RESULT_FOLDERS = ("vectors", "logits")
 
 
-def require_same_inputs(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
-    """Record what a simulation depends on, and refuse a folder whose results were made from something else.
+def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
+    """Record a simulation's inputs in its working folder, so that a later run resumes only with the same ones.
+
+    If the recorded inputs differ, a folder that has results is refused, and one that has none yet is emptied.
 
     Args:
-        options: by the name under which a difference is reported.
+        options: the settings that affect results, keyed by the name that the error shows.
     """
     inputs = json.loads(json.dumps({"images": _fingerprint(partition), **options}, default=str))
-    path = folder / INPUTS
-    if path.is_file() and any((folder / name).is_dir() and any((folder / name).iterdir()) for name in RESULTS):
+    path = folder / INPUTS_FILE
+    if path.is_file() and any((folder / name).is_dir() and any((folder / name).iterdir()) for name in RESULT_FOLDERS):
         earlier = json.loads(path.read_bytes())
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
             raise UsageError(
-                f"{folder.parent} holds a simulation with other {', '.join(changed)}",
+                f"{folder.parent} holds a simulation that differs in: {', '.join(changed)}",
                 remedy="give another folder with --output, or remove this one",
             )
     elif not path.is_file() or json.loads(path.read_bytes()) != inputs:
-        shutil.rmtree(folder, ignore_errors=True)  # nothing was trained yet, as when an error was corrected
+        shutil.rmtree(folder, ignore_errors=True)  # no results yet: say, the last run failed on bad input
     folder.mkdir(parents=True, exist_ok=True)
     write_json(path, inputs)
 
@@ -61,7 +63,7 @@ def _fingerprint(partition: Partition) -> str:
 
 
 def _size(path: Path) -> int:
-    """The size of a file; -1 if it cannot be read, which decoding reports."""
+    """The size of a file; -1 if it cannot be read. That error is reported later, on decoding."""
     try:
         return path.stat().st_size
     except OSError:
@@ -69,7 +71,7 @@ def _size(path: Path) -> int:
 
 
 def write_manifests(folder: Path, partition: Partition) -> None:
-    """Write each party's images as a manifest, with which real agents can repeat the simulation."""
+    """Write manifests of each hospital and of the test set, with which real agents can repeat the simulation."""
     (folder / "hospitals").mkdir(parents=True, exist_ok=True)
     for name, records in partition.hospitals.items():
         write_manifest(folder / "hospitals" / f"{name}.csv", records, folder=folder)
@@ -86,7 +88,7 @@ def create_base_model(folder: Path, partition: Partition, network: NetworkOption
     images = folder / "aggregator.csv" if partition.aggregator else None
     if images is not None:
         write_manifest(images, partition.aggregator, folder=folder)
-    with reading("aggregator"):
+    with prefix_data_errors("aggregator"):
         options = ManifestOptions(classes=partition.classes)
         return create_and_warm_start(
             folder / "base", classes=classes, images=images, manifest_options=options, seed=seed, **network
@@ -96,14 +98,14 @@ def create_base_model(folder: Path, partition: Partition, network: NetworkOption
 def load_federation(
     folder: Path, partition: Partition, base: BaseModel, settings: AgentSettings, policy: PolicyOptions
 ) -> Federation:
-    """Decode and check all images."""
+    """Build the Federation, decoding and checking the hospitals' and the test images."""
     device = choose_device(settings.training.device)
     cache = folder / "images"
     hospitals = {
         name: Hospital.load(name, records, base, settings, cache) for name, records in partition.hospitals.items()
     }
     max_corrupt = settings.require_data().max_corrupt
-    with reading("test set"):
+    with prefix_data_errors("test set"):
         images = ImageDataset(partition.test, base.classes)
         test = decode("test set", images, base, cache, max_corrupt)
         images.require_few_failures(test.corrupt, max_corrupt)
@@ -113,7 +115,7 @@ def load_federation(
 
 
 def notes_on_test_set(federation: Federation) -> list[str]:
-    """Name what makes the test set's figures less telling: missing classes, and copies of training images."""
+    """Return warnings about the test set: missing classes, and copies of training images."""
     test = federation.evaluator.test
     counts = ImageDataset(test.records, federation.base.classes).class_counts
     notes = [f"the test set has no image of {name!r}" for name in federation.base.classes if not counts[name]]

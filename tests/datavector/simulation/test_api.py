@@ -71,7 +71,7 @@ def test_an_interrupted_simulation_resumes_and_other_inputs_are_refused(simulate
     assert [row.model for row in result.rows] == ["north alone", "south alone", "Merged, generation 0"]
     assert sorted(path.name for path in vectors.iterdir()) == ["north.0.safetensors", "south.0.safetensors"]
     assert (vectors / "north.0.safetensors").stat().st_mtime_ns == written
-    with pytest.raises(UsageError, match="other settings"):
+    with pytest.raises(UsageError, match="differs in: settings"):
         simulate(rows="alone", epochs=2)
 
 
