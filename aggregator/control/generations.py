@@ -24,8 +24,8 @@ from datavector.artifacts.base_model import BaseModel
 def last_generation(policy: MergePolicy, base: BaseModel) -> int:
     """Return the number of a policy's last generation.
 
-    It is 0 for base models of which every tensor is trained, such as CNNs. They have BatchNorm statistics, or change
-    too much, to be retrained from a merged model.
+    It is 0 for base models of which every tensor is trained, such as torchvision's CNNs. They have BatchNorm
+    statistics, or change too much, to be retrained from a merged model. In timm's CNNs the statistics are frozen.
     """
     return policy.spec.generations.most if base.trained else 0
 

@@ -132,6 +132,10 @@ LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean")
 # A few images determine a case's logits, which makes training unstable at the higher learning rate.
 LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
 
+# For timm's CNNs. With ResNet-18, 1e-3 is no better, and a ridge strength of 0.01 costs 2 to 4 points.
+CNN_LEARNING_RATE = 3e-4
+CNN_HEAD_RIDGE = 0.1
+
 
 def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
     """Return the recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence.
@@ -155,3 +159,25 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
             degrees=180 if any_orientation else 12, shift=0.04, zoom=1.1, zoom_spread=0.15, light=0.15, smooth=True
         ),
     )
+
+
+def timm_recipe(*, is_batchnorm_cnn: bool, is_plain_vit: bool, is_single_label: bool, any_orientation: bool) -> Recipe:
+    """Return the recipe for a timm backbone: full fine-tuning, with a higher learning rate for CNNs.
+
+    Args:
+        is_batchnorm_cnn: the backbone has BatchNorm and no attention. ConvNeXt is trained like a transformer.
+        is_plain_vit: the backbone supports patch dropout.
+        is_single_label: the model is neither multi-label nor case-level.
+        any_orientation: the images may be rotated by any angle.
+    """
+    recipe = full_fine_tuning_recipe(any_orientation=any_orientation)
+    if is_batchnorm_cnn:
+        recipe = replace(
+            recipe, learning_rate=CNN_LEARNING_RATE, max_learning_rate=MAX_LEARNING_RATE, head_ridge=CNN_HEAD_RIDGE
+        )
+    if not is_plain_vit:
+        recipe = replace(recipe, patch_dropout=0.0)
+    if is_single_label:
+        return recipe
+    # Hospitals can refit only a softmax head over single images, and a dropped patch could hold the only finding.
+    return replace(recipe, method="mean", patch_dropout=0.0, head_scale=0.0, head_ridge=Recipe.head_ridge)

@@ -1,8 +1,7 @@
 """Create base models from pretrained networks, and build the torch network of a base model.
 
-The architectures are DINOv2, torchvision's classifiers (https://docs.pytorch.org/vision/stable/models.html) and
-EfficientNet-Lite0. The head is the layer whose shape depends on the number of classes. It is initialised randomly, from
-a seed that the base model records.
+The architectures are DINOv2, timm's models, torchvision's classifiers and EfficientNet-Lite0. The head is the layer
+whose shape depends on the number of classes. It is initialised randomly, from a seed that the base model records.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import difflib
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -20,22 +19,33 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torchvision import models
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel, Input, InputOptions, save_base
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel, Input, InputOptions, Origin, save_base
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray, TensorSpec
+from datavector.artifacts.timm_spec import TIMM_HEAD, TIMM_PREFIX, ModelArguments, TimmSpec, is_timm
 from datavector.artifacts.training_recipe import (
     LAST_BLOCKS_CASE_LEVEL_RECIPE,
     LAST_BLOCKS_RECIPE,
     Recipe,
     full_fine_tuning_recipe,
+    timm_recipe,
 )
 from datavector.backbones import dinov2
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2
 from datavector.backbones.load_pretrained import load_pretrained
 from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights, needs_lite0_packages
+from datavector.backbones.timm_network import (
+    TimmClassifier,
+    create_classifier,
+    install_remedy,
+    is_plain_vit,
+    verify_probes,
+)
+from datavector.backbones.timm_pretrained import describe_head, load_timm
 from datavector.case_pooling import SHARPNESS
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 from datavector.labels import Classes
+from datavector.utils.console import print_line
 
 DEFAULT = "dinov2_small"  # the default architecture
 # Trainable blocks of multi-label and case-level models, for which full fine-tuning has not been measured.
@@ -58,10 +68,11 @@ class NetworkOptions(InputOptions, total=False):
     name: str | None
     size: int | None
     blocks: int | None
+    model_args: ModelArguments | None
 
 
 def list_architectures() -> list[str]:
-    """Return the sorted names of the supported architectures."""
+    """Return the sorted names of the supported architectures, other than timm's."""
     return sorted(
         {EFFICIENTNET_LITE0, *DINOV2_CONFIGS, *models.list_models(module=models)} - set(UNSUPPORTED_ARCHITECTURES)
     )
@@ -77,31 +88,116 @@ def create_base(
     name: str | None = None,
     size: int | None = None,
     blocks: int | None = None,
+    model_args: ModelArguments | None = None,
     seed: int = 0,
     **input_options: Unpack[InputOptions],
 ) -> BaseModel:
     """Create a base model with a new head in the folder `path`.
 
     Args:
+        architecture: one of `list_architectures()`, or timm/NAME with an optional pretrained tag.
         classes: the label of each output, in order.
         weights: a checkpoint file or folder, a Hugging Face repository as owner/name@revision, or "random". Default:
-            the published weights of DINOv2 and EfficientNet-Lite0, and random weights for torchvision's networks.
+            the published weights of DINOv2, timm's models and EfficientNet-Lite0, and random ones for torchvision's.
         licence: licence of the weights. Default: the one in their model card.
         name: the name by which merge policies refer to the base model. Default: the architecture.
         size: side of the input images, in pixels. Default: 126 for DINOv2, 128 for EfficientNet-Lite0, and otherwise
-            the size at which torchvision's weights were trained.
+            the size at which the weights were pretrained.
         blocks: train only this many of DINOv2's last blocks, without augmentation, which agents before 0.14.0 support.
             Default: full fine-tuning, but DEFAULT_TRAINABLE_BLOCKS for multi-label and case-level models. Other
             architectures are always fully fine-tuned.
+        model_args: keyword arguments of a timm model that the weights' `config.json` lacks.
         seed: seed of the new head, and of random weights.
         input_options: pixel type, intensity window, resize mode and allowed flips; see `Input`.
     """
-    _require_supported(architecture)
-    input_ = replace(_default_input(architecture, size), **input_options)
-    trainable_modules, recipe = _choose_recipe(architecture, Classes(classes), input_, blocks)
-    network = _instantiate(architecture, len(classes), input_.size, seed, layer_scale=not recipe.is_basic)
+    if not is_timm(architecture):
+        _require_supported(architecture)
+    if size is not None:
+        _require_valid_size(architecture, size)
+    if blocks is not None and architecture not in DINOV2_CONFIGS:
+        raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --blocks")
+    if model_args and not is_timm(architecture):
+        raise UsageError(f"{architecture} is not a timm architecture", remedy="omit --model-arg")
+
+    request = _Request(architecture, Classes(classes), weights, licence, size, seed, input_options)
+    prepared = _prepare_timm(request, model_args or {}) if is_timm(architecture) else _prepare_builtin(request, blocks)
+    return save_base(
+        path,
+        name=name or architecture,
+        architecture=architecture,
+        classes=classes,
+        input=prepared.input,
+        head_seed=seed,
+        pretrained=prepared.pretrained_sha256,
+        origin=prepared.origin,
+        trained=prepared.trainable,
+        recipe=prepared.recipe,
+        timm=prepared.timm,
+        tensors=export_tensors(prepared.network),
+    )
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The arguments of `create_base` that apply to every architecture."""
+
+    architecture: str
+    classes: Classes
+    weights: Path | str | None
+    licence: str
+    size: int | None
+    seed: int
+    input_options: InputOptions
+
+
+@dataclass(frozen=True)
+class _PreparedNetwork:
+    """A network with pretrained weights and a new head, and what its base model records about it."""
+
+    network: nn.Module
+    input: Input
+    origin: Origin
+    pretrained_sha256: str
+    trainable: tuple[str, ...]
+    recipe: Recipe
+    timm: TimmSpec | None = None
+
+
+def _prepare_timm(request: _Request, model_args: ModelArguments) -> _PreparedNetwork:
+    classes = request.classes
+    pretrained = load_timm(
+        request.architecture,
+        len(classes),
+        source=request.weights,
+        licence=request.licence,
+        size=request.size,
+        model_args=model_args,
+        seed=request.seed,
+    )
+    network = pretrained.network
+    input_ = replace(pretrained.input, **request.input_options)
+    recipe = timm_recipe(
+        is_batchnorm_cnn=network.is_batchnorm_cnn,
+        is_plain_vit=is_plain_vit(network.backbone),
+        is_single_label=not classes.is_multilabel and not classes.is_case_level,
+        any_orientation=input_.mirror == "both",
+    )
+    _initialise_head(network, frozenset({f"{TIMM_HEAD}.weight", f"{TIMM_HEAD}.bias"}), request.seed)
+    print_line(f"head: {describe_head(network)}")
+    trainable = tuple(name for name, parameter in network.named_parameters() if parameter.requires_grad)
+    origin = pretrained.weights.origin
+    return _PreparedNetwork(network, input_, origin, pretrained.sha256, trainable, recipe, pretrained.spec)
+
+
+def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
+    architecture = request.architecture
+    input_ = replace(_default_input(architecture, request.size), **request.input_options)
+    trainable_modules, recipe = _choose_recipe(architecture, request.classes, input_, blocks)
+    network = _instantiate(
+        architecture, len(request.classes), input_.size, request.seed, layer_scale=not recipe.is_basic
+    )
     head_tensors = _find_head_tensors(architecture, input_.size)
-    pretrained = find_weights(architecture, weights, licence)
+    pretrained = find_weights(architecture, request.weights, request.licence)
     pretrained_sha256 = ""
     if pretrained.file is not None:
         checkpoint = pretrained.open_checkpoint()
@@ -109,20 +205,8 @@ def create_base(
         pretrained_sha256 = checkpoint.sha256()
     if pretrained.mean and pretrained.std:
         input_ = replace(input_, mean=pretrained.mean, std=pretrained.std)
-    _initialise_head(network, head_tensors, seed)
-    return save_base(
-        path,
-        name=name or architecture,
-        architecture=architecture,
-        classes=classes,
-        input=input_,
-        head_seed=seed,
-        pretrained=pretrained_sha256,
-        origin=pretrained.origin,
-        trained=trainable_modules,
-        recipe=recipe,
-        tensors=export_tensors(network),
-    )
+    _initialise_head(network, head_tensors, request.seed)
+    return _PreparedNetwork(network, input_, pretrained.origin, pretrained_sha256, trainable_modules, recipe)
 
 
 def _choose_recipe(
@@ -131,8 +215,6 @@ def _choose_recipe(
     """Return the trainable modules of a new base model (empty for all), and its training recipe."""
     config = DINOV2_CONFIGS.get(architecture)
     if config is None:
-        if blocks is not None:
-            raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --blocks")
         return (), Recipe()
     if blocks is None and not classes.is_multilabel and not classes.is_case_level:
         return dinov2.full_fine_tuning_modules(config), full_fine_tuning_recipe(any_orientation=input_.mirror == "both")
@@ -150,7 +232,33 @@ def build_model(base: BaseModel) -> nn.Module:
     """Build a base model's network with its start weights, in eval mode, on the CPU.
 
     The network maps normalised images, shape (N, 3, size, size), to logits, shape (N, classes).
+
+    Raises:
+        BaseModelError: this installation cannot, or must not, build the network.
     """
+    network = _build_builtin(base) if base.timm is None else _build_timm(base, base.timm)
+    for name, parameter in network.named_parameters():
+        parameter.requires_grad_(base.is_trainable(name))
+    return network.eval()
+
+
+def _build_timm(base: BaseModel, spec: TimmSpec) -> TimmClassifier:
+    try:
+        network = create_classifier(
+            base.architecture, spec.arguments, len(base.classes), base.input.size, created_with=spec.version
+        )
+        load_weights(network, base, base.path / BASE_WEIGHTS_FILE)
+        verify_probes(network, spec)
+    except (UsageError, WrongLayout) as error:
+        remedy = install_remedy(spec.version) if isinstance(error, WrongLayout) else error.remedy
+        raise BaseModelError(f"base model {base.name} cannot be built: {error.message}", remedy=remedy) from error
+    if base.start:
+        load_weights(network, base, base.start)
+    network.set_patch_dropout(base.recipe.patch_dropout)
+    return network
+
+
+def _build_builtin(base: BaseModel) -> nn.Module:
     try:
         _require_supported(base.architecture)
         has_layer_scale = bool(scaled_layers(base.layout.by_name))
@@ -165,18 +273,21 @@ def build_model(base: BaseModel) -> nn.Module:
             f"base model {base.name} cannot be built: {error.message}",
             remedy="use the version of DataVector that created it",
         ) from error
-    for name, parameter in network.named_parameters():
-        parameter.requires_grad_(base.is_trainable(name))
     if isinstance(network, Dinov2):
         if base.caches_activations:
             network.frozen_blocks = dinov2.count_frozen_blocks(DINOV2_CONFIGS[base.architecture], base.trained)
         network.patch_dropout = base.recipe.patch_dropout
-    return network.eval()
+    return network
 
 
-def count_blocks_above(architecture: str, tensor: str) -> int:
-    """Count the blocks between a tensor and the head, for layer-wise learning rate decay; 0 except for DINOv2."""
-    return dinov2.count_blocks_above(DINOV2_CONFIGS[architecture], tensor) if architecture in DINOV2_CONFIGS else 0
+def layer_depths(network: nn.Module, architecture: str) -> dict[str, int]:
+    """Count the blocks between each parameter and the head, for layer-wise learning rate decay. Omitted ones have 0."""
+    if isinstance(network, TimmClassifier):
+        return network.count_groups_above()
+    config = DINOV2_CONFIGS.get(architecture)
+    if config is None:
+        return {}
+    return {name: dinov2.count_blocks_above(config, name) for name, _ in network.named_parameters()}
 
 
 def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
@@ -243,13 +354,14 @@ def _require_supported(architecture: str) -> None:
     supported = list_architectures()
     if architecture not in supported:
         closest = difflib.get_close_matches(architecture, supported, n=1, cutoff=0)[0]
-        raise UsageError(f"unknown architecture {architecture!r}", remedy=f"did you mean {closest!r}?")
+        raise UsageError(
+            f"unknown architecture {architecture!r}",
+            remedy=f"did you mean {closest!r}? timm's architectures are named {TIMM_PREFIX}NAME",
+        )
 
 
 def _default_input(architecture: str, size: int | None) -> Input:
     """Return the preprocessing of the architecture's published weights, at `size` pixels if that is given."""
-    if size is not None:
-        _require_valid_size(architecture, size)
     if architecture in DINOV2_CONFIGS:
         return Input(size or dinov2.DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
     if architecture == EFFICIENTNET_LITE0:

@@ -23,7 +23,9 @@ from datavector.artifacts.checkpoints.tensor_names import (
 )
 from datavector.artifacts.checkpoints.torch_tensors import to_torch
 from datavector.artifacts.layer_scale import scaled_layers
-from datavector.backbones import dinov2
+from datavector.artifacts.timm_spec import is_timm
+from datavector.backbones import dinov2, timm_weights
+from datavector.backbones.timm_network import is_plain_vit
 from datavector.errors import ArtifactError, BaseModelError
 from datavector.utils.console import print_line
 
@@ -52,10 +54,10 @@ def load_pretrained(
     target = {name: tensor for name, tensor in network.state_dict().items() if tensor.is_floating_point()}
     mismatch_message = f"{checkpoint.path} does not fit {architecture}"
     remedy = f"give weights of {architecture}, or give the checkpoint's own architecture with --architecture"
-    weights, ignored = _read_network_tensors(checkpoint, _renamer(network), target.keys())
+    weights, ignored = _read_network_tensors(checkpoint, _renamer(network, architecture), target.keys())
     try:
-        weights = _adapt_to_network(weights, network)
-    except (RuntimeError, ValueError, KeyError, IndexError) as error:
+        weights = _adapt_to_network(weights, network, architecture)
+    except (RuntimeError, ValueError, LookupError, AssertionError, AttributeError, TypeError) as error:
         detail = " ".join(str(error).split())[:300]
         raise BaseModelError(f"{mismatch_message}: {detail}", remedy=remedy) from error
 
@@ -70,6 +72,8 @@ def load_pretrained(
         expected = {name: shape for name, shape in expected.items() if name not in classifier_tensors}
 
     network_modules = {top_level_module(name) for name in target}
+    if is_timm(architecture):  # timm keeps an Identity in place of each optional layer, such as CLIP's `norm_pre`
+        network_modules |= {name for name, _ in network.named_children()}
     for name in weights.keys() - expected.keys():
         if top_level_module(name) in classifier_modules:
             del actual[name]
@@ -109,10 +113,12 @@ def _read_network_tensors(
     return weights, outside
 
 
-def _renamer(network: nn.Module) -> Callable[[str], str]:
+def _renamer(network: nn.Module, architecture: str) -> Callable[[str], str]:
     """Return the function that translates a checkpoint's tensor names to the network's."""
     if isinstance(network, dinov2.Dinov2):
         return dinov2.rename_published
+    if is_timm(architecture) and is_plain_vit(network):
+        return timm_weights.rename_transformers
     return partial(_rename_torchvision, [name for name, _ in network.named_children()])
 
 
@@ -126,8 +132,10 @@ def _rename_torchvision(child_names: list[str], name: str) -> str:
     return name
 
 
-def _adapt_to_network(weights: StateDict, network: nn.Module) -> StateDict:
-    """Interpolate position embeddings to the network's input size, and convert DINOv2's attention and LayerScale."""
+def _adapt_to_network(weights: StateDict, network: nn.Module, architecture: str) -> StateDict:
+    """Interpolate position embeddings to the network's input size, and convert attention and LayerScale."""
+    if is_timm(architecture):
+        return timm_weights.convert_to_backbone(weights, network)
     if isinstance(network, dinov2.Dinov2):
         has_layer_scale = bool(scaled_layers(network.state_dict()))
         return dinov2.convert_published(weights, network.image_size, layer_scale=has_layer_scale)

@@ -6,7 +6,7 @@ import json
 import re
 import sys
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from datavector.artifacts.checkpoints import (
     load_checkpoint,
     split_key,
 )
+from datavector.artifacts.timm_spec import is_timm
 from datavector.errors import ArtifactError, BaseModelError, DataVectorError, requires_extra
 from datavector.utils.console import print_line
 from datavector.utils.fs import translate_disk_full
@@ -53,6 +54,7 @@ class PretrainedWeights:
         file: the checkpoint file or shard index; None for random weights.
         mean, std: the per-channel normalisation used in pretraining; None if the publisher does not state it.
         key: the dotted key of the weights within the file; "" to select them automatically.
+        is_from_folder: a folder or repository was given, so the other files beside `file` describe it.
     """
 
     file: Path | None
@@ -60,6 +62,7 @@ class PretrainedWeights:
     mean: Channels | None = None
     std: Channels | None = None
     key: str = ""
+    is_from_folder: bool = False
 
     def open_checkpoint(self) -> Checkpoint:
         """Open `file`, which must not be None."""
@@ -97,8 +100,18 @@ def find_weights(architecture: str, source: Path | str | None, licence: str = ""
             f"{source} does not exist",
             remedy="give a file or folder, or a repository on huggingface.co as owner/name@revision",
         )
-    folder = _download(repository["name"], repository["revision"] or "main")
+    folder = _download(repository["name"], repository["revision"] or "main", needs_config=is_timm(architecture))
     return _read_folder(folder, f"https://huggingface.co/{repository['name']}/tree/{folder.name}", licence)
+
+
+def with_folder_metadata(weights: PretrainedWeights) -> PretrainedWeights:
+    """Add the normalisation and the licence that the other files in the weights' folder state."""
+    if weights.file is None:
+        return weights
+    folder = weights.file.parent
+    mean, std = _read_normalisation(folder) or (None, None)
+    licence = weights.origin.licence or _read_licence(folder / MODEL_CARD_FILE)
+    return replace(weights, origin=Origin(weights.origin.source, licence), mean=mean, std=std)
 
 
 def needs_lite0_packages() -> AbstractContextManager[None]:
@@ -115,8 +128,7 @@ def _read_folder(folder: Path, source: str, licence: str, key: str = "") -> Pret
         file = find_checkpoint_file(folder)
     except ArtifactError as error:
         raise BaseModelError(error.message, remedy=error.remedy) from error
-    mean, std = _read_normalisation(folder) or (None, None)
-    return PretrainedWeights(file, Origin(source, licence or _read_licence(folder / MODEL_CARD_FILE)), mean, std, key)
+    return with_folder_metadata(PretrainedWeights(file, Origin(source, licence), key=key, is_from_folder=True))
 
 
 def _read_normalisation(folder: Path) -> tuple[Channels, Channels] | None:
@@ -154,10 +166,13 @@ def _read_licence(model_card: Path) -> str:
     return fields.get("license_name") or fields.get("license", "")
 
 
-def _download(repository: str, revision: str) -> Path:
+def _download(repository: str, revision: str, *, needs_config: bool) -> Path:
     """Download a repository's weights and configuration into the Hugging Face cache, and return their folder.
 
     An interrupted download is resumed.
+
+    Args:
+        needs_config: download `config.json` even if another file states the normalisation.
     """
     with requires_extra("base", "downloading weights needs a package that is not installed"):
         from huggingface_hub import constants, snapshot_download
@@ -174,7 +189,7 @@ def _download(repository: str, revision: str) -> Path:
                 if (folder / patterns[0]).is_file():
                     break
             # Only if needed: caches that older versions filled lack this file, and must keep working offline.
-            if not (folder / PREPROCESSOR_FILE).is_file():
+            if needs_config or not (folder / PREPROCESSOR_FILE).is_file():
                 snapshot_download(repository, revision=revision, allow_patterns=[CONFIG_FILE])
     except (RepositoryNotFoundError, RevisionNotFoundError) as error:
         raise BaseModelError(

@@ -38,7 +38,8 @@ def base_create(
     architecture: Annotated[
         str,
         typer.Option(
-            help="dinov2_small, dinov2_base, dinov2_large, efficientnet_lite0, or a torchvision classifier.",
+            help="dinov2_small, dinov2_base, dinov2_large, efficientnet_lite0, a torchvision classifier, or timm/NAME "
+            "for a model of timm, such as timm/resnet50.a1_in1k.",
         ),
     ] = "dinov2_small",
     images: Annotated[
@@ -54,6 +55,13 @@ def base_create(
             help="Pretrained weights: a safetensors or PyTorch checkpoint (FILE#KEY selects a state dict in it), a "
             "save_pretrained folder, or a repository on huggingface.co as owner/name@revision. Default: the "
             "architecture's published weights; random weights for torchvision's."
+        ),
+    ] = None,
+    model_arg: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE",
+            help="Argument of a timm model that the weights' config.json lacks, such as reg_tokens=4; may be repeated.",
         ),
     ] = None,
     licence: Annotated[str, typer.Option(help="Licence of the weights. Default: from their model card.")] = "",
@@ -74,7 +82,7 @@ def base_create(
     mirror: Annotated[
         Literal["none", "left-right", "both"],
         typer.Option(
-            help="Flips that preserve the labels, for augmentation. With both, DINOv2 is also "
+            help="Flips that preserve the labels, for augmentation. With both, DINOv2 and timm models are also "
             "trained on images rotated by any angle."
         ),
     ] = "none",
@@ -99,7 +107,8 @@ def base_create(
         int | None,
         typer.Option(
             min=1,
-            help="Epochs on --images. Default: 16; for a fully fine-tuned DINOv2, only the head is fitted.",
+            help="Epochs on --images. Default: 16; for single-label timm models and a fully fine-tuned DINOv2, only "
+            "the head is fitted.",
         ),
     ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
@@ -122,6 +131,7 @@ def base_create(
         name=name,
         size=size,
         blocks=blocks,
+        model_args={key: _parse_literal(text) for key, text in parse_assignments(model_arg, "--model-arg").items()},
         manifest_options=ManifestOptions(
             classes=Classes(is_multilabel=labels != "one", pictures=pictures),
             uncertain=uncertain,
@@ -151,6 +161,14 @@ def base_create(
     if base.origin.licence_warning:
         typer.echo(f"warning: {base.origin.licence_warning}", err=True)
     typer.echo(base.digest)
+
+
+def _parse_literal(text: str) -> object:
+    """Parse a number or a boolean. Anything else is a string."""
+    try:
+        return json.loads(text.lower())
+    except ValueError:
+        return text
 
 
 @base_app.command("graph")

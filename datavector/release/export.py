@@ -155,6 +155,7 @@ def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> P
     served = ServedNetwork(network, base.input, base.classes).eval()
     model = _export_to_onnx(served, opset)
     weights = _weights_to_inputs(model, base)
+    logging.getLogger("onnxscript.optimizer").setLevel(logging.ERROR)  # warns about each constant that it cannot fold
     optimizer.optimize(model)  # three quarters of the nodes compute constants, and would double the latency
     del model.graph.outputs[-1]  # the preprocessed pixels remain as a named internal tensor
     _inputs_to_external_weights(model, base, weights)

@@ -42,7 +42,7 @@ def create_and_warm_start(
         images: folder or manifest of labelled images. They become the reference set, which stays at the aggregator.
         manifest_options: how to interpret the images' labels, including whether they are multi-label or case-level.
         seed: seed of the new head and of training.
-        epochs: epochs of training on the images. Default: 16, but a fully fine-tuned DINOv2 only gets its head fitted.
+        epochs: epochs of training on the images. Default: 16, but only the head is fitted if hospitals refit it.
         opset: ONNX operator set of the graph.
         network_options: architecture, pretrained weights and preprocessing; see `create_base`.
     """

@@ -94,7 +94,7 @@ def recompute_batchnorm_statistics(
     """
     model = model.to(device).eval()  # Only BatchNorm layers enter training mode: dropout would distort their input.
     layers = batchnorm_modules(model).values()
-    if not layers:
+    if not base.batchnorm_layers:  # There are none, or their statistics are frozen.
         return
     for layer in layers:
         layer.reset_running_stats()

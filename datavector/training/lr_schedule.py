@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import count_blocks_above
+from datavector.backbones.factory import layer_depths
 from datavector.training.augment import derive_seed
 from datavector.training.settings import TrainSettings
 
@@ -107,13 +107,14 @@ def parameter_groups(model: nn.Module, base: BaseModel, weight_decay: float) -> 
     """
     decay_params: dict[float, list[nn.Parameter]] = {}  # By learning-rate scale.
     no_decay_params: dict[float, list[nn.Parameter]] = {}
+    depths = layer_depths(model, base.architecture)
     for name, param in model.named_parameters():
         if not param.requires_grad:
             continue
         if name in base.head_tensors:
             lr_scale = base.recipe.head_rate_factor
         else:
-            lr_scale = base.recipe.layer_decay ** count_blocks_above(base.architecture, name)
+            lr_scale = base.recipe.layer_decay ** depths.get(name, 0)
         params_by_scale = decay_params if param.dim() > 1 else no_decay_params
         params_by_scale.setdefault(lr_scale, []).append(param)
     groups = [ParameterGroup(params, weight_decay, lr_scale) for lr_scale, params in decay_params.items()]

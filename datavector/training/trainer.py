@@ -456,7 +456,8 @@ def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
     enable_determinism(model, context.device)
     model.to(context.device)
     model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # About a third faster, also on CPUs.
-    if context.world_size > 1 and context.device.type == "cuda":
+    # Frozen statistics need no synchronization, and the conversion would drop the activation of timm's BatchNormAct2d.
+    if context.world_size > 1 and context.device.type == "cuda" and run.base.batchnorm_layers:
         synced: nn.Module = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
         return synced
     return model

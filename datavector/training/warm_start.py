@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from datavector.artifacts.base_model import BaseModel, Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES, ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
+from datavector.backbones.timm_network import TimmClassifier, compute_probe_features
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
@@ -107,6 +108,8 @@ def warm_start_base(
         )
         load_weights(model, base, result.weights)
         tuned_tensors = result.tensors(base)
+        if base.timm is not None and isinstance(model, TimmClassifier):
+            base = replace(base, timm=replace(base.timm, probe_features=compute_probe_features(model)))
 
     outputs = run_inference(model, base, split.held_out.images, case_sizes=split.held_out.case_sizes)
     confusion = outputs.confusion(split.held_out.labels)

@@ -177,8 +177,8 @@ def test_a_base_of_format_1_opens_under_its_digest_and_sees_images_as_it_did(bas
     ("changes", "says"),
     [
         (
-            {"format": "datavector-base/8"},
-            "datavector-base/8, .* reads datavector-base/7 at most; .*a newer DataVector",
+            {"format": "datavector-base/9"},
+            "datavector-base/9, .* reads datavector-base/8 at most; .*a newer DataVector",
         ),
         ({"format": "datavector-base/12", "needs": "7.1"}, "it is intact, and needs DataVector 7.1 or newer"),
         ({"format": "datavector-base/2"}, "has the format 'datavector-base/2', and this software reads"),

@@ -1,0 +1,187 @@
+"""Resolve `--architecture timm/NAME` and `--weights` to a pretrained classifier and its preprocessing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from datavector.artifacts.base_model import Input
+from datavector.artifacts.checkpoints.locate import STANDARD_FILES
+from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
+from datavector.backbones.load_pretrained import load_pretrained
+from datavector.backbones.pretrained import CONFIG_FILE, PretrainedWeights, find_weights, with_folder_metadata
+from datavector.backbones.timm_arguments import parse_architecture, require_allowed
+from datavector.backbones.timm_config import ModelConfig, read_model_config
+from datavector.backbones.timm_network import (
+    TimmClassifier,
+    compute_probe_features,
+    create_classifier,
+    import_timm,
+    probe_images,
+    require_known,
+)
+from datavector.errors import BaseModelError, UsageError
+from datavector.utils.console import print_line
+
+CALIBRATION_IMAGES = 8
+
+
+@dataclass(frozen=True)
+class PretrainedTimm:
+    """A timm classifier with pretrained weights and an untrained head.
+
+    Attributes:
+        input: the size and normalisation that the weights expect.
+        sha256: digest of the checkpoint; "" for random weights.
+    """
+
+    network: TimmClassifier
+    spec: TimmSpec
+    input: Input
+    weights: PretrainedWeights
+    sha256: str
+
+
+def load_timm(
+    architecture: str,
+    num_classes: int,
+    *,
+    source: Path | str | None,
+    licence: str,
+    size: int | None,
+    model_args: ModelArguments,
+    seed: int,
+) -> PretrainedTimm:
+    """Build a timm architecture as the configuration of its weights describes it, and load them.
+
+    Args:
+        source: the weights, as for `find_weights`. Default: those that timm publishes for the architecture and tag.
+        size: side of the input, in pixels. Default: the size in pretraining.
+        model_args: arguments of the timm model, which override the configuration's.
+    """
+    require_allowed(model_args)
+    defaults = _registered_config(architecture)
+    if source is None and not defaults.hf_hub_id:
+        raise UsageError(f"timm publishes no weights for {architecture}", remedy="give --weights, or --weights random")
+    weights = find_weights(architecture, source or defaults.hf_hub_id, licence)
+    weights, config = _read_metadata(weights, architecture)
+
+    arguments = {**config.arguments, **model_args}
+    pretraining_size = config.size or max(defaults.input_size[1:])
+    size = size or model_args.get("img_size") or pretraining_size
+    if defaults.fixed_input_size or "img_size" in arguments:
+        arguments["img_size"] = size
+    network = create_classifier(architecture, arguments, num_classes, size, seed=seed)
+    if size != pretraining_size and not arguments.get("dynamic_img_pad"):
+        _require_whole_patches(network, architecture)
+
+    sha256 = ""
+    if weights.file is None:
+        _calibrate_batchnorm(network)
+    else:
+        sha256 = _load_backbone(network, weights, architecture, config)
+        if weights.mean is None:
+            print_line(
+                f"warning: no {CONFIG_FILE} states the normalisation of {weights.origin.source}, so timm's default for "
+                f"{architecture} is used; if the weights were trained with another, put their {CONFIG_FILE} beside them"
+            )
+    probe_features = compute_probe_features(network)
+    if not torch.tensor(probe_features).isfinite().all():
+        raise BaseModelError(f"the features of {architecture} are not finite", remedy="use other pretrained weights")
+    input_ = Input(size, weights.mean or tuple(defaults.mean), weights.std or tuple(defaults.std))
+    spec = TimmSpec(import_timm().__version__, arguments, probe_features)
+    return PretrainedTimm(network, spec, input_, weights, sha256)
+
+
+def describe_head(network: TimmClassifier) -> str:
+    """Describe the head and the pooling before it, for users."""
+    backbone = network.backbone
+    pooling = getattr(backbone, "global_pool", None)
+    if pooling is None:
+        pooling = getattr(getattr(backbone, "head", None), "global_pool", None)
+    pooling = getattr(pooling, "pool_type", pooling)
+    if pooling == "":
+        pooling = "class token and mean patch token"
+    description = f"linear, on {network.head.in_features:,} features"
+    return f"{description} (pooling: {pooling})" if isinstance(pooling, str) else description
+
+
+def _registered_config(architecture: str) -> Any:
+    """Return timm's `PretrainedCfg` for the architecture's tag, or for its default tag."""
+    name = require_known(architecture)
+    _, tag = parse_architecture(architecture)
+    timm = import_timm()
+    try:
+        return timm.get_pretrained_cfg(f"{name}.{tag}" if tag else name) or timm.models.PretrainedCfg()
+    except RuntimeError as error:
+        tags = [model.partition(".")[2] for model in timm.list_pretrained(f"{name}.*")]
+        raise UsageError(
+            f"timm {timm.__version__} has no pretrained tag {tag!r} for {name}",
+            remedy=f"omit the tag, or give one of: {', '.join(tags)}" if tags else "omit the tag",
+        ) from error
+
+
+def _read_metadata(weights: PretrainedWeights, architecture: str) -> tuple[PretrainedWeights, ModelConfig]:
+    """Read the configuration in the folder of the weights, and complete their normalisation and licence from it."""
+    if weights.file is None:
+        return weights, ModelConfig()
+    name, _ = parse_architecture(architecture)
+    config_file = weights.file.with_name(CONFIG_FILE)
+    config = read_model_config(config_file)
+    # A single file may lie among other models' files, as in a download folder.
+    is_own_config = weights.is_from_folder or weights.file.name in STANDARD_FILES or config.name == name
+    if not is_own_config:
+        return weights, ModelConfig()
+    if config.name not in ("", name):
+        # Equal shapes prove nothing: some architectures differ only in their activation function.
+        raise BaseModelError(
+            f"{config_file} is for {config.name}, not {name}", remedy=f"give --architecture {TIMM_PREFIX}{config.name}"
+        )
+    weights = with_folder_metadata(weights)
+    origin = replace(weights.origin, licence=weights.origin.licence or config.licence)
+    return replace(weights, origin=origin), config
+
+
+def _load_backbone(network: TimmClassifier, weights: PretrainedWeights, architecture: str, config: ModelConfig) -> str:
+    """Load the weights without their classifier, and return the checkpoint's SHA-256."""
+    classifiers = network.backbone.pretrained_cfg.get("classifier") or ()
+    if isinstance(classifiers, str):
+        classifiers = (classifiers,)
+    checkpoint = weights.open_checkpoint()
+    try:
+        load_pretrained(network.backbone, checkpoint, architecture, [f"{layer}.weight" for layer in classifiers])
+    except BaseModelError as error:
+        name, _ = parse_architecture(architecture)
+        if config.closest_name == name or not import_timm().is_model(config.closest_name):
+            raise
+        raise BaseModelError(error.message, remedy=f"give --architecture {TIMM_PREFIX}{config.closest_name}") from error
+    return checkpoint.sha256()
+
+
+def _require_whole_patches(network: TimmClassifier, architecture: str) -> None:
+    """Refuse an input size at which a vision transformer would ignore the image's right and bottom edges."""
+    patch_embed = getattr(network.backbone, "patch_embed", None)
+    if not isinstance(patch_embed, import_timm().layers.PatchEmbed):
+        return
+    patch_size = patch_embed.patch_size[0]
+    if network.size % patch_size:
+        raise UsageError(
+            f"cannot use an input of {network.size} pixels for {architecture}",
+            remedy=f"give a multiple of its patch size, {patch_size}",
+        )
+
+
+@torch.no_grad()
+def _calibrate_batchnorm(network: TimmClassifier) -> None:
+    """Set the BatchNorm statistics of random weights from synthetic images. With the defaults, features vanish."""
+    layers = network.batchnorm_layers()
+    if not layers:
+        return
+    for layer in layers:
+        layer.momentum = 1.0
+        layer.train()
+    network.features(probe_images(CALIBRATION_IMAGES, network.size))
+    network.eval()

@@ -1,0 +1,77 @@
+"""Convert checkpoints to the tensors of a timm backbone: Hugging Face ViT and DINOv2, and other input sizes."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import torch
+from torch import nn
+
+from datavector.backbones.timm_network import is_plain_vit
+
+StateDict = dict[str, torch.Tensor]
+
+# From the names in transformers' files, and in its version 5 modules, to timm's. Register tokens and SwiGLU get the
+# names of DINOv2's authors, which timm converts itself.
+TRANSFORMERS_RENAMES = (
+    (r"^embeddings\.(cls_token|mask_token|register_tokens)$", r"\1"),
+    (r"^embeddings\.position_embeddings$", "pos_embed"),
+    (r"^embeddings\.patch_embeddings\.projection\.", "patch_embed.proj."),
+    (r"^layernorm\.", "norm."),
+    (r"^(?:encoder\.layer|layers)\.(\d+)\.", r"blocks.\1."),
+    (r"\.layernorm_before\.", ".norm1."),
+    (r"\.layernorm_after\.", ".norm2."),
+    (r"\.attention\.(?:attention\.)?([qkv])(?:uery|ey|alue|_proj)\.", r".attn.\1."),
+    (r"\.attention\.(?:output\.dense|o_proj)\.", ".attn.proj."),
+    (r"\.intermediate\.dense\.", ".mlp.fc1."),
+    (r"\.output\.dense\.", ".mlp.fc2."),
+    (r"\.mlp\.weights_in\.", ".mlp.w12."),
+    (r"\.mlp\.weights_out\.", ".mlp.w3."),
+    (r"\.layer_scale([12])\.lambda1$", r".ls\1.gamma"),
+)
+PATCH_PROJECTION = "patch_embed.proj.weight"
+
+
+def rename_transformers(name: str) -> str:
+    """Translate the name of a tensor of transformers' ViT or DINOv2 to timm's. Other names stay unchanged."""
+    for pattern, replacement in TRANSFORMERS_RENAMES:
+        name = re.sub(pattern, replacement, name)
+    return name
+
+
+def convert_to_backbone(weights: StateDict, backbone: nn.Module) -> StateDict:
+    """Convert weights that do not fit as they are, with the function that timm applies to its own downloads.
+
+    That function interpolates position embeddings and relative position biases to the backbone's input size, and
+    translates the checkpoints of the architecture's authors. The caller checks whether the result fits.
+    """
+    if is_plain_vit(backbone):
+        weights = _fuse_qkv(weights)
+    convert = getattr(sys.modules[type(backbone).__module__], "checkpoint_filter_fn", None)
+    if convert is None or _count_fitting(weights, backbone) == _count_fitting(backbone.state_dict(), backbone):
+        return weights
+    # The position embeddings of float16 checkpoints must be interpolated in float32.
+    converted: StateDict = convert({name: tensor.float() for name, tensor in weights.items()}, backbone)
+    if PATCH_PROJECTION in weights and weights[PATCH_PROJECTION].dim() == 4:
+        # timm would also resample the patch size, and so accept the weights of another architecture.
+        converted[PATCH_PROJECTION] = weights[PATCH_PROJECTION]
+    return converted if _count_fitting(converted, backbone) >= _count_fitting(weights, backbone) else weights
+
+
+def _count_fitting(weights: StateDict, backbone: nn.Module) -> int:
+    """Count the backbone's floating-point tensors that `weights` has, in the same shape."""
+    return sum(
+        tensor.is_floating_point() and name in weights and weights[name].shape == tensor.shape
+        for name, tensor in backbone.state_dict().items()
+    )
+
+
+def _fuse_qkv(weights: StateDict) -> StateDict:
+    """Concatenate separate query, key and value projections, as timm stores them."""
+    fused = dict(weights)
+    for name in weights:
+        block, separator, kind = name.partition(".attn.q.")
+        if separator:
+            fused[f"{block}.attn.qkv.{kind}"] = torch.cat([fused.pop(f"{block}.attn.{part}.{kind}") for part in "qkv"])
+    return fused

@@ -1,0 +1,274 @@
+"""timm backbones: loading weights and their configuration, and the guard against a hostile or incompatible base."""
+
+import json
+import sys
+from dataclasses import replace
+
+import pytest
+import timm
+import torch
+from safetensors.torch import save_file
+
+from datavector.artifacts.base_model import BaseModel, _description_digest
+from datavector.backbones import timm_network
+from datavector.backbones.factory import build_model, create_base
+from datavector.errors import BaseModelError, UsageError
+
+CLASSES = ("a", "b", "c")
+IMAGES = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+NORMALISATION = {"mean": [0.7, 0.54, 0.66], "std": [0.22, 0.26, 0.21]}
+
+
+def random_model(name, **arguments):
+    """Create a timm model in which no tensor has a neutral value."""
+    torch.manual_seed(0)
+    model = timm.create_model(name, **arguments).eval().requires_grad_(False)
+    for parameter in model.parameters():
+        parameter += 0.05 * torch.randn_like(parameter)
+    return model
+
+
+def features_of(model, images=IMAGES):
+    return model.forward_head(model.forward_features(images), pre_logits=True)
+
+
+def publish(folder, state, config):
+    folder.mkdir()
+    save_file({name: tensor.contiguous() for name, tensor in state.items()}, folder / "model.safetensors")
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+def publish_timm(folder, name, model, **model_args):
+    pretrained_cfg = {"input_size": [3, 32, 32], "license": "cc-by-nc-4.0", **NORMALISATION}
+    config = {"architecture": name, "model_args": model_args, "pretrained_cfg": pretrained_cfg}
+    return publish(folder, model.state_dict(), config)
+
+
+def create(tmp_path, name, weights="random", **options):
+    return create_base(tmp_path / "base", architecture=f"timm/{name}", classes=CLASSES, weights=weights, **options)
+
+
+@pytest.fixture(scope="module")
+def vit(tmp_path_factory):
+    return create(tmp_path_factory.mktemp("vit"), "test_vit", size=32, model_args={"depth": 2})
+
+
+def with_arguments(base, **arguments):
+    return replace(base, timm=replace(base.timm, arguments={**base.timm.arguments, **arguments}))
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("test_resnet", {}),
+        ("test_convnext", {"drop_path_rate": 0.1}),
+        ("test_vit", {"img_size": [32, 32], "depth": 2, "reg_tokens": 2, "global_pool": "avg", "act_layer": "silu"}),
+    ],
+)
+def test_a_folder_gives_the_features_size_normalisation_and_licence_of_its_model(tmp_path, name, arguments):
+    model = random_model(name, **arguments)
+    base = create(tmp_path, name, publish_timm(tmp_path / "weights", name, model, **arguments))
+    torch.testing.assert_close(build_model(base).features(IMAGES), features_of(model))
+    assert (base.input.size, base.origin.licence) == (32, "cc-by-nc-4.0")
+    assert {"mean": list(base.input.mean), "std": list(base.input.std)} == NORMALISATION
+    assert (base.head, base.features) == ("head", features_of(model).shape[1])
+
+
+def test_a_training_checkpoint_gets_the_defaults_of_timm_with_a_warning(tmp_path, capsys):
+    model = random_model("test_resnet", num_classes=7)
+    state = {f"model.{name}": tensor for name, tensor in model.state_dict().items()}
+    torch.save({"state_dict": {**state, "criterion.weight": torch.ones(7)}}, tmp_path / "last.ckpt")
+    (tmp_path / "config.json").write_text(json.dumps({"architecture": "resnet50", "pretrained_cfg": NORMALISATION}))
+    base = create(tmp_path, "test_resnet", tmp_path / "last.ckpt", size=32)
+    torch.testing.assert_close(build_model(base).features(IMAGES), features_of(model))
+    assert (base.input.mean, base.origin.licence) == (model.pretrained_cfg["mean"], "")
+    assert "normalisation" in "".join(capsys.readouterr())
+
+
+def test_a_file_is_described_by_its_own_config_beside_it(tmp_path):
+    folder = publish_timm(tmp_path / "weights", "test_resnet", random_model("test_resnet"))
+    base = create(tmp_path, "test_resnet", folder / "model.safetensors")
+    assert (base.input.size, list(base.input.mean)) == (32, NORMALISATION["mean"])
+
+
+def test_a_greyscale_model_gets_one_channel(tmp_path):
+    model = random_model("test_resnet", in_chans=1)
+    base = create(tmp_path, "test_resnet", publish_timm(tmp_path / "weights", "test_resnet", model, in_chans=1))
+    grey = IMAGES[:, :1]
+    torch.testing.assert_close(build_model(base).features(grey.expand(-1, 3, -1, -1)), features_of(model, grey))
+
+
+def test_position_embeddings_are_interpolated_to_another_size(tmp_path):
+    model = random_model("test_vit", img_size=64, depth=2, dynamic_img_size=True)
+    folder = publish_timm(tmp_path / "weights", "test_vit", model, img_size=64, depth=2, dynamic_img_size=True)
+    base = create(tmp_path, "test_vit", folder, size=32)
+    torch.testing.assert_close(build_model(base).features(IMAGES), features_of(model))
+
+
+def test_a_transformer_without_pooling_gives_its_class_token_and_mean_patch_token(tmp_path):
+    arguments = {"img_size": 32, "depth": 1, "reg_tokens": 2, "global_pool": "", "act_layer": "silu"}
+    model = random_model("test_vit", num_classes=0, mlp_layer=timm.layers.SwiGLUPacked, **arguments)
+    folder = publish_timm(tmp_path / "weights", "test_vit", model, **arguments)
+    base = create(tmp_path, "test_vit", folder, model_args={"mlp_layer": "SwiGLUPacked"})
+    tokens = model(IMAGES)
+    torch.testing.assert_close(build_model(base).features(IMAGES), torch.cat([tokens[:, 0], tokens[:, 3:].mean(1)], 1))
+
+
+def as_transformers_vit(model):
+    """Rename a timm ViT's tensors as transformers saves a ViTForImageClassification."""
+    renames = {
+        "cls_token": "embeddings.cls_token",
+        "pos_embed": "embeddings.position_embeddings",
+        "patch_embed.proj": "embeddings.patch_embeddings.projection",
+        "blocks": "encoder.layer",
+        "norm.": "layernorm.",
+        "norm1": "layernorm_before",
+        "norm2": "layernorm_after",
+        "attn.proj": "attention.output.dense",
+        "mlp.fc1": "intermediate.dense",
+        "mlp.fc2": "output.dense",
+    }
+    state = {"classifier.weight": torch.ones(5, 64), "vit.pooler.dense.weight": torch.ones(64, 64)}
+    for name, tensor in model.state_dict().items():
+        for old, new in renames.items():
+            name = name.replace(old, new)
+        if "qkv" not in name:
+            state[f"vit.{name}"] = tensor
+            continue
+        for part, chunk in zip(("query", "key", "value"), tensor.chunk(3), strict=True):
+            state[f"vit.{name}".replace("attn.qkv", f"attention.attention.{part}")] = chunk.clone()
+    return state
+
+
+def test_a_hugging_face_vit_keeps_the_settings_that_its_shapes_do_not_show(tmp_path):
+    dimensions = {"embed_dim": 64, "depth": 2}
+    model = random_model(
+        "vit_tiny_patch16_224", img_size=32, num_classes=0, num_heads=4, mlp_ratio=2, act_layer="relu",
+        norm_layer=lambda width, **_: torch.nn.LayerNorm(width, eps=1e-3), **dimensions,
+    )  # fmt: skip
+    config = {
+        "model_type": "vit", "hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 4,
+        "hidden_act": "relu", "layer_norm_eps": 1e-3, "image_size": 32, "patch_size": 16,
+    }  # fmt: skip
+    folder = publish(tmp_path / "weights", as_transformers_vit(model), config)
+    base = create(tmp_path, "vit_tiny_patch16_224", folder, model_args=dimensions)
+    torch.testing.assert_close(build_model(base).features(IMAGES), model(IMAGES))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "tensor"),
+    [
+        ({"patch_size": 8}, "patch_embed.proj.weight"),
+        ({"reg_tokens": 2}, "reg_token"),
+        ({"pre_norm": True}, "norm_pre"),
+    ],
+)
+def test_weights_of_a_similar_architecture_are_refused(tmp_path, arguments, tensor):
+    save_file(random_model("test_vit", img_size=32, depth=1, **arguments).state_dict(), tmp_path / "other.safetensors")
+    with pytest.raises(BaseModelError, match=tensor):
+        create(tmp_path, "test_vit", tmp_path / "other.safetensors", size=32, model_args={"depth": 1})
+
+
+@pytest.mark.parametrize(
+    ("config", "named"),
+    [
+        ({"architecture": "resnet50"}, "--architecture timm/resnet50"),
+        ({"architecture": "test_resnet", "model_args": {"checkpoint_path": "x.pth"}}, "checkpoint_path"),
+        ({"architecture": "test_resnet", "model_args": [1]}, "config.json"),
+    ],
+)
+def test_an_unusable_config_is_refused(tmp_path, config, named):
+    with pytest.raises(BaseModelError, match=named):
+        create(tmp_path, "test_resnet", publish(tmp_path / "weights", {"unused": torch.ones(1)}, config))
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "named"),
+    [
+        ("resnet_18", {}, "timm/resnet18"),
+        ("resnet18.nonsense", {}, "a1_in1k"),
+        ("vit_tiny_patch16_224", {"size": 40, "model_args": {"depth": 1}}, "patch size, 16"),
+        ("test_vit", {"blocks": 2}, "--blocks"),
+        ("test_resnet", {"model_args": {"reg_tokens": 2}}, "reg_tokens"),
+    ],
+)
+def test_wrong_options_are_usage_errors(tmp_path, name, options, named):
+    with pytest.raises(UsageError, match=named):
+        create(tmp_path, name, **options)
+
+
+def test_the_format_tells_older_agents_what_they_need(vit):
+    description = json.loads((vit.path / "base.json").read_text())
+    assert (description["format"], description["needs"]) == ("datavector-base/8", "0.14.0")
+    assert description["timm"]["version"] == timm.__version__
+
+
+@pytest.fixture
+def forbid_create_model(monkeypatch):
+    monkeypatch.setattr(timm, "create_model", lambda *_, **__: pytest.fail("timm.create_model was called"))
+
+
+@pytest.mark.usefixtures("forbid_create_model")
+@pytest.mark.parametrize(
+    "architecture",
+    ["timm/hf-hub:a/b", "timm/hf_hub:a/b", "timm/local-dir:.", "timm/../test_vit", "timm/test_vit\n", "test_vit"],
+)
+def test_an_agent_builds_only_plain_names(vit, architecture):
+    with pytest.raises(BaseModelError, match="not the name of a timm architecture"):
+        build_model(replace(vit, architecture=architecture))
+
+
+@pytest.mark.usefixtures("forbid_create_model")
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("pretrained", True),
+        ("checkpoint_path", "weights.pth"),
+        ("pretrained_cfg_overlay", {"file": "weights.pth"}),
+        ("cache_dir", "."),
+        ("mlp_layer", "set_fused_attn"),
+        ("act_layer", ["gelu"]),
+        ("depth", 10**6),
+        ("depth", True),
+        ("mlp_ratio", float("nan")),
+    ],
+)
+def test_an_agent_passes_only_allowed_arguments(vit, name, value):
+    with pytest.raises(BaseModelError, match=name):
+        build_model(with_arguments(vit, **{name: value}))
+
+
+def test_an_agent_stops_building_an_oversized_network(vit, monkeypatch):
+    monkeypatch.setattr(timm_network, "MAX_PARAMETERS", 2 * vit.layout.elements)
+    build_model(vit)
+    with pytest.raises(BaseModelError, match="parameters"):
+        build_model(with_arguments(vit, depth=64))
+
+
+def test_a_version_that_is_a_command_is_refused(vit, tmp_path):
+    description = json.loads((vit.path / "base.json").read_text())
+    description["timm"]["version"] = "1' another-package '"
+    (tmp_path / "base.json").write_text(json.dumps({**description, "digest": _description_digest(description)}))
+    with pytest.raises(BaseModelError, match="not a version"):
+        BaseModel.load_description(tmp_path)
+
+
+@pytest.mark.parametrize("change", [{"act_layer": "relu"}, {"depth": 3}], ids=["same shapes", "other shapes"])
+def test_another_network_under_the_same_name_is_refused_with_the_version_to_install(vit, monkeypatch, change):
+    create_model = timm.create_model
+    monkeypatch.setattr(timm, "create_model", lambda name, **arguments: create_model(name, **arguments | change))
+    with pytest.raises(BaseModelError) as raised:
+        build_model(replace(vit, timm=replace(vit.timm, version="1.2.3")))
+    assert "timm==1.2.3" in raised.value.remedy
+
+
+def test_an_architecture_of_a_newer_timm_is_refused_with_the_version_to_install(vit):
+    with pytest.raises(BaseModelError, match=r"future_net.*timm==9\.0"):
+        build_model(replace(vit, architecture="timm/future_net", timm=replace(vit.timm, version="9.0")))
+
+
+def test_an_agent_without_timm_names_the_extra(vit, monkeypatch):
+    monkeypatch.setitem(sys.modules, "timm", None)
+    with pytest.raises(BaseModelError, match=r"datavector\[timm\]"):
+        build_model(BaseModel.load(vit.path))

@@ -1,0 +1,136 @@
+"""Training, merging and exporting small timm backbones."""
+
+import threading
+
+import numpy as np
+import pytest
+import torch
+from timm.optim import param_groups_layer_decay
+
+from aggregator.control.generations import last_generation
+from aggregator.resources.policy import MergePolicy
+from datavector.artifacts.vector import write_vector
+from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.data import DecodedImages
+from datavector.errors import Interrupted
+from datavector.labels import Classes, multilabel_classes
+from datavector.merge import MergeInput, merge_vectors
+from datavector.release.export import write_graph
+from datavector.release.onnx_graph import extract_features
+from datavector.training.inference import run_inference
+from datavector.training.lr_schedule import parameter_groups
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from datavector.training.warm_start import LabelledSplit, warm_start_base
+from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
+
+SETTINGS = TrainSettings(epochs=1, batch_size=8, device="cpu")
+IMAGES = noisy_colours(24, 1)
+MODEL_ARGUMENTS = {"test_resnet": {}, "test_vit": {"depth": 2}}
+
+
+def create(folder, name, classes=CLASSES):
+    return create_base(
+        folder, architecture=f"timm/{name}", classes=classes, weights="random", size=SIZE,
+        model_args=MODEL_ARGUMENTS[name],
+    )  # fmt: skip
+
+
+@pytest.fixture(scope="module", params=MODEL_ARGUMENTS)
+def base(request, tmp_path_factory):
+    return create(tmp_path_factory.mktemp("base"), request.param)
+
+
+def merge_two_hospitals(base, folder):
+    vectors = []
+    for seed in range(2):
+        result = train(base, noisy_colours(24, seed), None, SETTINGS, folder / str(seed))
+        write_vector(folder / f"vector-{seed}", base, result.tensors(base))
+        vectors.append(MergeInput(folder / f"vector-{seed}"))
+    merge_vectors(base, vectors, base.recipe.method, {}, folder / "merged")
+    return folder / "merged"
+
+
+def test_cnns_and_transformers_have_their_own_recipes(base):
+    is_cnn = base.architecture == "timm/test_resnet"
+    assert (base.recipe.learning_rate > 1e-4) == is_cnn
+    tokens = []
+    model = build_model(base).train()
+    if not is_cnn:
+        model.backbone.blocks.register_forward_pre_hook(lambda _, inputs: tokens.append(inputs[0].shape[1]))
+    model(torch.zeros(2, 3, SIZE, SIZE))
+    assert tokens == ([] if is_cnn else [1 + 2]), "a transformer keeps the class token and half of four patches"
+
+
+def test_layer_wise_rates_are_those_of_timm(base):
+    model = build_model(base)
+    groups = parameter_groups(model, base, weight_decay=0.01)
+    scales = {parameter: group.lr_scale for group in groups for parameter in group.parameters}
+    timm_groups = param_groups_layer_decay(model.backbone, layer_decay=base.recipe.layer_decay)
+    expected = {parameter: group["lr_scale"] for group in timm_groups for parameter in group["params"]}
+    assert len(set(expected.values())) > 2
+    assert scales == expected | dict.fromkeys(model.head.parameters(), base.recipe.head_rate_factor)
+
+
+def test_batchnorm_statistics_are_frozen_and_not_sent(tmp_path):
+    base = create(tmp_path, "test_resnet")
+    model = build_model(base)
+    images = torch.randn(4, 3, SIZE, SIZE)
+    assert torch.equal(model(images), model.train()(images))
+    assert base.layout.by_name.keys() - base.vector_layout.by_name.keys() == {
+        name for name in base.layout.by_name if ".running_" in name
+    }
+
+
+def test_hospitals_train_on_from_a_merged_model(base, tmp_path):
+    policy = MergePolicy.parse({"metadata": {"name": "p"}, "spec": {"baseModelRef": "b", "generations": {"most": 2}}})
+    assert last_generation(policy, base) == 2
+    next_generation = base.starting_from(merge_two_hospitals(base, tmp_path))
+    start_features = run_inference(build_model(next_generation), base, IMAGES.images).features
+    assert not torch.allclose(start_features, run_inference(build_model(base), base, IMAGES.images).features)
+    result = train(next_generation, IMAGES, noisy_colours(9, 2), SETTINGS, tmp_path / "next")
+    assert np.trace(result.validation) == 9
+
+
+def test_an_interrupted_training_ends_in_the_same_bits(base, tmp_path):
+    expected = train(base, IMAGES, None, SETTINGS, tmp_path / "once").weights.read_bytes()
+    stop = threading.Event()
+    with pytest.raises(Interrupted):
+        train(
+            base, IMAGES, None, SETTINGS, tmp_path / "run", stop=stop,
+            on_step=lambda done, total: done == total - 1 and stop.set(),
+        )  # fmt: skip
+    assert train(base, IMAGES, None, SETTINGS, tmp_path / "run").weights.read_bytes() == expected
+
+
+def test_a_warm_started_backbone_passes_its_probes(base, tmp_path):
+    split = LabelledSplit(IMAGES, noisy_colours(9, 2))
+    warm_started = warm_start_base(base, split, tmp_path / "warm", settings=SETTINGS, folder=tmp_path / "work")
+    assert warm_started.timm.probe_features != base.timm.probe_features
+    build_model(warm_started)
+
+
+@pytest.mark.parametrize("name", MODEL_ARGUMENTS)
+@pytest.mark.parametrize("is_case_level", [False, True], ids=["multi-label", "cases"])
+def test_multi_label_and_case_level_models_train(tmp_path, name, is_case_level):
+    if is_case_level:
+        classes = Classes(CLASSES, pictures=2)
+        images = DecodedImages(IMAGES.images.repeat_interleave(2, dim=0), IMAGES.labels, IMAGES.records, (), (2,) * 24)
+    else:
+        classes = multilabel_classes(CLASSES)
+        images = DecodedImages(IMAGES.images, torch.nn.functional.one_hot(IMAGES.labels), IMAGES.records, ())
+    base = create(tmp_path / "base", name, classes)
+    history = train(base, images, None, SETTINGS.model_copy(update={"epochs": 3}), tmp_path / "run").history
+    assert history[-1].train_loss < history[0].train_loss
+    assert (base.recipe.patch_dropout, base.caches_activations) == (0, False)
+
+
+@pytest.mark.slow
+def test_the_graph_computes_the_features_of_merged_weights(base, tmp_path):
+    model = build_model(base)
+    write_graph(base, model)
+    merged = merge_two_hospitals(base, tmp_path)
+    load_weights(model, base, merged)
+    expected = run_inference(model, base, IMAGES.images).features.numpy()
+    actual = extract_features(base, merged, IMAGES.images.permute(0, 2, 3, 1).numpy())
+    np.testing.assert_allclose(actual, expected, atol=1e-5 * np.abs(expected).max())
