@@ -1,4 +1,8 @@
-"""Load the images of one study as the input of a released case-level model."""
+"""Load the images of one study as the input of a released case-level model.
+
+A case is several images that share one label, such as the slices of a CT study. A case-level model makes one prediction
+for all of them.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class Case(NamedTuple):
 
     Attributes:
         images: the input of the ONNX graph: all images, downscaled.
-        seen: the same images for display: uint8, shape (images, 3, size, size).
+        seen: the same images as the network sees them, for display: uint8, shape (images, 3, size, size).
         pictures: the file and frame number of each image.
         left_out: notes (strings) on the images that were skipped.
     """
@@ -42,25 +46,29 @@ def load_case(image_refs: Sequence[ImageRef], notes: Sequence[Note], input: Inpu
     Raises:
         UnreadableData: none of the images can be decoded.
     """
-    squares = list[NDArray[np.uint8]]()
+    network_inputs = list[NDArray[np.uint8]]()
     decoded_refs = list[ImageRef]()
     errors = list[UnreadableData]()
-    values = list[FloatArray]()  # only for graphs that compute a percentile window themselves
+    measured_images = list[FloatArray]()  # only for graphs that compute a percentile window themselves
     for image_ref, image in zip(image_refs, read_images(image_refs, input), strict=True):
         if isinstance(image, UnreadableData):
             errors.append(image)
             continue
         if input.percentiles and not isinstance(image, Image.Image):
-            # `to_network_input` overwrites the values.
-            values.append(downscale_values(image.copy(), input, values[0].shape if values else None))
-        squares.append(to_network_input(image, input))
+            # Copy the values, because `to_network_input` overwrites them below.
+            measured_images.append(
+                downscale_values(image.copy(), input, measured_images[0].shape if measured_images else None)
+            )
+        network_inputs.append(to_network_input(image, input))
         decoded_refs.append(image_ref)
-    if not squares:
+    if not network_inputs:
         raise errors[0]
     if errors:
         notes = [*notes, _note_unreadable(errors)]
-    batch = np.stack(squares)
-    return Case(np.stack(values) if values else to_graph_input(batch, input), batch, decoded_refs, notes)
+    batch = np.stack(network_inputs)
+    return Case(
+        np.stack(measured_images) if measured_images else to_graph_input(batch, input), batch, decoded_refs, notes
+    )
 
 
 def _note_unreadable(errors: Sequence[UnreadableData]) -> Note:

@@ -1,4 +1,9 @@
-"""A hospital's dataset, from files on disk to network input: the entry point for training, evaluation and inference."""
+"""A hospital's dataset, from files on disk to network input: the entry point for training, evaluation and inference.
+
+A case is several images that share one label, such as the slices of a CT study. A manifest is a CSV file or spreadsheet
+that lists images with their labels. The base model is the pretrained model that all hospitals fine-tune.
+`Classes.pictures` is the maximum number of images per case.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ class ImageDataset:
         records: one record per image or case, sorted.
         classes: the valid labels. If empty, every label is accepted.
         source: the image folder or manifest, if there is one.
-        notes: messages from `read` about skipped files and about unknown or ignored findings.
+        notes: messages from `read` about skipped files and about unknown or ignored multi-label findings.
         case_notes: notes on the files that `from_case_files` skipped.
     """
 
@@ -172,6 +177,7 @@ class ImageDataset:
         def measure(pixels: int) -> None:
             nonlocal largest
             largest = max(largest, pixels)
+            # `read_images` calls this just before it decodes an image, so raising here skips the decoding.
             raise UnreadableData("decoding was skipped: only the size is needed", remedy="")
 
         for _ in read_images(self.image_refs, input, reserve=measure):
@@ -193,6 +199,9 @@ class ImageDataset:
             cache: a folder for a memory-mapped file of the decoded pixels; None keeps them in memory.
             max_corrupt: the fraction of images that may fail to decode.
             progress: called with the number of finished images and the total.
+
+        Raises:
+            DataError: a label is not one of `classes`, or more than `max_corrupt` of the images fail to decode.
         """
         import torch  # imported lazily, because the import takes seconds
 
@@ -214,6 +223,7 @@ class ImageDataset:
         if len(corrupt) <= max_corrupt * count:
             return
         inaccessible_count = sum(not is_readable_file(failure.path) for failure in corrupt)
+        # If most of the files cannot even be opened, the drive is the likely cause.
         if 2 * inaccessible_count > len(corrupt):
             remedy = "check that their drive is mounted and readable, then start again"
         else:

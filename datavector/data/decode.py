@@ -5,11 +5,15 @@ The result depends on the file (rows) and on the base model's `Input.values` (co
 | file | colour, grey | measured, with a window | measured, with percentiles |
 |---|---|---|---|
 | 8 bits per channel (16-bit colour becomes 8) | unchanged | rejected: no measured values | its grey levels |
-| 16-bit, 32-bit or floating-point greyscale | rejected: the white point is unknown | its values | its values |
+| 16-bit, 32-bit or floating-point greyscale | rejected: no known mapping to 8 bits | its values | its values |
 | DICOM | the file's VOI window is applied | after the modality LUT, such as Hounsfield units | the same |
 
 Colour is converted to greyscale (ITU-R 601) for greyscale models. Transparent pixels become black. Images are never
 min-max normalized.
+
+"Measured" values are pixel values as the scanner recorded them, such as Hounsfield units, rather than 8-bit display
+colours. A window is the range of values that is mapped to black..white. A DICOM file's VOI (values of interest) window
+is its own display window; its modality lookup table (LUT) converts stored values to physical units.
 """
 
 from __future__ import annotations
@@ -91,8 +95,8 @@ def read_images(
         reserve: called for each image, once the previous image is no longer needed.
         min_side: lets a large JPEG be decoded at reduced resolution, with sides of at least this many pixels.
     """
-    for path, run in groupby(image_refs, key=lambda image_ref: image_ref[0]):
-        frames = [frame for _, frame in run]
+    for path, file_refs in groupby(image_refs, key=lambda image_ref: image_ref[0]):
+        frames = [frame for _, frame in file_refs]
         with ExitStack() as stack:
             try:
                 with _translate_errors(path):
@@ -115,15 +119,18 @@ def read_images(
 def _open_frame_reader(
     path: Path, input: Input, reserve: ReserveMemory, min_side: int | None, *, is_multi_frame: bool
 ) -> Iterator[Callable[[int], Pixels]]:
-    """Open a file and yield a function that decodes a frame by its number."""
+    """Open a file and yield a function that decodes a frame by its number.
+
+    `is_multi_frame` says that several frames will be read, so that the parsed header or the open file is worth keeping.
+    """
     is_measured = input.values == "measured"
     suffix = extension(path.name)
     if suffix in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS):
-        bounded = _with_size_limit(reserve)
+        checked_reserve = _with_size_limit(reserve)
         with (
-            nullcontext(open_volume(path, bounded))
+            nullcontext(open_volume(path, checked_reserve))
             if suffix in VOLUME_EXTENSIONS
-            else open_video(path, bounded) as read_frame
+            else open_video(path, checked_reserve) as read_frame
         ):
             yield lambda frame: _convert_frame(path, read_frame(frame), input)
     elif is_multi_frame and dicom.is_dicom(path):
@@ -161,6 +168,7 @@ def _convert_frame(path: Path, pixels: Pixels, input: Input) -> Pixels:
     """Convert a volume slice or a video frame to the base model's kind of pixel values."""
     if isinstance(pixels, Image.Image):
         return _to_measured_values(path, pixels, input) if input.values == "measured" else _convert_mode(pixels, input)
+    # "F" is Pillow's mode for float32 pixels.
     raise_file_problems(path, _bit_depth_problem("F", input))
     return fill_non_finite(pixels)
 
@@ -276,6 +284,7 @@ def _load_frame(
         file.seek(index)
     raise_file_problems(path, frame_problem, _bit_depth_problem(file.mode, input))
     if min_side:
+        # Lets the JPEG decoder skip detail, by decoding at 1/2, 1/4 or 1/8 of the size.
         file.draft(None, (min_side, min_side))
     _with_size_limit(reserve)(file.width * file.height)
     ImageOps.exif_transpose(file, in_place=True)
@@ -326,7 +335,7 @@ def _remove_transparency(path: Path, image: Image.Image) -> Image.Image:
 
 @contextmanager
 def _translate_errors(path: Path) -> Iterator[None]:
-    """Turn a decoder's exception into UnreadableData. The problem never quotes the file name or a DICOM header."""
+    """Turn a decoder's exception into UnreadableData, whose `problem` text quotes no file name or DICOM header."""
     try:
         yield
     except (MemoryError, DataVectorError):
@@ -354,13 +363,14 @@ def _translate_errors(path: Path) -> Iterator[None]:
             else:
                 reason = "the file is empty"
                 code = DataErrorCode.EMPTY_FILE
+        # The messages of these decoders may quote header values or the path, so only the exception's type is kept.
         elif extension(path.name) in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS) or dicom.is_dicom(path):
             reason = type(error).__name__
         raise file_error(path, code, f"cannot be decoded ({reason})", remedy=remedy) from error
 
 
 def _heif_problem(path: Path) -> Problem | None:
-    """Return a problem if the content is a HEIC or AVIF photograph, as phones take them, whatever the file name."""
+    """Return a problem if the content is a HEIC or AVIF photograph (from a phone), whatever the file name."""
     with path.open("rb") as file:
         magic = file.read(32)
     if magic[4:8] != b"ftyp" or not any(kind in magic for kind in (b"heic", b"avif", b"mif1")):

@@ -36,7 +36,7 @@ from datavector.utils.fs import atomic_write, canonical_json, is_readable_file, 
 
 DECODE_BATCH_SIZE = 256  # images in memory at once while a cache is written
 CACHE_FORMAT = "datavector-images/4"
-MIN_JPEG_OVERSAMPLING = 4  # a JPEG is decoded at this many times the network's size or more, even if it is larger
+MIN_JPEG_OVERSAMPLING = 4  # a large JPEG is downscaled while decoding, to no less than this times the input size
 CHECKPOINT_INTERVAL_IMAGES = 1024  # decoded images, after which progress is saved
 _CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")
 
@@ -235,7 +235,11 @@ def _cache_paths(image_refs: Sequence[ImageRef], input: Input, cache: Path) -> t
 
 
 def _image_fingerprint(path: Path, frame: int) -> list[object]:
-    """Return an image's part of the cache key. A decoder revision invalidates what earlier releases cached."""
+    """Return an image's part of the cache key.
+
+    `decoder_revision` is an arbitrary tag for each format whose decoding has changed. It changes the key, so that
+    pixels cached by earlier DataVector releases are not reused.
+    """
     name = os.fsencode(path.absolute()).hex()  # paths need not be UTF-8
     try:
         status = path.stat()
@@ -245,7 +249,7 @@ def _image_fingerprint(path: Path, frame: int) -> list[object]:
     decoder_revision = []
     if suffix in VIDEO_EXTENSIONS:  # earlier releases ignored the pixel aspect ratio
         decoder_revision = ["square pixels"]
-    elif suffix not in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS):  # DICOM, whose VOI LUT 0.13 scaled by its descriptor
+    elif suffix not in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS):  # DICOM: 0.13 scaled display lookup tables wrongly
         decoder_revision = ["used bits"]
     return [name, frame, status.st_size, status.st_mtime_ns, *decoder_revision]
 
@@ -256,17 +260,17 @@ def _iter_decoded(
     """Yield the index of each image from `start` on, with its pixels of shape (3, size, size) or its error."""
     budget = _PixelBudget(MAX_IMAGE_PIXELS)
 
-    def load(run: Sequence[ImageRef]) -> list[NDArray[np.uint8] | UnreadableData]:
+    def load(file_refs: Sequence[ImageRef]) -> list[NDArray[np.uint8] | UnreadableData]:
         with budget.reservation() as reserve:
-            images = read_images(run, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
+            images = read_images(file_refs, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
             return [image if isinstance(image, UnreadableData) else to_network_input(image, input) for image in images]
 
     pending = islice(image_refs, start, None)
     done = start
     with ThreadPoolExecutor(available_cores()) as pool:
         while batch := list(islice(pending, DECODE_BATCH_SIZE)):
-            runs = [list(run) for _, run in groupby(batch, key=lambda image_ref: image_ref[0])]
-            for image in chain.from_iterable(pool.map(load, runs)):
+            refs_per_file = [list(file_refs) for _, file_refs in groupby(batch, key=lambda image_ref: image_ref[0])]
+            for image in chain.from_iterable(pool.map(load, refs_per_file)):
                 done += 1
                 if progress:
                     progress(done, len(image_refs))

@@ -1,4 +1,8 @@
-"""Problems with manifest rows and with single files, each with its remedy. One error reports all of them."""
+"""Problems with manifest rows and with single files, each with its remedy. One error reports all of them.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels. A remedy is the part of an error message
+that tells the user what to do.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ class WarningNote(str):
     """A note from indexing the data that `datavector check` shows as a warning."""
 
 
+# A remedy: ask for a model that takes "measured" pixel values, such as Hounsfield units, instead of 8-bit images.
 REQUEST_MEASURED_MODEL = (
     "ask the aggregator's operator for a base model of measured values; "
     "a check with --values measured --percentiles 1 99 previews its input"
@@ -44,7 +49,8 @@ ID_NOT_FOUND = Problem(
     "write it exactly as in the DICOM headers, including leading zeros, set data.root to the folder of the files, or "
     "list the images in a column file",
 )
-# Manifests often list more patients than were exported.
+# Manifests often list more patients than were exported from the PACS (the hospital's image archive). Such rows are
+# skipped with a note.
 NOT_EXPORTED = Problem("its patient or study is not among the files", "remove the row")
 EMPTY_FOLDER = Problem("the folder has no image", "name another folder, or remove the row")
 FRAME_WITHOUT_FILE = Problem("a frame is given, but the name refers to several files", "name the file")
@@ -82,7 +88,7 @@ NORMAL_WITH_FINDING = Problem(
 
 
 def invalid_mark_problem(column: str, value: str, valid_marks: str) -> Problem:
-    """Create the problem for a cell with an invalid mark. Text is not quoted, because it may name a patient."""
+    """Create the problem for a label cell that is not 0, 1 or the like. Words are not quoted: they may be a name."""
     shown = value if re.fullmatch(r"[-+.,\d]{1,8}", value) else "a word"
     return Problem(
         f"the column {column!r} has {shown}, which is neither {valid_marks}",
@@ -139,7 +145,7 @@ def check_frame_number(frame_count: int, frame: int) -> Problem | None:
 
 
 def file_error(path: Path, code: DataErrorCode, problem: str, *, remedy: str) -> UnreadableData:
-    """Create the error about one file. `problem` is a predicate, such as "has a damaged header"."""
+    """Create the error about one file. `problem` follows the file name, as in "has a damaged header"."""
     return UnreadableData(problem, remedy=remedy, code=code, file=path, file_name=display_name(path))
 
 
@@ -156,7 +162,7 @@ class DecodeFailure(NamedTuple):
     """A file with an image that could not be decoded.
 
     Attributes:
-        reason: the problem and its remedy, as a predicate that does not name the file.
+        reason: the problem and remedy, worded to follow the file name, as in "has a damaged header; replace it".
     """
 
     path: Path

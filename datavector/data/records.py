@@ -1,4 +1,10 @@
-"""The dataset index: one record per image or case, with its labels, patient and split; and the split assignment."""
+"""The dataset index: one record per image or case, with its labels, patient and split; and the split assignment.
+
+A case is several images that share one label, such as the slices of a CT study. `Classes.pictures` is the maximum
+number of images per case. A manifest is a CSV file or spreadsheet that lists images with their labels. A finding is one
+label of a multi-label model, such as effusion; its two classes are `effusion` and `no effusion`. The base model is the
+pretrained model that all hospitals fine-tune.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ SPLIT_ALIASES: Final = {
     "train": "train", "training": "train", "val": "val", "valid": "val", "validation": "val",
     "test": "test", "testing": "test",
 }  # fmt: skip
-MIN_TEST_PATIENTS_PER_CLASS = 5  # a hospital reports no results on fewer
+MIN_TEST_PATIENTS_PER_CLASS = 5  # results on fewer patients are not reported, for their privacy
 MAX_LABELS_IN_MESSAGE = 12  # more unknown labels are not listed, because they may be patients' names
 
 
@@ -71,7 +77,11 @@ class ImageRecord:
         return ((self.path, self.frame), *self.extra_images)
 
     def split_into_images(self) -> list[ImageRecord]:
-        """Return one record per image. Their `group` and `study` identify the case, by its first file if necessary."""
+        """Return one record per image of a case.
+
+        All get the same non-empty `group` and `study`, so that the case can be recognized. If the record has no study,
+        the path of its first file is used; if it has no patient, the study is.
+        """
         study = self.study or str(self.path)
         group = self.group or study
         return [
@@ -146,8 +156,8 @@ def assign_splits(
     Args:
         validation: the validation fraction, in [0, 1).
         test: the test fraction, in [0, 1).
-        was_trained_on: returns whether a vector was trained on this image or its patient. If so, it is never a test
-            image.
+        was_trained_on: returns whether an earlier fine-tuning run used this image or its patient. Such a patient is
+            never chosen for the test set.
         classes: the base model's classes.
     """
     if not 0 <= validation < 1:
@@ -197,6 +207,7 @@ def collect_classes(records: Iterable[ImageRecord], template: Classes = UNNAMED_
 def require_known_labels(records: Iterable[ImageRecord], classes: Sequence[str]) -> None:
     """Raise DataError if a label is not one of `classes`. Labels that may be patient names are not quoted."""
     unknown = count_classes(records)
+    # Deleting a missing key from a Counter is not an error.
     for label in classes:
         del unknown[label]
     if not unknown:
@@ -250,10 +261,12 @@ def _with_split(record: ImageRecord, split: str) -> ImageRecord:
 def _choose_test_set(
     candidates: Sequence[ImageRecord], fraction: float, was_trained_on: Callable[[ImageRecord], bool]
 ) -> set[ImageRecord]:
-    """Choose the patients of each class whose IDs hash lowest: at least MIN_TEST_PATIENTS_PER_CLASS, or none.
+    """Choose the `fraction` of each class's patients whose IDs hash lowest, and return their records.
 
     The choice depends on no seed or folder, and changes little when images are added or removed. A patient who was
     used for evaluation therefore rarely ends up in training later.
+
+    A class for which this gives fewer than MIN_TEST_PATIENTS_PER_CLASS patients contributes none.
     """
     patients_by_class: defaultdict[str, set[str]] = defaultdict(set)
     for record in candidates:
@@ -271,58 +284,61 @@ def _choose_test_set(
 
 
 def _patient_key(record: ImageRecord) -> str:
-    """Return the patient ID or a stand-in. The study precedes the file name, which may repeat in every study."""
+    """Return the patient ID, else the study, else the file name (last, as it may repeat in every study)."""
     return record.group or record.study or record.path.name
 
 
 def _choose_validation_set(
     candidates: Sequence[ImageRecord], validation: float, seed: int, *, is_multilabel: bool
 ) -> set[ImageRecord]:
-    """Choose the validation records greedily: add a group if that brings the class counts closer to their targets.
+    """Choose the validation records greedily: add a patient if that brings the class counts closer to their targets.
 
     For multi-label data, rare classes weigh more. Otherwise the many images without a finding would dominate.
     """
     if not candidates:
         return set()
-    units = _shuffled_groups(candidates, seed)
+    groups = _shuffled_groups(candidates, seed)
     totals = count_classes(candidates)
     target = {label: min(math.floor(validation * count + 0.5), count - 1) for label, count in totals.items()}
     weights = {label: 1 / max(count, 1) if is_multilabel else 1 for label, count in target.items()}
     chosen_counts: Counter[str] = Counter()
     chosen: set[ImageRecord] = set()
-    for unit in units:
-        unit_counts = count_classes(unit)
+    for group in groups:
+        group_counts = count_classes(group)
         gain = sum(
             weights[label]
             * (
                 abs(target[label] - chosen_counts[label])
-                - abs(target[label] - chosen_counts[label] - unit_counts[label])
+                - abs(target[label] - chosen_counts[label] - group_counts[label])
             )
-            for label in unit_counts
+            for label in group_counts
         )
-        if gain > 0 and _leaves_training_image(totals, chosen_counts, unit_counts):
-            chosen_counts.update(unit_counts)
-            chosen.update(unit)
+        if gain > 0 and _leaves_training_image(totals, chosen_counts, group_counts):
+            chosen_counts.update(group_counts)
+            chosen.update(group)
     if not chosen:  # every target rounds to 0, or every group is larger than twice the target
-        small = min(
-            (unit for unit in units if _leaves_training_image(totals, Counter(), count_classes(unit))),
+        smallest_group = min(
+            (group for group in groups if _leaves_training_image(totals, Counter(), count_classes(group))),
             key=len,
             default=[],
         )
-        chosen.update(small)
+        chosen.update(smallest_group)
     return chosen
 
 
 def _shuffled_groups(candidates: Sequence[ImageRecord], seed: int) -> list[list[ImageRecord]]:
-    """Return the groups, and the single ungrouped images, shuffled by `seed`, group names and relative paths alone."""
+    """Group the records by patient, and shuffle the groups. A file without a patient is a group of its own.
+
+    The order depends only on `seed`, the patient IDs and the relative paths.
+    """
     files = [os.path.split(record.path) for record in candidates]
     folders = {folder: os.path.normpath(Path(folder).absolute()) for folder in {folder for folder, _ in files}}
     common = os.path.commonpath(folders.values())
-    units: defaultdict[str, list[ImageRecord]] = defaultdict(list)
+    groups: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record, (folder, name) in zip(candidates, files, strict=True):
         file = f"{folders[folder]}/{name}".removeprefix(common).lstrip("/")
-        units[f"group\0{record.group}" if record.group else f"file\0{file}"].append(record)
-    return [units[key] for key in sorted(units, key=lambda key: _shuffle_key(seed, key))]
+        groups[f"group\0{record.group}" if record.group else f"file\0{file}"].append(record)
+    return [groups[key] for key in sorted(groups, key=lambda key: _shuffle_key(seed, key))]
 
 
 def _shuffle_key(seed: int, key: str) -> bytes:
@@ -330,6 +346,6 @@ def _shuffle_key(seed: int, key: str) -> bytes:
     return hashlib.sha256(f"{seed}\0{key}".encode(errors="surrogateescape")).digest()  # names need not be UTF-8
 
 
-def _leaves_training_image(totals: Counter[str], chosen_counts: Counter[str], unit_counts: Counter[str]) -> bool:
+def _leaves_training_image(totals: Counter[str], chosen_counts: Counter[str], group_counts: Counter[str]) -> bool:
     """Return whether every class of a group keeps a training image if the group also moves to validation."""
-    return all(totals[label] - chosen_counts[label] - count >= 1 for label, count in unit_counts.items())
+    return all(totals[label] - chosen_counts[label] - count >= 1 for label, count in group_counts.items())

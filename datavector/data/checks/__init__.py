@@ -1,1 +1,1 @@
-"""Data quality checks on a dataset's index, files and pixels. Every check returns a list of `Remark`s."""
+"""Data quality checks on a dataset's index, files and pixels, which `datavector check` reports as `Remark`s."""

@@ -1,4 +1,9 @@
-"""Count a dataset's samples per class, split and patient, and check the counts. No image is decoded."""
+"""Count a dataset's samples per class, split and patient, and check the counts. No image is decoded.
+
+A case is several images that share one label, such as the slices of a CT study. A finding is one label of a multi-label
+model, such as effusion; its two classes are `effusion` and `no effusion`. A record's `group` is its patient ID. A
+`Remark` is one message in the output of `datavector check`. A fault is a problem that prevents training.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ class DataSummary:
     faults: Sequence[DataError] = ()
 
     def raise_for_faults(self) -> DataSummary:
-        """Raise the first fault, such as no training images, a single class or an unknown label. Else return self."""
+        """Raise the first fault, such as no training images, a single class or an unknown label; else return self."""
         for fault in self.faults:
             raise fault
         return self
@@ -148,6 +153,7 @@ def _require_training_samples(records: Sequence[ImageRecord], classes: Classes) 
 def _require_two_classes(records: Sequence[ImageRecord], classes: Classes) -> None:
     training = _training_counts(records)
     if classes.is_multilabel:
+        # The classes alternate: each finding is followed by its negation.
         if training and not any(
             training[positive] and training[negative]
             for positive, negative in zip(classes[::2], classes[1::2], strict=True)
@@ -223,15 +229,15 @@ def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Clas
     findings = classes.output_names
     training = counts.get("train", {})
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
-    pair_counts = {
+    present_absent_counts = {
         finding: (training.get(finding, 0), training.get(NEGATIVE_PREFIX + finding, 0)) for finding in findings
     }
-    unknown = [finding for finding, pair in pair_counts.items() if not any(pair)]
-    always = [finding for finding, (present, absent) in pair_counts.items() if present and not absent]
-    never = [finding for finding, (present, absent) in pair_counts.items() if absent and not present]
+    unknown = [finding for finding, pair in present_absent_counts.items() if not any(pair)]
+    always_present = [finding for finding, (present, absent) in present_absent_counts.items() if present and not absent]
+    never_present = [finding for finding, (present, absent) in present_absent_counts.items() if absent and not present]
     labels = [label for finding in findings for label in (finding, NEGATIVE_PREFIX + finding)]
     rare = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < MIN_TRAINING_IMAGES]
-    evaluable = [finding for finding, pair in pair_counts.items() if held_out and all(pair)]
+    evaluable = [finding for finding, pair in present_absent_counts.items() if held_out and all(pair)]
     rarely_held_out = [
         f"{finding} ({held_out[finding]})" for finding in evaluable if held_out[finding] < MIN_HELD_OUT_PER_CLASS
     ]
@@ -244,13 +250,13 @@ def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Clas
         ),
         (
             "always there",
-            always,
+            always_present,
             "No training {unit} is without {names}: nothing can be learnt of them here. Are {unit}s without them "
             "marked?",
         ),
         (
             "never there",
-            never,
+            never_present,
             "No training {unit} shows {names}: the model only learns here what {unit}s without them look like.",
         ),
         ("rare findings", rare, TOO_FEW_TRAINING_TEXT),
@@ -259,7 +265,10 @@ def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Clas
 
 
 def _warnings(unit: str, *candidates: tuple[str, Sequence[str], str]) -> list[Remark]:
-    """Create a warning from each (kind, names, text template) that has any names."""
+    """Create a warning from each (kind, names, text template) that has any names.
+
+    `unit` is "image" or "case". It and the joined names fill the template's `{unit}` and `{names}`.
+    """
     return [
         Remark("warning", kind, text.format(unit=unit, names=format_list(names)))
         for kind, names, text in candidates
@@ -277,19 +286,23 @@ def _patients_by_class(records: Iterable[ImageRecord]) -> dict[str, set[str]]:
 
 
 def _check_patient_contradictions(
-    records: Iterable[ImageRecord], patients: Mapping[str, set[str]], unit: str
+    records: Iterable[ImageRecord], patients_by_class: Mapping[str, set[str]], unit: str
 ) -> list[Remark]:
     """Find patients with a finding that is present in one sample and absent in another."""
     contradicting = {
-        finding: positives & patients.get(NEGATIVE_PREFIX + finding, set()) for finding, positives in patients.items()
+        finding: positives & patients_by_class.get(NEGATIVE_PREFIX + finding, set())
+        for finding, positives in patients_by_class.items()
     }
-    contradicting = {finding: names for finding, names in contradicting.items() if names}
+    contradicting = {finding: patient_ids for finding, patient_ids in contradicting.items() if patient_ids}
     if not contradicting:
         return []
     counts = [
-        f"{finding} ({len(names)})" for finding, names in sorted(contradicting.items(), key=lambda item: -len(item[1]))
+        f"{finding} ({len(patient_ids)})"
+        for finding, patient_ids in sorted(contradicting.items(), key=lambda item: -len(item[1]))
     ]
-    examples: dict[str, list[ImageRecord]] = {name: [] for names in contradicting.values() for name in names}
+    examples: dict[str, list[ImageRecord]] = {
+        patient_id: [] for patient_ids in contradicting.values() for patient_id in patient_ids
+    }
     for record in records:
         if record.group in examples:
             examples[record.group].append(record)

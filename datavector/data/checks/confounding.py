@@ -1,6 +1,9 @@
 """Check whether the kind of series predicts the class, as when all gliomas are T2 FLAIR and all other cases are T1.
 
-A model would learn the kind of series instead of the finding, and no metric would reveal it.
+A model would learn the kind of series instead of the disease, and no metric would reveal it.
+
+A case is several images that share one label, such as the slices of a CT study. A study has several series (scans), and
+each case uses one. Its kind is its modality, plane and description, such as "MR axial T2 FLAIR".
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """The manifest that `datavector check --list` writes: one row per image or case, with the remarks about it.
 
 `datavector.data.index.manifest` reads it back. To correct labels or exclude images, users edit it and give it to the
-agent in place of the folder. The columns that the reader ignores are there for filtering in a spreadsheet.
+agent in place of the folder. The columns that are not read back are there for filtering in a spreadsheet.
+
+A case is several images that share one label, such as the slices of a CT study. `Classes.pictures` is the maximum
+number of images per case. A record's `group` is its patient ID. The column `found` holds the remarks, which are the
+messages of the data checks.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ def require_writable_report_path(path: Path) -> None:
         )
     if path.is_file():
         with path.open("rb") as file:
-            first_line = file.readline(200).removeprefix(b"\xef\xbb\xbf")
+            first_line = file.readline(200).removeprefix(b"\xef\xbb\xbf")  # the UTF-8 byte order mark
         if first_line.strip() and not first_line.startswith(",".join(REPORT_COLUMNS[:3]).encode()):
             raise UsageError(
                 f"--list writes a manifest, and {path} already exists with other content",
@@ -114,16 +118,16 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
     """Group the files of an unlabelled folder into cases."""
     files = list_candidate_files(source, classes)
     headers = read_headers(files)
-    owners = find_owners(headers)
+    patient_or_study_ids = find_owners(headers)
     studies = {path: header.study for path, header in headers.items() if header.study}
-    if len({*studies.values()}) == 1:  # a placeholder: folders tell studies apart
+    if len({*studies.values()}) == 1:  # one study UID in all files is a placeholder, so use the folders
         studies.clear()
     return group_into_cases(
         [
             ImageRecord(
                 path,
                 (),
-                group=owners[path].name if path in owners else "",
+                group=patient_or_study_ids[path].name if path in patient_or_study_ids else "",
                 frame=frame,
                 study=studies.get(path, str(path.parent.absolute())),
             )
@@ -136,7 +140,10 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
 
 
 def _patient_cell(record: ImageRecord, ambiguous_patients: Set[str]) -> str:
-    """Return the patient ID, with a question mark if it may be several people. DP-only participants must resolve it."""
+    """Return the patient ID, with a question mark if it may stand for several people.
+
+    The strict manifest reader, which differential privacy requires, refuses such IDs until the user has corrected them.
+    """
     return f"{record.group}{AMBIGUOUS_PATIENT_SUFFIX}" if record.group in ambiguous_patients else record.group
 
 
@@ -157,6 +164,7 @@ def _labelled_rows(result: CheckResult) -> Iterator[dict[str, object]]:
     unreadable = {failure.path for failure in result.decode_report.corrupt} if result.decode_report else set()
     ambiguous_patients = find_reused_patient_numbers(result.records)
     for record in result.records:
+        # A multi-frame file without a frame number is unreadable. List its frames, so that the user can pick one.
         list_all_frames = not record.frame and record.path in unreadable
         for frame in _frame_numbers(record.path, headers) if list_all_frames else [record.frame]:
             yield {
@@ -172,12 +180,12 @@ def _labelled_rows(result: CheckResult) -> Iterator[dict[str, object]]:
 def _unlabelled_rows(source: Path) -> Iterator[dict[str, object]]:
     files = list_candidate_files(source)
     headers = read_headers(files)
-    owners = find_owners(headers)
+    patient_or_study_ids = find_owners(headers)
     excluded = find_non_diagnostic_files(headers)
     is_single_study = len({header.study for header in headers.values()}) == 1  # and so one patient
     for path in files:
         if path not in excluded and (path in headers or extension(path.name) in RASTER_EXTENSIONS):
-            patient = owners[path].name if path in owners else ""
+            patient = patient_or_study_ids[path].name if path in patient_or_study_ids else ""
             if is_single_study and path in headers:
                 patient = headers[path].patient
             for frame in _frame_numbers(path, headers):

@@ -1,6 +1,9 @@
 """The HTML report of `datavector check --page`: the remarks, with images as the network sees them.
 
 The report shows patient images, so it must stay in the hospital. Its text is in `page.html`.
+
+A `Remark` is one message in the output of `datavector check`. A case is several images that share one label, such as
+the slices of a CT study.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ def write_html_report(path: Path, result: CheckResult, input: Input) -> None:
     """Write the report. Only its owner may read it, because it shows patient images."""
     records = _records_to_show(result)
     classes = collect_classes(records, result.summary.classes if result.summary else UNNAMED_CLASSES)
+    # `pictures=1` (one image per sample) decodes each record singly; `max_corrupt=1` tolerates all failures.
     images = ImageDataset(records, Classes(classes, pictures=1)).decode(input, max_corrupt=1)
     thumbnails = dict(zip(images.records, images.images.numpy(), strict=True))
     sizes = (
@@ -61,9 +65,9 @@ def _render_report(result: CheckResult, thumbnails: Thumbnails, sizes: Sequence[
         sizes: the stored width and height of each decoded image.
     """
     summary = result.summary
-    opened = result.decode_report
+    decode_report = result.decode_report
     labels = summary.classes[:MAX_CLASSES_SHOWN] if summary else ()
-    candidates = _sample_cases(opened.cases) if opened and opened.cases else thumbnails
+    candidates = _sample_cases(decode_report.cases) if decode_report and decode_report.cases else thumbnails
     samples_by_class = {
         label: [record for record in candidates if label in record.labels][:THUMBNAILS_PER_CLASS] for label in labels
     }
@@ -72,13 +76,14 @@ def _render_report(result: CheckResult, thumbnails: Thumbnails, sizes: Sequence[
         Path(__file__).with_name("page.html"),
         checked=result,
         remarks=[
-            (remark, _examples(remark, {*thumbnails, *(opened.cases if opened else ())})) for remark in worst_first
+            (remark, _examples(remark, {*thumbnails, *(decode_report.cases if decode_report else ())}))
+            for remark in worst_first
         ],
-        classes=_class_table_rows(summary, opened, sizes) if summary and opened else [],
+        classes=_class_table_rows(summary, decode_report, sizes) if summary and decode_report else [],
         samples_by_class=samples_by_class,
         thumbnails={record: png_data_url(image) for record, image in thumbnails.items()},
         called=display_name,
-        cases=bool(opened and opened.cases),
+        cases=bool(decode_report and decode_report.cases),
         filmstrip=partial(_filmstrip, available=thumbnails),
     )
 
@@ -89,7 +94,8 @@ def _filmstrip(record: ImageRecord, available: Container[ImageRecord]) -> list[I
         return [record]
     images = [image for image in record.split_into_images() if image in available]
     count = min(IMAGES_PER_CASE, len(images))
-    return [images[(2 * index + 1) * len(images) // (2 * count)] for index in range(count)]  # the ends are often black
+    # Take the middle of each of `count` equal parts, because the first and last slices are often black.
+    return [images[(2 * index + 1) * len(images) // (2 * count)] for index in range(count)]
 
 
 def _spaced_indices(count: int, limit: int) -> list[int]:
@@ -144,11 +150,11 @@ def _examples(remark: Remark, available: Container[ImageRecord]) -> list[list[Im
 
 
 def _class_table_rows(
-    summary: DataSummary, opened: DecodeReport, sizes: Sequence[tuple[int, int]]
+    summary: DataSummary, decode_report: DecodeReport, sizes: Sequence[tuple[int, int]]
 ) -> list[dict[str, Any]]:
     """Describe the largest classes: their samples per split, patients, image sizes and grey-level histogram."""
     indices_by_class: defaultdict[str, list[int]] = defaultdict(list)
-    for index, record in enumerate(opened.records):
+    for index, record in enumerate(decode_report.records):
         for label in record.labels:
             indices_by_class[label].append(index)
     split_counts = {
@@ -163,11 +169,11 @@ def _class_table_rows(
             {
                 "label": label,
                 "images": split_counts[label],
-                "patients": len({opened.records[index].group for index in indices} - {""}),
+                "patients": len({decode_report.records[index].group for index in indices} - {""}),
                 "pixels": " to ".join(
                     f"{width} x {height}" for width, height in dict.fromkeys(sizes_by_area[:1] + sizes_by_area[-1:])
                 ),
-                "greys": _mean_histogram(opened.signatures.histograms[indices]),
+                "greys": _mean_histogram(decode_report.signatures.histograms[indices]),
             }
         )
     return rows

@@ -1,4 +1,8 @@
-"""Check a dataset's files: ignored files, masks and previews, and DICOM headers."""
+"""Check a dataset's files: ignored files, masks and previews, and DICOM headers.
+
+A `Remark` is one message in the output of `datavector check`. A record's `group` is its patient ID. Raster images are
+ordinary formats such as JPEG and PNG.
+"""
 
 from __future__ import annotations
 
@@ -18,35 +22,38 @@ from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import MASK_FILE_PATTERN
 
+# A class's patient folders may really be disease subtypes if there are fewer than FEW_PATIENTS_PER_CLASS of them, and
+# they have at least MANY_FOLDERS_PER_PATIENT subfolders on average.
 FEW_PATIENTS_PER_CLASS = 10
 MANY_FOLDERS_PER_PATIENT = 3
-MAX_IGNORED_FILES_PER_IMAGE = 0.1  # more are reported as a warning instead of a note
+IGNORED_FILES_WARNING_RATIO = 0.1  # above this ratio of ignored files to images, the note becomes a warning
 
 
 def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
     """Report ignored files, suspicious folder levels, masks, and raster images that may be previews of DICOM files.
 
     Args:
-        classes: the base model's classes. Case-level models also read volumes and videos.
+        classes: the model's classes, which decide which extensions are ignored: case-level models, which classify
+            several images together, also read volumes and videos.
     """
     remarks = []
     if ignored_counts := Counter(count_ignored_files(source, classes) if source.is_dir() else {}):
-        kinds = format_list(
+        extensions_text = format_list(
             [f"{count:,} {suffix or 'without extension'}" for suffix, count in ignored_counts.most_common()]
         )
-        weight: Severity = (
-            "warning" if ignored_counts.total() > MAX_IGNORED_FILES_PER_IMAGE * count_record_images(records) else "note"
+        severity: Severity = (
+            "warning" if ignored_counts.total() > IGNORED_FILES_WARNING_RATIO * count_record_images(records) else "note"
         )
-        remarks.append(Remark(weight, "passed over", f"Files that are not read: {kinds}."))
+        remarks.append(Remark(severity, "passed over", f"Files that are not read: {extensions_text}."))
     remarks += _check_folder_levels(records) if source.is_dir() and not (source / MANIFEST_FILE).is_file() else []
     remarks += _check_masks(records)
     files = _distinct_files(records)
     raster_count = sum(extension(path.name) in RASTER_EXTENSIONS for path in files)
-    dicom_count = len(files) - raster_count
-    if raster_count and dicom_count:
+    non_raster_count = len(files) - raster_count
+    if raster_count and non_raster_count:
         text = (
-            f"{format_count(dicom_count, 'DICOM file')} and {format_count(raster_count, 'other image')} are mixed. If "
-            "some are previews or exports of the others, remove them."
+            f"{format_count(non_raster_count, 'DICOM file')} and {format_count(raster_count, 'other image')} are "
+            "mixed. If some are previews or exports of the others, remove them."
         )
         remarks.append(Remark("warning", "mixed files", text))
     return remarks
@@ -54,20 +61,21 @@ def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes =
 
 def _check_folder_levels(records: Sequence[ImageRecord]) -> list[Remark]:
     """Find classes with few patients that have many subfolders: the "patients" may really be subtypes."""
-    folders: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    subfolders: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for record in records:
         parts = record.path.parts
-        if record.group in parts:  # else it is from a DICOM header
-            folders[record.label][record.group] |= set(parts[parts.index(record.group) + 1 : -1][:1])
+        if record.group in parts:  # the patient ID is a folder name, unless it came from a DICOM header
+            # Add the subfolder directly below the patient's folder, if the file is in one.
+            subfolders[record.label][record.group] |= set(parts[parts.index(record.group) + 1 : -1][:1])
     suspicious = {
-        label: (len(groups), subfolder_count)
-        for label, groups in folders.items()
-        if len(groups) < FEW_PATIENTS_PER_CLASS
-        and (subfolder_count := sum(map(len, groups.values()))) >= MANY_FOLDERS_PER_PATIENT * len(groups)
+        label: (len(by_patient), subfolder_count)
+        for label, by_patient in subfolders.items()
+        if len(by_patient) < FEW_PATIENTS_PER_CLASS
+        and (subfolder_count := sum(map(len, by_patient.values()))) >= MANY_FOLDERS_PER_PATIENT * len(by_patient)
     }
     text = "; ".join(
-        f"{label} has {groups} patients with {subfolder_count} folders"
-        for label, (groups, subfolder_count) in suspicious.items()
+        f"{label} has {patient_count} patients with {subfolder_count} folders"
+        for label, (patient_count, subfolder_count) in suspicious.items()
     )
     remedy = (
         "The first folder below a class counts as a patient. If it names a subtype, move the patients' folders up into "
@@ -99,25 +107,32 @@ def check_dicom_headers(records: Sequence[ImageRecord]) -> list[Remark]:
     if not headers:
         return []
     patients = find_patient_ids(headers)
-    owners = find_owners(headers)
-    numbers = (
+    patient_or_study_ids = find_owners(headers)
+    count_phrases = (
         format_count(len({*patients.values()}), "patient") if patients else "unknown patients",
         format_count(len({header.study for header in headers.values()} - {""}), "study", "studies"),
         format_count(len({header.series for header in headers.values()} - {""}), "series", "series"),
     )
-    text = f"{format_count(len(headers), 'DICOM file')} of {numbers[0]}, {numbers[1]} and {numbers[2]}."
+    text = (
+        f"{format_count(len(headers), 'DICOM file')} of {count_phrases[0]}, {count_phrases[1]} and {count_phrases[2]}."
+    )
     if anonymous_count := len(headers) - len(patients):
         text += f" The PatientID of {format_count(anonymous_count, 'file')} is missing or a placeholder."
     return [
         Remark("note", "DICOM", text),
-        *_check_header_patients(records, owners),
+        *_check_header_patients(records, patient_or_study_ids),
         *_check_id_spellings(records, headers),
         *_check_non_diagnostic(records, headers),
     ]
 
 
 def _check_header_patients(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[Remark]:
-    """Find header patients that are in several splits, and groups that contain several header patients."""
+    """Compare the patients of the records with those in the DICOM headers.
+
+    This finds PatientIDs that occur in several splits, patients with several PatientIDs, and studies without a usable
+    PatientID, each of which is treated as a separate patient. `owners` has the hashed PatientID of each file, or else
+    its hashed study UID.
+    """
     records_by_owner = defaultdict[Owner, list[ImageRecord]](list)
     ids_by_group = defaultdict[str, set[str]](set)
     for record in records:
@@ -179,7 +194,11 @@ def _check_id_spellings(records: Sequence[ImageRecord], headers: Mapping[Path, D
 
 
 def _check_non_diagnostic(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[Remark]:
-    """Find scouts and similar files that are in use, because a manifest lists them or their study has nothing else."""
+    """Find non-diagnostic images, such as scouts (localizers), that are part of the dataset.
+
+    They are included if a manifest lists them, or if their study has no other images.
+    """
+    # A header's `kind` is empty for an ordinary image.
     non_diagnostic = [record for record in records if record.path in headers and headers[record.path].kind]
     if not non_diagnostic:
         return []

@@ -1,4 +1,8 @@
-"""Check for patient leakage: one person in several splits, and patient IDs that may stand for something else."""
+"""Check for patient leakage: one person in several splits, and patient IDs that may stand for something else.
+
+A `Remark` is one message in the output of `datavector check`. A record's `group` is its patient ID. `unit` is the word
+for a sample in messages: "image", or "case" if several images share one label.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,8 @@ LARGE_PATIENT_FRACTION = 1 / 3  # a "patient" with this fraction of all images m
 MIN_LARGE_PATIENT_IMAGES = 10
 MIN_WHOLE_STUDY_IMAGES = 20  # this many images of a patient with one label may be all slices of a study
 NUMBERED_PATIENT = re.compile(r"\D*(\d{1,6})")
-MAX_NUMBERING_SPARSITY = (
-    1.2  # a class is numbered separately if its highest patient number is at most this multiple of its patient count
-)
+# A class is numbered separately if its highest patient number is at most this multiple of its patient count.
+MAX_NUMBERING_SPARSITY = 1.2
 MIN_COINCIDENCES = 3  # fewer repeated file names or patient numbers per class may be chance
 VIEW_NAMES = {  # folders with such names stand for a side, a view or a series
     "left", "right", "l", "r", "links", "rechts", "od", "os", "cc", "mlo", "lcc", "rcc", "lmlo", "rmlo", "ap", "pa",
@@ -38,7 +41,7 @@ RecordsByPatient = Mapping[str, Sequence[ImageRecord]]
 
 
 def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Remark]:
-    """Find patients in several splits, images without a patient, and groups that may not be patients.
+    """Find patients in several splits, images without a patient, and patient IDs that may not be people.
 
     Args:
         classes: the dataset's classes. With multi-label data, a patient may legitimately have all of them.
@@ -172,7 +175,8 @@ def _check_study_level_labels(patients: RecordsByPatient) -> list[Remark]:
         for label, image_counts in counts.items()
         if median(image_counts) >= MIN_WHOLE_STUDY_IMAGES
     }
-    if len(medians) < 2:  # if only healthy patients have all their slices, the other slices were hand-picked
+    # One such class is expected: every slice of a healthy patient is healthy, and the other slices were hand-picked.
+    if len(medians) < 2:
         return []
     lowest = min(medians.values())
     highest = max(medians.values())

@@ -1,4 +1,9 @@
-"""Check decoded pixels: undecodable files, constant images, exact duplicates and near-duplicates."""
+"""Check decoded pixels: undecodable files, constant images, exact duplicates and near-duplicates.
+
+A `Remark` is one message in the output of `datavector check`. A case is several images that share one label, such as
+the slices of a CT study. A record's `group` is its patient ID. `allowed` is the fraction of images that may be unusable
+before a warning becomes a fault, which prevents training.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +27,18 @@ from datavector.utils.console import ProgressCallback, format_count
 
 HISTOGRAM_BINS = 32
 THUMBNAIL_SIZE = 32  # pixels; images are compared as greyscale thumbnails
-# Images whose edges correlate at least this much are near-duplicates. Among 4,773 skin lesions, no two of different
-# people are; among 2,870 brain slices 334 are, all neighbouring slices. Noisy views of one image reach 0.87 or more.
+# Images whose edges correlate at least this much are near-duplicates. Among 4,773 skin lesions, no two images of
+# different people reach it; among 2,870 brain slices, 334 do, all of them neighbouring slices. Noisy views of one image
+# reach 0.87 or more.
 MIN_SIMILAR_CORRELATION = 0.9
 # Images that correlate at least this much are one image saved twice. JPEG copies of lesions and slices reach 0.99.
 # Among the 2,870 slices, 59 reach this threshold, nearly all of them copies.
 MIN_DUPLICATE_CORRELATION = 0.98
-SKETCH_LENGTH = 128  # dimensions of the random projection
+SKETCH_LENGTH = 128  # dimensions of a sketch, which is a random projection of an image's edges
 SKETCH_ERROR = 0.05  # three standard deviations of a correlation estimated from sketches
-# The empty glass of a slide is bright, and varies only by noise and shading. The smoothest of 7,643 lesions and brain
-# slices spans 24 grey levels. Darker images may show something within a few levels, so they must be exactly constant.
+# An image also counts as constant if it is at least this bright and varies by at most this many grey levels, like the
+# empty glass of a microscope slide. The smoothest of 7,643 lesions and brain slices spans 24 levels. Darker images may
+# show something within a few levels, so they must be exactly constant.
 MIN_GLASS_LEVEL = 180
 MAX_GLASS_RANGE = 6
 MAX_WHITE_FRACTION = 0.5  # an image with a larger fraction of white pixels is reported
@@ -59,7 +66,7 @@ class ImageSignatures:
         thumbnails = self.thumbnails.reshape(-1, THUMBNAIL_SIZE * THUMBNAIL_SIZE)
         lowest = thumbnails.min(axis=1)
         spread = np.ptp(thumbnails, axis=1)
-        # Bin 0 holds the margins.
+        # Bin 0 is skipped, because it holds the black margins.
         has_dark_pixels = self.histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
         is_flat: NDArray[np.bool_] = (spread == 0) | (
             (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
@@ -120,7 +127,7 @@ def report_decode_failures(
         max_unusable: the fraction of images that may be unusable.
         classes: the base model's classes. For case-level labels, a multi-frame file is listed once.
     """
-    weight = severity_for(len(corrupt), len(records), max_unusable)
+    severity = severity_for(len(corrupt), len(records), max_unusable)
     corrupt = list(dict.fromkeys(corrupt)) if classes.is_case_level else corrupt
     record_by_path = {record.path: record for record in records}
     failures_by_code = defaultdict[DataErrorCode, list[DecodeFailure]](list)
@@ -129,7 +136,7 @@ def report_decode_failures(
     remarks = []
     for failures in sorted(failures_by_code.values(), key=len, reverse=True):
         examples = tuple((record_by_path[failure.path],) for failure in failures)
-        remarks.append(Remark(weight, "unreadable", _describe_failures(failures), examples))
+        remarks.append(Remark(severity, "unreadable", _describe_failures(failures), examples))
     return remarks
 
 
@@ -186,8 +193,8 @@ def _check_constant(
         return []
     subject = format_count(len(constant), f"{classes.unit} is", f"{classes.unit}s are")
     text = f"{subject} of one colour: remove or export them again."
-    weight = severity_for(len(constant), _count_samples(records, classes), allowed)
-    return [Remark(weight, "constant", text, tuple((record,) for record in constant))]
+    severity = severity_for(len(constant), _count_samples(records, classes), allowed)
+    return [Remark(severity, "constant", text, tuple((record,) for record in constant))]
 
 
 def _sample_key(record: ImageRecord, classes: Classes) -> object:
@@ -200,7 +207,7 @@ def _count_samples(records: Iterable[ImageRecord], classes: Classes) -> int:
 
 
 def _check_window(records: Sequence[ImageRecord], signatures: ImageSignatures, input: Input) -> list[Remark]:
-    """Find images that the window makes mostly white, as happens if 1024 was added to Hounsfield units."""
+    """Find images that the model's intensity window makes mostly white, as when 1024 was added to CT values."""
     white = np.flatnonzero(signatures.histograms[:, -1] > MAX_WHITE_FRACTION)
     if not input.window or not len(white):
         return []
@@ -286,6 +293,7 @@ def _check_similar_with_other_label(
     similar_pairs = list[tuple[float, ImageRecord, ImageRecord]]()
     for label in np.unique(labels):
         queries = _subsample(non_constant[labels == label])
+        # `labels > label` compares each pair of classes only once.
         neighbours, correlations = find_nearest_neighbours(signatures, queries, non_constant[labels > label])
         matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
         similar_pairs += [
@@ -295,7 +303,7 @@ def _check_similar_with_other_label(
         return []
     duplicate_pairs = [pair for correlation, *pair in similar_pairs if correlation >= MIN_DUPLICATE_CORRELATION]
     is_same_patient = any(first.group and first.group == second.group for first, second in duplicate_pairs)
-    weight = severity_for(
+    severity = severity_for(
         len({record for pair in duplicate_pairs for record in pair}), len(records), 0 if is_same_patient else allowed
     )
     text = (
@@ -304,7 +312,7 @@ def _check_similar_with_other_label(
     )
     return [
         Remark(
-            weight, "two labels, nearly the same", text, tuple((first, second) for _, first, second in similar_pairs)
+            severity, "two labels, nearly the same", text, tuple((first, second) for _, first, second in similar_pairs)
         )
     ]
 
@@ -343,9 +351,8 @@ def _check_near_duplicates(
             "neighbouring slices of one patient do. One in training, one in validation: results look better than "
             "they are."
         )
-    pairs = {
-        tuple(sorted((queries[index], neighbours[index]))): None for index in matches
-    }  # a set that keeps the order
+    # A dict serves as a set that keeps the order.
+    pairs = {tuple(sorted((queries[index], neighbours[index]))): None for index in matches}
     examples = tuple((records[first], records[second]) for first, second in pairs)
     return [Remark("warning", "nearly the same", text, examples)]
 

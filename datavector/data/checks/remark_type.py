@@ -47,6 +47,7 @@ class Remark:
             if len(example) > MAX_PRINTED_EXAMPLES:
                 names.append("...")
             examples.append(" = ".join(names))
+        # One empty entry per omitted example, so that `format_list` can count them.
         placeholders = [""] * (len(self.examples) - len(examples))
         return f"{self.text} ({format_list(examples + placeholders, MAX_PRINTED_EXAMPLES)})" if examples else self.text
 

@@ -1,4 +1,9 @@
-"""Run every check of `datavector check`, decoding each image, and hold the result."""
+"""Run every check of `datavector check`, decoding each image, and hold the result.
+
+A `Remark` is one message in the output of `datavector check`. A case is several images that share one label, such as
+the slices of a CT study. `Classes.pictures` is the maximum number of images per case. A signature is a compact summary
+of an image: its hash, thumbnail and histogram.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import ProgressCallback, progress
 
-MAX_DECODED_BYTES = 64 << 20  # of decoded images in memory at once
+MAX_DECODED_BYTES = 64 << 20  # the size of the decoded images that are in memory at once
 
 
 @dataclass(frozen=True)
@@ -50,7 +55,7 @@ class CheckResult:
     Attributes:
         summary: the sample counts; None if the dataset could not be indexed.
         decode_report: the outcome of decoding; None if the dataset could not be indexed.
-        records: all samples, with only the splits that the data specifies.
+        records: all samples, with the splits given in the data, before any are assigned automatically.
         costs: the time, memory and disk that training needs on this machine; "" if not measured.
     """
 
@@ -88,25 +93,26 @@ def check_dataset(
         split_dataset, classes=Classes(split_dataset.observed_classes, pictures=classes.pictures)
     ).split_into_images()
     with progress("opening images") as advance:
-        opened = _decode_in_batches(single_images, input, advance)
+        decode_report = _decode_in_batches(single_images, input, advance)
     if classes.is_case_level:
-        decoded_refs = {(record.path, record.frame) for record in opened.records}
-        opened = replace(
-            opened, cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.image_refs))
+        decoded_refs = {(record.path, record.frame) for record in decode_report.records}
+        decode_report = replace(
+            decode_report,
+            cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.image_refs)),
         )
     summary = split_dataset.summary()
     if classes.is_case_level:
-        kind = "cases"
+        note_kind = "cases"
     elif source.is_dir():
-        kind = "passed over"
+        note_kind = "passed over"
     else:
-        kind = "table"
+        note_kind = "table"
     remarks = (
-        *(Remark("warning" if isinstance(note, WarningNote) else "note", kind, note) for note in dataset.notes),
+        *(Remark("warning" if isinstance(note, WarningNote) else "note", note_kind, note) for note in dataset.notes),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),
-        *report_decode_failures(single_images.records, opened.corrupt, max_unusable, classes),
-        *check_pixels(opened.records, opened.signatures, input, max_unusable, classes),
+        *report_decode_failures(single_images.records, decode_report.corrupt, max_unusable, classes),
+        *check_pixels(decode_report.records, decode_report.signatures, input, max_unusable, classes),
     )
     if not classes:
         text = "Every label is accepted as a class. Give the aggregator's classes with --classes or --base."
@@ -117,7 +123,7 @@ def check_dataset(
                 "add --labels multilabel if each is present or absent."
             )
             remarks = (*remarks, Remark("warning", "several labels", text))
-    return CheckResult(remarks, summary, opened, dataset.records)
+    return CheckResult(remarks, summary, decode_report, dataset.records)
 
 
 def _decode_in_batches(single_images: ImageDataset, input: Input, advance: ProgressCallback) -> DecodeReport:

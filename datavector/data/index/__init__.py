@@ -1,1 +1,1 @@
-"""Index and label the files of a dataset, from an image folder or a manifest."""
+"""Index and label a dataset's files, from an image folder or a manifest (a table of files and labels)."""

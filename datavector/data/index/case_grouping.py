@@ -5,6 +5,9 @@ the study has several series of slices, one is selected (`datavector.data.index.
 `ManifestOptions.filters` names them by SeriesDescription. A NIfTI volume is a series named after its file. Projection
 views, such as X-rays, stay together across series. Of a series with several stacks, one stack is selected
 (`datavector.data.index.slice_stacks`).
+
+A stack is a set of slices with one image per position, such as one echo of an MR series. A record's `group` is its
+patient ID.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import fold_case
 
-CASE_LEVEL_CLASSES = Classes(pictures=2)  # a stand-in that enables all case-level file formats
+CASE_LEVEL_CLASSES = Classes(pictures=2)  # any limit above 1 image per case enables volumes and videos
 
 
 def group_into_cases(
@@ -71,23 +74,26 @@ def group_into_cases(
     records_by_case = defaultdict[object, list[ImageRecord]](list)
     for record in records:
         is_single_image = not record.frame and files.image_counts[record.path] == 1
+        # Without a study, a patient's single images form one case, and any other file is a case by itself.
         case_key = (record.group, record.study) if record.study or (record.group and is_single_image) else record.path
         records_by_case[case_key].append(record)
-    groups = list(records_by_case.values())
-    _require_consistent_cases(groups)
+    case_records = list(records_by_case.values())
+    _require_consistent_cases(case_records)
 
-    candidates = [files.series([(record.path, record.frame) for record in group], requested_series) for group in groups]
+    candidates = [
+        files.series([(record.path, record.frame) for record in members], requested_series) for members in case_records
+    ]
     choices = select_series(candidates)
     kind_names = name_series_kinds(
-        (group[0].group or case_number, kind)
-        for case_number, (group, case_series) in enumerate(zip(groups, candidates, strict=True))
+        (members[0].group or case_number, kind)
+        for case_number, (members, case_series) in enumerate(zip(case_records, candidates, strict=True))
         for kind, _ in case_series
     )
 
     cases = list[ImageRecord]()
     oversized_counts = list[int]()
     selections = list[StackSelection]()
-    for group, choice in zip(groups, choices, strict=True):
+    for members, choice in zip(case_records, choices, strict=True):
         if not choice:
             continue
         kind, candidate = choice
@@ -96,12 +102,12 @@ def group_into_cases(
         (path, frame), *extra_images = _subsample_case(image_refs, max_images)
         series_kind = "" if requested_series else kind_names[kind.key]
         cases.append(
-            replace(group[0], path=path, frame=frame, extra_images=tuple(extra_images), series_kind=series_kind)
+            replace(members[0], path=path, frame=frame, extra_images=tuple(extra_images), series_kind=series_kind)
         )
         if len(image_refs) > max_images:
             oversized_counts.append(len(image_refs))
 
-    if skipped_count := len(groups) - len(cases):
+    if skipped_count := len(case_records) - len(cases):
         add_note(f"{format_count(skipped_count, 'case')} left out, without a series called {series!r}.")
     chosen_kinds = [choice[0] if choice else None for choice in choices]
     choice_notes = [] if requested_series else describe_series_selection(candidates, chosen_kinds, kind_names)
@@ -148,10 +154,11 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
     messages = [f"Left out: {format_kind_counts(left_out.values())}."] if left_out else []
     messages += files.describe_header_issues()
     requested_series = _parse_series_names(series)
+    # Files that were named explicitly are always tried.
     usable_paths = {
         *list_usable_images(files.image_counts, files.headers, CASE_LEVEL_CLASSES, messages.append),
         *files_by_path,
-    }  # explicitly named files are always tried
+    }
     file_refs = [(path, 0) for path in files.image_counts if path in usable_paths and path not in left_out]
     candidates = files.series(file_refs, requested_series)
     (choice,) = select_series([candidates])
@@ -165,7 +172,7 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
         )
     _, candidate = choice
     image_refs, stacks = files.select(candidate)
-    notes = [Note(sentence) for sentence in messages]  # these only count files
+    notes = [Note(sentence) for sentence in messages]  # they name no file, so one wording serves everyone
     if len(candidates) > 1:
         notes.append(_note_series_choice(candidates, candidate, len(image_refs)))
     notes += [Note(sentence) for sentence in describe_stacks(stacks)]
@@ -217,7 +224,7 @@ def _describe_subsampling(count: int, max_images: int, qualifier: str = "") -> s
 
 
 def _subsample_case(image_refs: Sequence[ImageRef], max_images: int) -> Sequence[ImageRef]:
-    """Subsample a case to at most `max_images`, keeping the first and last image.
+    """Subsample a case to at most `max_images` evenly spaced images, in their original order.
 
     Every file gets a fair share, so that a long video or a tomosynthesis does not crowd out single images.
     """
@@ -230,6 +237,7 @@ def _subsample_case(image_refs: Sequence[ImageRef], max_images: int) -> Sequence
         return _sample_evenly(image_refs, max_images)
     selected = set[ImageRef]()
     remaining = max_images
+    # Smallest files first, so that the share they leave unused goes to the larger ones.
     for files_remaining, file_refs in zip(range(len(by_file), 0, -1), sorted(by_file.values(), key=len), strict=True):
         sample = _sample_evenly(file_refs, remaining // files_remaining)
         selected.update(sample)

@@ -1,4 +1,9 @@
-"""Read and cache the headers of many DICOM files, and identify the files that are unsuitable for training."""
+"""Read and cache the headers of many DICOM files, and identify the files that are unsuitable for training.
+
+A stack is a set of parallel slices through one volume. A scout or localizer is a quick overview image for planning a
+scan. A header's `kind` names such non-diagnostic types, and is empty for ordinary images. A case is several images that
+share one label, such as the slices of a CT study.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ MAX_CACHED_HEADERS = 200_000  # about 500 bytes each
 def read_headers(files: Iterable[Path]) -> dict[Path, DicomInfo]:
     """Read the headers of those files that are undamaged DICOM, sorted by path.
 
-    Each header is cached until its file changes.
+    Each header is cached until its file changes. Study and series UIDs are repaired by `merge_split_series`.
 
     Raises:
         UnreadableData: there are DICOM files, but the extra `dicom` is not installed.
@@ -64,29 +69,29 @@ def merge_split_series(headers: Mapping[Path, DicomInfo]) -> dict[Path, DicomInf
         if header.normal and header.frames == 1 and not header.kind:
             acquisition = header.modality, header.description, header.normal, header.size
             stacks[path.parent, header.patient, header.date, acquisition].append(path)
-    series = dict[Path, str]()
+    series_by_path = dict[Path, str]()
     studies = dict[object, str]()
     for paths in stacks.values():
         slices = [headers[path] for path in paths]
         is_split = len(slices) >= MIN_STACK_SLICES and len({header.series for header in slices}) == len(slices)
         if is_split and _are_evenly_spaced(slices):
-            series |= dict.fromkeys(paths, min(header.series for header in slices))
+            series_by_path |= dict.fromkeys(paths, min(header.series for header in slices))
             if len({header.study for header in slices}) == len(slices):
-                visit = paths[0].parent, slices[0].patient, slices[0].date
+                patient_day = paths[0].parent, slices[0].patient, slices[0].date
                 study = min(header.study for header in slices)
-                studies[visit] = min(study, studies.get(visit, study))
-    if not series:
+                studies[patient_day] = min(study, studies.get(patient_day, study))
+    if not series_by_path:
         return dict(headers)
     merged = dict[Path, DicomInfo]()
     for path, header in headers.items():
         study = studies.get((path.parent, header.patient, header.date), "")
-        merged_uid = ""
+        merge_level = ""
         if study:
-            merged_uid = "study"
-        elif path in series:
-            merged_uid = "series"
+            merge_level = "study"
+        elif path in series_by_path:
+            merge_level = "series"
         merged[path] = replace(
-            header, study=study or header.study, series=series.get(path, header.series), merged_uid=merged_uid
+            header, study=study or header.study, series=series_by_path.get(path, header.series), merged_uid=merge_level
         )
     return merged
 
@@ -113,6 +118,7 @@ def _are_evenly_spaced(slices: Iterable[DicomInfo]) -> bool:
     number_steps = [
         int(current.instance_number) - int(previous.instance_number) for previous, current in pairwise(ordered)
     ]
+    # The instance number must change by the same non-zero amount per grid position. Steps of 0 are ignored.
     return (
         len({number_step / multiple for number_step, multiple in zip(number_steps, gap_multiples, strict=True)} - {0})
         == 1
@@ -143,6 +149,7 @@ def _try_read_header(path: Path) -> DicomInfo | None:
 
 @lru_cache(MAX_CACHED_HEADERS)
 def _read_header_cached(path: Path, _size: int, _mtime_ns: int) -> DicomInfo | None:
+    """Read a header; None if it is damaged or not DICOM. The size and time are only part of the cache key."""
     try:
         return read_dicom_info(path) if is_dicom(path) else None
     except UnreadableData as error:
@@ -194,8 +201,8 @@ def _find_localizers(headers: Mapping[Path, DicomInfo]) -> list[Path]:
         off_plane = [path for path in series if path not in stack]
         if not 0 < len(off_plane) <= MAX_LOCALIZER_FRACTION * len(series):
             continue
-        by_level = {round(series[path].position, 1): series[path] for path in stack}
-        if len(by_level) >= MIN_STACK_SLICES and _are_evenly_spaced(by_level.values()):
+        by_position = {round(series[path].position, 1): series[path] for path in stack}
+        if len(by_position) >= MIN_STACK_SLICES and _are_evenly_spaced(by_position.values()):
             localizers += off_plane
     return localizers
 

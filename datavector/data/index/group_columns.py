@@ -1,4 +1,8 @@
-"""Interpret the manifest columns that group images: the patient column and `study`."""
+"""Interpret the manifest columns that group images: the patient column and `study`.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels. A case is several images that share one
+label, such as the slices of a CT study. A record's `group` is its patient ID.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from datavector.utils.console import format_count
 from datavector.utils.names import normalize_name
 
 LESION_COLUMNS = {normalize_name("lesion"), normalize_name("lesion_id")}
-MIN_WARD_SIZE = 10  # a column with this many lesions or patients per value may name wards
+MIN_WARD_SIZE = 10  # a column `group` with this many patients per value may name hospital wards
 MIN_PATIENTS_PER_EXAM_TYPE = 3  # a `study` value that this many patients share is not an identifier
 
 
@@ -29,7 +33,7 @@ def choose_patient_column(candidates: Mapping[str, Sequence[str]], add_note: Cal
     for other in alternatives:
         pairs = {pair for pair in zip(candidates[chosen], candidates[other], strict=True) if all(pair)}
         group_count = len({group for _, group in pairs})
-        if len(pairs) == group_count:  # the chosen column divides none of the other's groups
+        if len(pairs) == group_count:  # each value of the other column has only one value in the chosen column
             continue
         is_ward = normalize_name(other) == "group" and len(pairs) >= group_count * max(group_count, MIN_WARD_SIZE)
         if normalize_name(chosen) in LESION_COLUMNS and not is_ward:
@@ -51,6 +55,7 @@ def separate_studies(records: Sequence[ImageRecord], add_note: Callable[[str], N
     headers = read_headers(record.path for record in records)
     cases = defaultdict[tuple[str, str], list[ImageRecord]](list)
     for record in records:
+        # Skip records whose `study` is a folder that contains the file, rather than a manifest value.
         if record.study and not record.path.is_relative_to(record.study):
             cases[record.group, record.study].append(record)
     patient_counts = Counter(study for _, study in cases)
@@ -99,7 +104,8 @@ def _are_separate_examinations(headers: Sequence[DicomInfo], *, is_text: bool) -
     dates = {header.date for header in headers} - {""}
     if len(dates) > 1:
         return True
-    studies = {header.study: header.modality for header in headers}
-    if len(studies) == len(headers):  # some anonymisers give each file a separate study UID
+    modality_by_study = {header.study: header.modality for header in headers}
+    if len(modality_by_study) == len(headers):  # some anonymisers give each file a separate study UID
         return is_text and not dates
-    return len(set(studies.values())) < len(studies)
+    # Two studies of one modality are separate examinations; a PET and a CT study may be parts of one.
+    return len(set(modality_by_study.values())) < len(modality_by_study)

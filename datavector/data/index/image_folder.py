@@ -2,6 +2,9 @@
 
 For example `nevus/1.jpg` and `nevus/patient 7/left.jpg`. The class folders may also be inside split folders:
 `train/nevus/1.jpg`, `val/nevus/2.jpg`, `test/nevus/3.jpg`. torchvision's ImageFolder reads the same layout.
+
+A case is several images that share one label, such as the slices of a CT study. A case-level model has one label per
+case.
 """
 
 from __future__ import annotations
@@ -87,6 +90,7 @@ def read_folder(
             path,
             (folders[class_depth],),
             SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
+            # The patient: the folder at this depth, or "" if there is none.
             "".join(folders[class_depth + 1 + shared_depth : class_depth + 2 + shared_depth]),
             study=_study_path(path, folders, class_depth + 1 + shared_depth) if classes.is_case_level else "",
         )
@@ -167,15 +171,15 @@ def _require_layout(root: Path, contents: FolderContents, classes: Classes) -> N
         if counts := {
             suffix: contents.ignored_counts[suffix] for suffix in unsupported if contents.ignored_counts[suffix]
         }:
-            names = "" if suffixes is VOLUME_EXTENSIONS else f" ({', '.join(counts)})"
+            extensions_text = "" if suffixes is VOLUME_EXTENSIONS else f" ({', '.join(counts)})"
             reason = "" if classes.is_case_level else ": a sample is one image"
             raise DataError(
-                f"{root} holds {sum(counts.values()):,} {description}{names}, which are not read{reason}",
+                f"{root} holds {sum(counts.values()):,} {description}{extensions_text}, which are not read{reason}",
                 remedy=EXPORT_VOLUMES_REMEDY if classes.is_case_level and remedy is EXPORT_SLICES_REMEDY else remedy,
             )
-    loose_count = sum(contents.ignored_counts[suffix] for suffix in supported_extensions(classes))
-    description = f"has {loose_count} images, but none" if loose_count else "holds no image"
-    mount_hint = "" if loose_count else "check that its drive is mounted, or "
+    misplaced_count = sum(contents.ignored_counts[suffix] for suffix in supported_extensions(classes))
+    description = f"has {misplaced_count} images, but none" if misplaced_count else "holds no image"
+    mount_hint = "" if misplaced_count else "check that its drive is mounted, or "
     raise DataError(
         f"{root} {description} in a folder per class",
         remedy=f"{mount_hint}put images (JPEG, PNG, TIFF, DICOM) into {root / 'LABEL'}, one folder per class, "
@@ -204,7 +208,7 @@ def list_candidate_files(folder: Path, classes: Classes = UNNAMED_CLASSES) -> li
 
 
 def is_hidden_or_system_path(name: str) -> bool:
-    """Return whether a path in an archive is hidden or inside a system folder, so that `walk` would skip it."""
+    """Return whether a `/`-separated path is hidden or inside a system folder, so that `walk` would skip it."""
     return any(re.match(r"\.+[^.]", part) or part.lower() in SYSTEM_FOLDERS for part in name.split("/"))
 
 

@@ -1,4 +1,9 @@
-"""Index a hospital's images from an image folder or a manifest, and resolve their labels and patients."""
+"""Index a hospital's images from an image folder or a manifest, and resolve their labels and patients.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels. A case is several images that share one
+label, such as the slices of a CT study. `Classes.pictures` is the maximum number of images per case. A record's `group`
+is its patient ID.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +53,8 @@ def read_records(
     """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
 
     A folder that contains a `manifest.csv` is read through that manifest. A label that differs from a class only in
-    case or whitespace becomes that class; without known classes, such variants become the most frequent one. DICOM
-    files are grouped by the patient in their header, unless the manifest names the patient.
+    capitalization or whitespace becomes that class; without known classes, such variants become the most frequent one.
+    DICOM files are grouped by the patient in their header, unless the manifest names the patient.
 
     Args:
         add_note: receives messages about skipped files and about unknown or ignored findings.
@@ -104,7 +109,7 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
     """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
     counts = Counter(record.label for record in records)
     mapping_keys = _group_by_spelling(options.labels)
-    targets = {label: options.labels.get(_match_spelling(label, mapping_keys), label) for label in counts}
+    mapped_labels = {label: options.labels.get(_match_spelling(label, mapping_keys), label) for label in counts}
     used_keys = {_match_spelling(label, mapping_keys) for label in counts}
     if (
         unused_keys := {label for label, name in options.labels.items() if not name and label != OTHER_LABELS_KEY}
@@ -115,10 +120,11 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
         )
     # The most frequent spelling of a label comes last, and so replaces the others.
     common_spellings = {
-        normalize_name(targets[label], WHITESPACE): targets[label] for label, _ in reversed(counts.most_common())
+        normalize_name(mapped_labels[label], WHITESPACE): mapped_labels[label]
+        for label, _ in reversed(counts.most_common())
     }
     class_spellings = _group_by_spelling(options.classes or common_spellings.values())
-    class_by_label = {label: _match_spelling(name, class_spellings) for label, name in targets.items()}
+    class_by_label = {label: _match_spelling(name, class_spellings) for label, name in mapped_labels.items()}
     if OTHER_LABELS_KEY in options.labels and options.classes:
         for label, name in class_by_label.items():
             if name not in options.classes and _match_spelling(label, mapping_keys) not in options.labels:
@@ -133,7 +139,7 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
 
 
 def _group_by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
-    """Group names that are equal when case and whitespace are ignored."""
+    """Group names that are equal when capitalization and whitespace are ignored."""
     spellings: defaultdict[str, list[str]] = defaultdict(list)
     for name in names:
         spellings[normalize_name(name, WHITESPACE)].append(name)
@@ -141,7 +147,7 @@ def _group_by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
 
 
 def _match_spelling(label: str, spellings: Mapping[str, Sequence[str]]) -> str:
-    """Return the only name that equals `label` apart from case and whitespace, or else `label` itself."""
+    """Return the only name that equals `label` apart from capitalization and whitespace, or else `label` itself."""
     matches = spellings.get(normalize_name(label, WHITESPACE), ())
     return matches[0] if len(matches) == 1 else label
 
@@ -154,7 +160,8 @@ def _normalize_patient(record: ImageRecord) -> ImageRecord:
 def _with_header_study(record: ImageRecord, headers: Mapping[Path, DicomInfo], placeholder: str) -> ImageRecord:
     """Give a record the study of its DICOM header, which may span several folders.
 
-    If that study is the placeholder, a record in a patient's folder keeps its folder as the study.
+    `placeholder` is a study UID that an anonymiser wrote into all files, or "". A record with that UID keeps its folder
+    as the study if it has a patient, and otherwise gets no study.
     """
     study = headers[record.path].study if record.path in headers else ""
     if study and study == placeholder:

@@ -1,6 +1,9 @@
 """Resolve the names in a manifest to files: paths of files or folders, or patient and study IDs from DICOM headers.
 
 Paths may come from another machine, lack their extension, or use macOS's decomposed accents.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels. A row's target (`RowTarget`) is the images
+that the row refers to, not its label.
 """
 
 from __future__ import annotations
@@ -64,7 +67,8 @@ def resolve_ids(
 ) -> list[RowTarget | Problem]:
     """Resolve each patient ID, study ID or folder name to its images, or to a problem.
 
-    An unresolved name is NOT_EXPORTED if other names resolve, and no header has it with different zeros or spaces.
+    An unresolved name gets NOT_EXPORTED (its row is skipped) if other names resolve, and no header has the same ID with
+    different leading zeros or spaces. Otherwise it gets ID_NOT_FOUND, which is an error.
     """
     refs_per_name = find_studies(names, root, add_note, classes)
     header_ids = set[str]()
@@ -147,9 +151,8 @@ def narrow_to_studies(
 
     A folder with a single study matches any study name.
     """
-    study_index: dict[
-        int, tuple[Mapping[str, Sequence[ImageRef]], bool]
-    ] = {}  # cached, because many rows may name one folder
+    # By `id(target)`: the images of each study, and whether there are several studies. Many rows may name one folder.
+    study_index: dict[int, tuple[Mapping[str, Sequence[ImageRef]], bool]] = {}
 
     def narrow_target(target: RowTarget | Problem, study: str) -> RowTarget | Problem:
         if isinstance(target, Problem) or not (target.is_group and study):
@@ -263,9 +266,10 @@ def _best_matches(files: FilesByName, name: str) -> Sequence[Path]:
 
 
 def _strip_foreign_prefix(names: Sequence[str], find: Callable[[str], Sequence[Path]]) -> list[str]:
-    """Strip leading folders that most absolute paths share: as many as lets `find` locate the most files.
+    """Turn absolute paths from another machine into relative ones, such as `D:/export/a/1.png` into `a/1.png`.
 
-    Paths with a different prefix are unchanged.
+    Of the leading folders that most paths share, the number that lets `find` locate the most files is stripped. Paths
+    with a different prefix are unchanged.
     """
     parts_per_name = [name.split("/") if name.startswith("/") or name[1:2] == ":" else [] for name in names]
     matching = [parts for parts in parts_per_name if parts]

@@ -14,6 +14,10 @@ Without `file`, a row labels all images of a patient or study, identified as in 
 
 In this package, `locate_files` resolves the names, `multilabel` parses findings, and `subgroups` reads sex, age and
 device.
+
+A row's target (`RowTarget`) is the images that the row refers to, not its label. A case is several images that share
+one label, such as the slices of a CT study. A finding is one label of a multi-label model, and a reader is the person
+who labelled an image.
 """
 
 from __future__ import annotations
@@ -202,22 +206,28 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     for (row_number, row), name, target, patient, study in zip(
         numbered_rows, names, targets, patients, studies, strict=True
     ):
-        outcome = _row_records(row, target, columns, patient, read_subgroups(row))
+        records_or_problem = _row_records(row, target, columns, patient, read_subgroups(row))
         if row_number in hidden_rows:
-            outcome = HIDDEN_ROW
+            records_or_problem = HIDDEN_ROW
         elif rounded_ids & {patient, name, study}:
-            outcome = ROUNDED_ID
-        if options.classes.is_case_level and isinstance(target, RowTarget) and not isinstance(outcome, Problem):
+            records_or_problem = ROUNDED_ID
+        if (
+            options.classes.is_case_level
+            and isinstance(target, RowTarget)
+            and not isinstance(records_or_problem, Problem)
+        ):
             fallback_study = name if target.is_group else _cell_text(row, columns["lesion"])
-            outcome = [_with_study(record, fallback_study, study, headers.get(record.path)) for record in outcome]
-        if not isinstance(outcome, Problem):
+            records_or_problem = [
+                _with_study(record, fallback_study, study, headers.get(record.path)) for record in records_or_problem
+            ]
+        if not isinstance(records_or_problem, Problem):
             reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
-            if all(collector.add(row_number, record, row, reader) for record in outcome):
+            if all(collector.add(row_number, record, row, reader) for record in records_or_problem):
                 continue
-            outcome = (
+            records_or_problem = (
                 CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
             )
-        problems[outcome].append(row_number)
+        problems[records_or_problem].append(row_number)
     labelled_rows = collector.labelled_rows(location, options, problems, add_note)
     looks_multilabel = bool(columns["reader"] or set(map(normalize_name, header)) & {*NO_FINDING_ALIASES})
     needs_multilabel_hint = looks_multilabel and not options.classes.is_multilabel
@@ -235,7 +245,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
 def _drop_not_exported(
     numbered_rows: NumberedRows, names: Sequence[str], targets: Sequence[RowTarget | Problem], add_note: AddNote
 ) -> tuple[NumberedRows, Sequence[str], Sequence[RowTarget | Problem]]:
-    """Drop the rows of patients and studies that have no files."""
+    """Drop the rows of patients and studies that have no files, as when they were not exported from the PACS."""
     is_exported = [target is not NOT_EXPORTED for target in targets]
     if all(is_exported):
         return numbered_rows, names, targets
@@ -266,7 +276,8 @@ def _patient_ids(
 ) -> list[str]:
     """Return each row's patient: from its column, else from its path, else the name of its folder or study.
 
-    If DICOM headers identify the patients, the last fallback is left to `datavector.data.index.loader`.
+    The path is used only for multi-label data. The folder or study name is not used if the DICOM headers identify the
+    patients of all such rows: `datavector.data.index.loader` then fills them in.
     """
     patients = [_cell_text(row, columns["group"]) for row in rows]
     if columns["lesion"]:
@@ -281,14 +292,16 @@ def _patient_ids(
         patients = [
             patient or "".join(PATIENT_FOLDER.findall(name)[:1]) for patient, name in zip(patients, names, strict=True)
         ]
-    unassigned_groups = {
+    targets_without_patient = {
         index: target
         for index, target in enumerate(targets)
         if isinstance(target, RowTarget) and target.is_group and not patients[index]
     }
-    files = {path for target in unassigned_groups.values() for path, _ in target.image_refs}
+    files = {path for target in targets_without_patient.values() for path, _ in target.image_refs}
     if files - find_patient_ids(read_headers(files)).keys():
-        patients = [names[index] if index in unassigned_groups else patient for index, patient in enumerate(patients)]
+        patients = [
+            names[index] if index in targets_without_patient else patient for index, patient in enumerate(patients)
+        ]
     return patients
 
 
@@ -304,6 +317,7 @@ def _row_records(
         return INVALID_SPLIT
     if frame and target.is_group:
         return FRAME_WITHOUT_FILE
+    # A positive integer, which a spreadsheet may have written as 3.0.
     if frame and not re.fullmatch(r"0*[1-9][0-9]{0,8}(\.0)?", frame):
         return INVALID_FRAME
     split = SPLIT_ALIASES[split.lower()] if split else ""
@@ -321,9 +335,9 @@ def _with_study(record: ImageRecord, fallback: str, study: str, header: DicomInf
 
 
 def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequence[str], add_note: AddNote) -> None:
-    if groups := [target for target in targets if isinstance(target, RowTarget) and target.is_group]:
-        image_count = format_count(sum(len(target.image_refs) for target in groups), "image")
-        row_count = format_count(len(groups), "row")
+    if multi_file_targets := [target for target in targets if isinstance(target, RowTarget) and target.is_group]:
+        image_count = format_count(sum(len(target.image_refs) for target in multi_file_targets), "image")
+        row_count = format_count(len(multi_file_targets), "row")
         add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
     spellings = Counter(
         normalize_patient_id(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""}
@@ -454,11 +468,12 @@ def _filter_rows(
 def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str]]:
     """Return the header, the numbered rows, and the names shared by columns with different values.
 
-    The header is the top row with the most recognized column names.
+    The header is the row with the most recognized column names among the first SNIFF_ROWS rows.
     """
     standard_names = {
         normalize_name(name) for names in (*COLUMN_ALIASES.values(), options.columns.values()) for name in names
     } - {""}
+    # Two empty rows are appended, so that there is always a header and a row below it.
     top_rows = [*(values for _, values in sheet.rows[:SNIFF_ROWS]), [], []]
     header_index = max(
         range(len(top_rows) - 1), key=lambda index: len(standard_names & set(map(normalize_name, top_rows[index])))
@@ -511,9 +526,8 @@ def _match_columns(
     ):
         raise UsageError(f"data.columns has no {unknown_keys[0]!r}", remedy=f"map one of {', '.join(COLUMN_ALIASES)}")
     header_names = {normalize_name(name): name for name in reversed(header)}
-    configured = {
-        normalize_name(name) for name in options.columns.values()
-    }  # a configured column is not used for anything else
+    # A column that the user has mapped is not used for anything else.
+    configured = {normalize_name(name) for name in options.columns.values()}
     columns = {}
     aliases = (
         {**COLUMN_ALIASES, "label": (*COLUMN_ALIASES["label"], *MULTILABEL_COLUMN_ALIASES)}
@@ -528,7 +542,8 @@ def _match_columns(
         )
     columns["case"] = columns["study"] if options.classes.is_case_level else ""
     columns["study"] = "" if columns["file"] else columns["study"] or columns["group"]
-    if "" not in (options.columns.get("file"), columns["study"]):  # the file column was not explicitly disabled
+    # Rows would be identified by patient or study, and the user has not asked for that by mapping `file` to "".
+    if "" not in (options.columns.get("file"), columns["study"]):
         cells = (value.lower() for _, row in numbered_rows[:SNIFF_ROWS] for value in row.values())
         is_id_configured = any(name in options.columns for name in (*COLUMN_ALIASES["study"], *COLUMN_ALIASES["group"]))
         needs_conversion = not is_id_configured and any(
@@ -549,7 +564,10 @@ def _match_columns(
 def _patient_columns(
     header: Sequence[str], numbered_rows: NumberedRows, default_column: str, options: ManifestOptions, add_note: AddNote
 ) -> dict[str, str]:
-    """Return the patient column as `group`. If it replaces `default_column`, that one is returned as `lesion`."""
+    """Return the header names for the keys `group` (the patient column) and `lesion`.
+
+    `lesion` is `default_column` if that turns out to identify lesions rather than patients, and otherwise "".
+    """
     patient = default_column
     if default_column and options.columns.keys().isdisjoint(COLUMN_ALIASES["group"]):
         configured = {normalize_name(name) for name in options.columns.values()}
@@ -601,6 +619,7 @@ def _one_hot_columns(
 
 
 def _missing_column_error(location: str, column: str, header: Sequence[str], options: ManifestOptions) -> _NotAManifest:
+    """Create the error for a missing column. It quotes the header only if that is unlikely to be a data row."""
     standard_names = {
         normalize_name(name) for name in (*COLUMN_ALIASES["file"], *COLUMN_ALIASES["label"], *options.columns.values())
     }

@@ -5,7 +5,10 @@
     2.png,,,1.0                             2.png,No Finding                   1,R8,No finding
 
 A manifest has either one column per finding, or one column that lists the present findings. Both formats may have one
-row per reader, and a list may also have one row per finding. Case, spaces and underscores in names are ignored.
+row per reader, and a list may also have one row per finding. Capitalization, spaces and underscores are ignored.
+
+A finding is one label that an image may or may not have, such as effusion. A mark is the value of a finding's cell: 1
+(present), 0 (absent), -1 (uncertain) or blank. A reader is the person who labelled an image.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ NO_FINDING = "No Finding"  # the conventional label of an image without findings
 NO_FINDING_ALIASES = ("no finding", "no findings")
 NORMAL_ALIASES = ("normal", "normal fundus")  # also mean NO_FINDING, but are ordinary classes in single-label data
 SUPPORT_DEVICES = "support devices"  # CheXpert and MIMIC-CXR allow this label together with NO_FINDING
-UNKNOWN_LABEL = "unknown"  # a target in `ManifestOptions.labels`: all findings of the image are unknown
+UNKNOWN_LABEL = "unknown"  # a value in `ManifestOptions.labels`: all findings of the image are unknown
 
 ABSENT, BLANK, UNCERTAIN, PRESENT = range(4)  # if two columns map to one finding, the higher mark wins
 MARKS = {
@@ -39,7 +42,7 @@ MARKS = {
     "true": PRESENT, "-1": UNCERTAIN, "-1.0": UNCERTAIN, "-1,0": UNCERTAIN,
 }  # fmt: skip
 
-CONJUNCTION = re.compile("[,+&]")  # separates known findings only: it may be part of a name, as in `opacity, other`
+CONJUNCTION = re.compile("[,+&]")  # splits only between known findings, since a name may be `opacity, other`
 MIN_MARK_FRACTION = 0.9  # a column is a finding if this fraction of its non-empty cells are marks
 
 Row = Mapping[str, str]
@@ -107,7 +110,10 @@ class LabelFormat:
 
 
 class ColumnPerFinding(LabelFormat):
-    """One column per finding, with the marks 1, 0, -1 or blank."""
+    """One column per finding, with the marks 1, 0, -1 or blank.
+
+    `names` maps each column's name to the model's finding. `ignored` has the finding columns that the model lacks.
+    """
 
     def __init__(self, names: Mapping[str, str], ignored: Iterable[str], options: ManifestOptions) -> None:
         self.findings = tuple(dict.fromkeys(name for name in names.values() if name != NO_FINDING))
@@ -231,6 +237,7 @@ class FindingList(LabelFormat):
 
 def _split_cell(cell: str) -> CellTexts:
     """Split a cell into the findings that it lists."""
+    # A cell that starts with [ is a Python list, as pandas writes it. U+FF0C below is the full-width comma.
     quoted = re.findall(r"""'([^']*)'|"([^"]*)\"""", cell) if cell.startswith("[") else [(cell, "")]
     names = [
         name
@@ -383,6 +390,7 @@ class LabelCollector:
 
     def __init__(self, label_format: LabelFormat) -> None:
         self._format = label_format
+        # By (file, frame): the image's first record and row, and each reader's label cells with their first row number.
         self._images: dict[tuple[Path, int], tuple[ImageRecord, Row, dict[str, tuple[CellTexts, int]]]] = {}
 
     def add(self, row_number: int, record: ImageRecord, row: Row, reader: str) -> bool:
@@ -453,6 +461,8 @@ class LabelCollector:
         counts = Counter({name: len(samples) for name, samples in samples_by_flag.items()})
         if not problems:
             _require_cell_meanings(location, options, counts, self._format.blank_words)
+            # If every image has exactly one finding, the manifest is probably single-label, and unlisted findings may
+            # not be absent.
             if self._format.assumes_complete and labelled and not counts["not one finding"]:
                 raise DataError(
                     f"{location} names one finding of each image, and never 'No Finding', while images of this base "

@@ -2,6 +2,9 @@
 
 All images of a patient go into one split. Mistaking one patient for two leaks data and inflates every metric, while
 merging two patients does little harm. When the evidence is contradictory, images therefore stay together.
+
+A record's `group` is its patient ID. A file's owner (`Owner`) is its patient, or its study if the patient is unknown. A
+placeholder is an ID that an anonymiser wrote into the files of many people.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ from datavector.data.records import ImageRecord
 
 MIN_PEOPLE_FOR_SHARED_ID = 3  # an ID or folder with this many birth dates is not one patient; two may be a correction
 MIN_PLACEHOLDER_STUDIES = 20  # an ID on most files is a placeholder if it has this many studies
-MAX_NON_PATIENT_FOLDERS = 5  # this few folders are not patients if each has several patients and labels
-MAX_RECURRING_FRACTION = (
-    0.1  # folders are not patients if more of the patients in shared folders also occur in other folders
-)
+MAX_NON_PATIENT_FOLDERS = 5  # so few folders, each with several PatientIDs and labels, do not stand for patients
+# Of the patients who share a folder with others, at most this fraction may also occur in another folder. Otherwise the
+# folders do not stand for patients.
+MAX_RECURRING_FRACTION = 0.1
 
 
 class Owner(NamedTuple):
@@ -59,7 +62,7 @@ def find_owners(headers: Mapping[Path, DicomInfo]) -> dict[Path, Owner]:
     patients = find_patient_ids(headers)
     study_by_path = {path: header.study for path, header in headers.items() if path not in patients and header.study}
     file_counts = Counter(study_by_path.values())
-    # A study with all files is a placeholder, too.
+    # A study UID that all files share is a placeholder too, and one that a single file has groups nothing.
     studies = {
         path: Owner(study, is_patient=False)
         for path, study in study_by_path.items()
@@ -85,24 +88,26 @@ def assign_patients(
 
 
 def _assign_in_manifest(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[ImageRecord]:
+    """Fill in empty patient cells: with the manifest's patient for files of the same owner, else the hashed ID."""
     groups_by_owner = defaultdict[Owner, set[str]](set)
     for record in records:
         if record.group and record.path in owners:
             groups_by_owner[owners[record.path]].add(record.group)
 
-    def group(record: ImageRecord) -> str:
+    def choose_patient(record: ImageRecord) -> str:
         if record.group or record.path not in owners:
             return record.group
         owner = owners[record.path]
         candidates = groups_by_owner.get(owner, {owner.name})
         return min(candidates) if len(candidates) == 1 else ""  # an ID shared by several patients is useless
 
-    return _with_groups(records, map(group, records))
+    return _with_groups(records, map(choose_patient, records))
 
 
 def _assign_in_folders(
     records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], owners: Mapping[Path, Owner]
 ) -> list[ImageRecord]:
+    """Decide for each record whether its folder name or its DICOM header identifies the patient."""
     owners_by_folder = defaultdict[str, set[Owner]](set)
     folders_by_owner = defaultdict[Owner, set[str]](set)
     people_by_folder = defaultdict[str, set[str]](set)  # hashes of birth date and sex
@@ -133,18 +138,19 @@ def _assign_in_folders(
     )
     folders_are_patients = not (owners_recur or have_several_people or are_few_and_mixed)
 
-    def group(record: ImageRecord) -> str:
+    def choose_patient(record: ImageRecord) -> str:
         folder_owners = owners_by_folder.get(record.group, set())
         if len(folder_owners) > 1 and folders_are_patients:
             return record.group
         owner = owners.get(record.path) or (next(iter(folder_owners)) if len(folder_owners) == 1 else None)
         if not owner:
             return "" if folder_owners else record.group
-        # Splits depend on group names, so the folder name is kept unless every folder has exactly one PatientID.
+        # Renaming a patient changes the split. Where folder and owner match one to one, the folder name is therefore
+        # kept, unless the owner is a PatientID and no folder has more than one.
         is_one_to_one = folder_owners == {owner} and len(folders_by_owner[owner]) == 1
         return record.group if is_one_to_one and not (headers_match_folders and owner.is_patient) else owner.name
 
-    return _with_groups(records, map(group, records))
+    return _with_groups(records, map(choose_patient, records))
 
 
 def _has_one_id_per_folder(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> bool:

@@ -3,6 +3,9 @@
 A hospital's studies share the same kinds of series, such as T1 and T2 FLAIR. If each case used its largest series,
 wards with different protocols would contribute different kinds, and a model could learn the kind instead of the
 finding. All cases therefore use the most common kind, unless the user names another.
+
+A case is several images that share one label, such as the slices of a CT study. A series is one scan within a study.
+Projection views are images that are not slices, such as X-rays.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class SeriesKind(NamedTuple):
 
 VIEWS_KIND = SeriesKind(name="views", description="views")  # the projection views of all series together
 
-Content = TypeVar("Content", bound=Sized)
+Content = TypeVar("Content", bound=Sized)  # the images of a series; only their number matters here
 CaseSeries = Sequence[tuple[SeriesKind, Content]]
 """The series of one case, each with its kind."""
 

@@ -1,4 +1,9 @@
-"""The geometry of a DICOM series: which images lie in its main plane, and which share a position."""
+"""The geometry of a DICOM series: which images lie in its main plane, and which share a position.
+
+A stack is a set of parallel slices at different positions. A localizer is an overview image for planning a scan. A
+level is a position along the slice normal. One level may have several stations: body regions that lie side by side in
+the same plane.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +19,11 @@ from datavector.data.io.dicom import Plane
 Key = TypeVar("Key")
 
 MIN_PARALLEL_COSINE = 0.985  # cosine of 10 degrees
-MIN_SAME_PLANE_COSINE = 0.5  # cosine of 60 degrees: slabs angled to the discs of a spine differ by less
-SIMILAR_SIZE_FRACTION = 0.75  # of the largest stack; among such stacks the plane decides, so that all studies agree
-POSITION_TOLERANCES_MM = (0.5, 0.05, 0.001)  # time points move a little, and thin slices lie close together
+MIN_SAME_PLANE_COSINE = 0.5  # cosine of 60 degrees: slices tilted to follow the discs of a spine differ by less
+# Among stacks with at least this fraction of the largest one's images, the orientation decides instead of the size, so
+# that all studies get the same plane.
+SIMILAR_SIZE_FRACTION = 0.75
+POSITION_TOLERANCES_MM = (0.5, 0.05, 0.001)  # tried in order: repeated scans shift a little, but thin slices are close
 MAX_STATION_OFFSET_MM = 30.0  # between the origins of images that show the same region
 
 
@@ -25,21 +32,23 @@ def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
 
     A series without a stack, such as rotating projections, is returned complete. So is one that mostly lacks geometry.
     """
-    located = {key: plane for key, plane in planes.items() if plane}
-    if 2 * len(located) <= len(planes):
+    known_planes = {key: plane for key, plane in planes.items() if plane}
+    if 2 * len(known_planes) <= len(planes):
         return list(planes)
-    counts = Counter(plane.normal for plane in located.values())
+    counts = Counter(plane.normal for plane in known_planes.values())
     if len(counts) == 1:
-        return list(located)
+        return list(known_planes)
     parallel = {
-        normal: [plane for plane in located.values() if _cosine(normal, plane.normal) >= MIN_PARALLEL_COSINE]
+        normal: [plane for plane in known_planes.values() if _cosine(normal, plane.normal) >= MIN_PARALLEL_COSINE]
         for normal in counts
     }
-    depths = {
+    position_counts = {
         normal: len({round(plane.position) for plane in parallel[normal] if plane.normal == normal})
         for normal in counts
     }
-    stacks = [normal for normal in counts if depths[normal] > 1 or 2 * len(parallel[normal]) > len(located)]
+    stacks = [
+        normal for normal in counts if position_counts[normal] > 1 or 2 * len(parallel[normal]) > len(known_planes)
+    ]
     if not stacks:
         return list(planes)
     sizes = {
@@ -47,15 +56,15 @@ def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
         for normal in stacks
     }
     large_stacks = [normal for normal in stacks if sizes[normal] >= SIMILAR_SIZE_FRACTION * max(sizes.values())]
-    # Axial, coronal, sagittal.
+    # Prefer axial (normal along axis 2) to coronal (1) to sagittal (0).
     main = max(large_stacks, key=lambda normal: (_dominant_axis(normal), sizes[normal], counts[normal]))
-    is_straight = 2 * len(parallel[main]) > len(located)
+    is_mostly_parallel = 2 * len(parallel[main]) > len(known_planes)
 
     def belongs(normal: tuple[float, ...]) -> bool:
-        is_lone = is_straight and len(parallel[normal]) == 1
+        is_lone = is_mostly_parallel and len(parallel[normal]) == 1
         return _cosine(main, normal) > MIN_SAME_PLANE_COSINE and not is_lone
 
-    return [key for key, plane in located.items() if belongs(plane.normal)]
+    return [key for key, plane in known_planes.items() if belongs(plane.normal)]
 
 
 def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
@@ -64,7 +73,7 @@ def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
     orientations = defaultdict[tuple[float, ...], dict[Key, Plane]](dict)
     for key, plane in planes.items():
         if plane:
-            similar = (normal for normal in orientations if dist(normal, plane.normal) < 0.02)  # rounding
+            similar = (normal for normal in orientations if dist(normal, plane.normal) < 0.02)  # normals are rounded
             orientations[next(similar, plane.normal)][key] = plane
     for parallel in orientations.values():
         for level in _group_into_levels(parallel):
@@ -90,6 +99,7 @@ def _group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
                 levels.append([])
             levels[-1].append(current)
             width = planes[current].position - planes[levels[-1][0]].position
+            # No group may be wider than the tolerance, and gaps between groups must be at least 4 times as wide.
             is_well_separated &= width <= tolerance and not tolerance < step < 4 * tolerance
         if is_well_separated:
             break

@@ -3,6 +3,9 @@
 The geometry shows that there are several stacks; header attributes only assign the images to them. The rule depends on
 attribute values, not on the image order or on other studies, so that training and inference select the same stack:
 original magnitude images, then the lowest value of each attribute that separates the stacks, then the earliest image.
+
+A stack has one image per position, such as one echo or one time point of an MR series. A keyword is the name of a DICOM
+attribute. A cine clip is a film of a single position.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from datavector.data.io.dicom import Plane, read_attributes
 from datavector.data.records import ImageRef
 from datavector.utils.console import format_count, format_list
 
+# What tells the stacks of a series apart: values in `StackSelection.reasons`.
 IMAGE_TYPE = "image type"
 TIME_POINT = "time point"
 CLIP = "clip"
@@ -37,7 +41,7 @@ TIMESTAMP_KEYWORDS = (
 INCIDENTAL_KEYWORDS = re.compile(  # attributes that vary between images without identifying a stack
     r"Window|PixelValue|Rescale|UID$|Instance|Date|Position|Location|Orientation|^(Content|Series)Time"
 )
-PREFERRED_TYPES = {"M", "MAGNITUDE", "W", "WATER"}
+PREFERRED_TYPES = {"M", "MAGNITUDE", "W", "WATER"}  # words in ImageType: magnitude over phase, water over fat
 DECIMAL = r"(\d+(?:\.\d+)?)"
 
 Attributes = Mapping[ImageRef, Mapping[str, str]]
@@ -81,7 +85,7 @@ class SliceSeries:
         if not repeated:
             return StackSelection(self._ordered(self.image_refs), off_plane_count=off_plane_count)
         singles = [images[0] for images in self._positions if len(images) == 1]
-        # Where few positions are repeated, acquisitions overlap, and each has a part of the range.
+        # If at most half of the positions are repeated, these are not full stacks but overlapping parts of one.
         is_overlap = len(singles) >= len(repeated)
         is_clip = len(self._positions) == 1
         keywords = list[str]()
@@ -126,6 +130,7 @@ class SliceSeries:
     ) -> str | None:
         """Return the attribute's value in the stack to select; None if it does not divide the images into stacks."""
         values = [{self._value(image, keyword) for image in images} for images in repeated]
+        # The attribute must vary within most positions, and a value is a stack only if most positions have it.
         if 2 * sum(len(at_position) > 1 for at_position in values) <= len(values):
             return None
         coverage = Counter(value for at_position in values for value in at_position)
@@ -157,7 +162,10 @@ class SliceSeries:
 
 
 def _preference_key(keyword: str, value: str) -> tuple[Any, ...]:
-    """Sort the preferred value first. A missing b-value is that of the unweighted image."""
+    """Sort the preferred value first: the lowest, or for image types the original magnitude image.
+
+    A missing value sorts first. For the b-value of diffusion MRI, that is the image without diffusion weighting.
+    """
     if CONTRAST_KEYWORDS.get(keyword) != IMAGE_TYPE:
         return _natural_sort_key(value)
     words = set(re.split(r"[\\_]", value))

@@ -1,4 +1,8 @@
-"""Read the rows of a CSV file or spreadsheet (Excel, LibreOffice) as the user sees them."""
+"""Read the rows of a CSV file or spreadsheet (Excel, LibreOffice) as the user sees them.
+
+Spreadsheets are parsed by the library calamine. It does not report hidden rows and columns, so regular expressions find
+those in the raw file.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ class Sheet(NamedTuple):
 
 
 def require_manifest_size(path: Path) -> None:
-    """Raise UnreadableData if a file is larger than a manifest of a million rows."""
+    """Raise UnreadableData if a file has more than MAX_MANIFEST_BYTES, which is room for about a million rows."""
     if path.is_file() and (size := path.stat().st_size) > MAX_MANIFEST_BYTES:
         raise UnreadableData(
             f"{path} has {size / 1e6:,.0f} MB, and a manifest may have {MAX_MANIFEST_BYTES / 1e6:.0f}",
@@ -87,7 +91,7 @@ def read_sheets(path: Path) -> Iterator[Sheet]:
 
 
 def _non_empty_rows(rows: Iterator[tuple[int, list[str]]]) -> CellRows:
-    """Drop empty rows, and raise ValueError if there are too many others."""
+    """Return the non-empty rows among the first MAX_ROWS + 1. Raise ValueError if there are over MAX_ROWS."""
     non_empty = [(row_number, values) for row_number, values in islice(rows, MAX_ROWS + 1) if any(values)]
     if len(non_empty) > MAX_ROWS:
         raise ValueError(f"it has more than {MAX_ROWS:,} rows")
@@ -95,7 +99,7 @@ def _non_empty_rows(rows: Iterator[tuple[int, list[str]]]) -> CellRows:
 
 
 def _parse_csv(text: str) -> Iterator[tuple[int, list[str]]]:
-    top_lines = [row_number for row_number in text[: 1 << 16].splitlines() if row_number.strip()][:SNIFF_ROWS]
+    top_lines = [line for line in text[: 1 << 16].splitlines() if line.strip()][:SNIFF_ROWS]
 
     def score_delimiter(delimiter: str) -> tuple[int, int]:
         """Return how many top rows the delimiter splits into the same number of columns, and that number."""
@@ -134,7 +138,7 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
             rows = [[_format_cell(value) for value in values] for values in islice(sheet.iter_rows(), MAX_ROWS + 1)]
             first_column = (sheet.start or (0, 0))[1]
             _fill_merged(rows, sheet.merged_cell_ranges or merged, first_column)
-            # That many sheets may be named after patients.
+            # If there are many sheets, they may be named after patients, so messages use their numbers.
             display_name = name if len(visible) <= MAX_LABELS_IN_MESSAGE else str(sheet_index + 1)
             yield Sheet(
                 display_name if len(visible) > 1 else "",

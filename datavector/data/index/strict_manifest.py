@@ -1,10 +1,13 @@
-"""Read the manifest of a DP-only participant (guest), in which every row is interpreted on its own.
+"""Read a manifest (a CSV file of images and labels) so that every row is interpreted on its own.
 
     file,label,patient
     a/1.png,melanoma,7
 
 Patient-level differential privacy requires that no patient influences how the others are read: neither who counts as a
 patient, nor what a label means. The ordinary reader (`datavector.data.index.manifest`) infers both from all rows.
+
+This is for "guests": hospitals that send only differentially private statistics. A case is several images that share
+one label, such as the slices of a CT study. `Classes.pictures` is the maximum number of images per case.
 """
 
 from __future__ import annotations
@@ -140,7 +143,7 @@ def _row_records(cells: Mapping[str, str], path: Path, options: ManifestOptions)
     Raises:
         ValueError: the row is invalid or ambiguous.
     """
-    if not cells["file"] or not os.path.exists(path):  # noqa: PTH110  also False for an invalid path
+    if not cells["file"] or not os.path.exists(path):  # noqa: PTH110  never raises, even for an invalid path
         raise ValueError("there is no such file")
     if not cells["patient"]:
         raise ValueError("the patient is missing")
@@ -175,6 +178,7 @@ def _parse_labels(text: str, options: ManifestOptions) -> tuple[str, ...]:
     labels = tuple(dict.fromkeys(label for label in mapped if label))
     if any(label not in classes for label in labels):
         raise ValueError("its label is not a class of the model")
+    # Classes come in pairs (finding present, finding absent), so `index // 2` identifies the finding.
     if classes.is_multilabel and max(Counter(classes.index(label) // 2 for label in labels).values(), default=0) > 1:
         raise ValueError("it marks a finding as both present and absent")
     return labels

@@ -1,4 +1,8 @@
-"""Match manifest rows to studies by date. A diagnosis belongs to one examination; follow-ups may have another."""
+"""Match manifest rows to DICOM studies by date.
+
+A label applies to one study: the patient's other studies may have a different diagnosis. A row's target (`RowTarget`)
+is the images that the row refers to, not its label.
+"""
 
 from __future__ import annotations
 
@@ -27,27 +31,31 @@ def narrow_to_dates(
 ) -> list[RowTarget | Problem]:
     """Narrow the target of each row that has a patient and a date to the studies of that date.
 
-    Dates are used only if at least half of the patients have a study on one of theirs, because the column may hold
-    birth or report dates instead. The date format that matches the most rows is used.
+    Dates are used only if at least half of the patients have a study on a date that the manifest lists for them,
+    because the column may hold birth or report dates instead. The date format that matches the most rows is used. A row
+    whose date matches no study gets the problem NOT_EXPORTED, and is skipped later. A row without a date is unchanged.
 
     Args:
-        names: the patient, study or folder of each row.
+        names: the patient ID, study ID or folder of each row.
+        targets: the images that each row refers to, or the reason why none were found.
+        date_cells: the text in each row's date column.
     """
     study_dates = [_patient_study_dates(name, target, headers) for name, target in zip(names, targets, strict=True)]
-    numbers = [re.findall(r"\d+", date)[:3] for date in date_cells]
+    parts_per_row = [re.findall(r"\d+", date)[:3] for date in date_cells]
     row_dates = max(
-        ([_to_dicom_date(fields, order) for fields in numbers] for order in DATE_ORDERS),
+        ([_to_dicom_date(date_parts, order) for date_parts in parts_per_row] for order in DATE_ORDERS),
         key=lambda parsed: sum(date in dates for date, dates in zip(parsed, study_dates, strict=True)),
     )
-    dated_patients = {name for name, dates in zip(names, study_dates, strict=True) if dates}
+    patients_with_study_dates = {name for name, dates in zip(names, study_dates, strict=True) if dates}
     matched_patients = {name for name, date, dates in zip(names, row_dates, study_dates, strict=True) if date in dates}
     narrowed = list(targets)
-    if matched_patients and 2 * len(matched_patients) >= len(dated_patients):
+    if matched_patients and 2 * len(matched_patients) >= len(patients_with_study_dates):
         for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
             if isinstance(target, RowTarget) and date and dates:
                 same_day = [
                     (path, frame) for path, frame in target.image_refs if path in headers and headers[path].date == date
                 ]
+                # `is_group` means that the row stands for several files.
                 narrowed[index] = RowTarget(same_day, is_group=True) if same_day else NOT_EXPORTED
     if skipped_count := len(_all_images(targets) - _all_images(narrowed)):
         add_note(f"{format_count(skipped_count, 'image')} left out, of days that the manifest does not name.")
@@ -63,7 +71,7 @@ def narrow_to_dates(
 
 
 def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Headers) -> set[str]:
-    """Return the dates of a patient's studies; none if `name` is a study or folder."""
+    """Return the dates of a patient's studies; an empty set if `name` is a study or folder."""
     target_headers = (
         [headers[path] for path, _ in target.image_refs if path in headers] if isinstance(target, RowTarget) else []
     )
@@ -79,10 +87,14 @@ def _studies(target: RowTarget, headers: Headers) -> set[str]:
 
 
 def _to_dicom_date(numbers: Sequence[str], order: str) -> str:
-    """Build a DICOM date, such as 20260131, from numbers in an order such as "dmy"; "" if they are not a date."""
+    """Build a DICOM date, such as 20260131, from numbers in an order such as "dmy".
+
+    The result is "" if a part is missing, or the year has neither 2 nor 4 digits. Eight digits are taken as YYYYMMDD,
+    whatever the order. Values are not validated: an impossible date matches no study.
+    """
     if numbers and len(numbers[0]) == DICOM_DATE_LENGTH:
         return numbers[0]
     year, month, day = (dict(zip(order, numbers, strict=False)).get(part, "") for part in "ymd")
     if len(year) == 2:
-        year = f"{'19' if year > '68' else '20'}{year}"
+        year = f"{'19' if year > '68' else '20'}{year}"  # the same pivot as strptime's %y
     return f"{year}{month:0>2}{day:0>2}" if len(year) == 4 and month and day else ""

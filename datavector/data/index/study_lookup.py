@@ -1,4 +1,8 @@
-"""Look up the images of the patients or studies that a manifest names instead of files."""
+"""Look up the images of the patients or studies that a manifest names instead of files.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels. An accession number is the hospital's own
+ID of a study.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,11 @@ def find_studies(
     add_note: Callable[[str], None] = lambda _: None,
     classes: Classes = UNNAMED_CLASSES,
 ) -> list[Sequence[ImageRef]]:
-    """Return the sorted images below `root` for each name; none for a name that matches nothing.
+    """Return the sorted images below `root` for each name; an empty sequence if it matches nothing.
 
     A name is a PatientID, StudyInstanceUID or AccessionNumber, either plain or hashed as by `datavector check --list`,
     or a folder path below `root`. All names are read as the kind that matches most of them, because one patient's ID
-    may be another's accession number. Scouts, reports and similar files are skipped.
+    may be another's accession number. Non-diagnostic files, such as reports, are skipped.
 
     Args:
         add_note: receives messages about images that no name matches.
@@ -39,6 +43,7 @@ def find_studies(
     for path, image_refs in list_usable_images(sorted(files), headers, classes, add_note).items():
         for folder in path.relative_to(root).parents:
             refs_by_id[FOLDER][_normalize_folder(folder.as_posix())] += image_refs
+        # Every kind but FOLDER is also the name of a hashed field of the header.
         for kind in ID_KINDS[:-1] if path in headers else ():
             refs_by_id[kind][getattr(headers[path], kind)] += image_refs
 

@@ -1,4 +1,7 @@
-"""Read subgroup attributes, such as sex, age and device, from a manifest. Metrics are also reported per subgroup."""
+"""Read subgroup attributes, such as sex, age and device, from a manifest. Metrics are also reported per subgroup.
+
+A manifest is a CSV file or spreadsheet that lists images with their labels.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ SEX_ALIASES = {
     "other": ("o", "other", "d", "divers", "diverse", "x"),
 }
 AGE_PATTERN = re.compile(r"(\d+)(?:[.,]\d+)?\s*([a-z]*)", re.IGNORECASE)  # DICOM writes 045Y, and 006M for six months
-UNITS_PER_YEAR = {"": 1, "y": 1, "j": 1, "a": 1, "m": 12, "w": 52, "d": 365}  # by the unit's first letter
+UNITS_PER_YEAR = {"": 1, "y": 1, "j": 1, "a": 1, "m": 12, "w": 52, "d": 365}  # by first letter; j: Jahre, a: ans
 AGE_BANDS = {18: "under 18", 40: "18 to 39", 60: "40 to 59", 80: "60 to 79"}  # by exclusive upper bound
 MAX_VALUE_LENGTH = 60  # characters
 

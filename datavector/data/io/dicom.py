@@ -2,6 +2,11 @@
 
 pydicom (extra `dicom`) is imported lazily. Identifying header text never appears in a message or log. Section numbers
 such as C.11.1 refer to https://dicom.nema.org/medical/dicom/current/output/html/part03.html.
+
+"Measured" values are pixel values as the scanner recorded them, such as Hounsfield units, rather than 8-bit display
+colours. A window is the range of values that is mapped to black..white. A SOP class is the type of a DICOM object, a
+UID a unique identifier, a VR the data type of an element, and a LUT a lookup table. The modality LUT converts stored
+values to physical units; the VOI (values of interest) window or LUT converts those to grey levels for display.
 """
 
 from __future__ import annotations
@@ -34,6 +39,7 @@ from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.names import normalize_patient_id
 
 DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
+# `read_dicom_info` slices this list by position, so its order matters.
 INFO_TAGS = [
     "PatientID", "StudyInstanceUID", "SeriesInstanceUID", "AccessionNumber", "NumberOfFrames", "Rows", "Columns",
     "SOPClassUID", "Modality", "ImageType", "SeriesDescription", "InstanceNumber", "PatientBirthDate", "PatientSex",
@@ -45,13 +51,13 @@ PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into 
     r"n/?a|removed|redacted|deleted|hidden|masked|blank|test|dummy|default|[0x*_.?-]{2,})",
     re.IGNORECASE,
 )
-SCOUT_KIND = "scout"
-SCREEN_KIND = "dose or summary screen"
-CAPTURE_KIND = "secondary capture"
-RAW_IMAGE_KIND = "raw detector image"  # "For Processing": usually inverted
-AUXILIARY_KINDS = frozenset(
-    {SCOUT_KIND, SCREEN_KIND, CAPTURE_KIND, RAW_IMAGE_KIND}
-)  # used only if their study has no other images
+# Values of `DicomInfo.kind`: the types of non-diagnostic objects.
+SCOUT_KIND = "scout"  # a localizer: a quick overview image for planning a scan
+SCREEN_KIND = "dose or summary screen"  # a screenshot of the scanner's console
+CAPTURE_KIND = "secondary capture"  # an image converted to DICOM from another source
+RAW_IMAGE_KIND = "raw detector image"  # SOP classes named "... For Processing"; usually with inverted grey levels
+# Images of these kinds are used only if their study has no ordinary images.
+AUXILIARY_KINDS = frozenset({SCOUT_KIND, SCREEN_KIND, CAPTURE_KIND, RAW_IMAGE_KIND})
 KIND_BY_KEYWORD = {  # non-diagnostic objects, by modality, a word of the SOP class name, or image type
     "SR": "structured report", "KO": "structured report", "PR": "presentation state", "State": "presentation state",
     "DOC": "document", "Encapsulated": "document", "SEG": "mask", "Segmentation": "mask",
@@ -60,26 +66,14 @@ KIND_BY_KEYWORD = {  # non-diagnostic objects, by modality, a word of the SOP cl
     "PATIENT_INFO": SCREEN_KIND, "RESULTS": SCREEN_KIND, "SCREEN SAVE": SCREEN_KIND, "Secondary": CAPTURE_KIND,
     "Processing": RAW_IMAGE_KIND,
 }  # fmt: skip
-PROJECTION_MODALITIES = (
-    "CR",
-    "DX",
-    "MG",
-    "US",
-    "XA",
-    "RF",
-    "XC",
-    "ES",
-    "SM",
-    "OP",
-    "IO",
-    "PX",
-)  # modalities without slices
+# Modalities whose images are not slices of a volume: X-ray, mammography, ultrasound, photography, microscopy.
+PROJECTION_MODALITIES = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")
 NON_IMAGE_KIND = "waveform or other object"
 DATAVECTOR_MANUFACTURER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
 PREDICTION_KIND = "model prediction"
 PALETTE = "PALETTE COLOR"
 HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
-MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are protocol dumps, which do not distinguish stacks
+MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are vendors' scanner settings, useless for telling images apart
 ESCAPE = b"\x1b"  # switches to another character set, whose bytes may look like ASCII
 ENCAPSULATED_ITEM_TAG = b"\xfe\xff\x00\xe0"  # compressed pixel data starts with it
 
@@ -102,6 +96,8 @@ class Plane(NamedTuple):
 class DicomInfo:
     """The header fields that indexing needs. Identifiers are hashed, and missing text fields are "".
 
+    The hashes are unsalted, so they are not anonymous: a short ID or a birth date can be found by trying all values.
+
     Attributes:
         patient: hash of the PatientID; "" for a placeholder such as ANONYMOUS.
         study: hash of the StudyInstanceUID.
@@ -118,9 +114,10 @@ class DicomInfo:
         normal: the normal of the image plane; () if the header has no geometry.
         position: the offset along the normal, in mm.
         date: the StudyDate, such as 20260131.
-        planes: the plane of each frame, or None for a frame without one; () if the file has no per-frame geometry.
-        merged_uid: "study" or "series" if each slice had a separate UID at this level, which was replaced by a shared
-            one (`datavector.data.index.dicom_headers.merge_split_series`).
+        planes: the plane of each frame, or None for a frame without one; () for a non-image object, and for a
+            multi-frame file without per-frame geometry.
+        merged_uid: not a UID, but the level ("study" or "series") at which each slice had a separate UID that
+            `datavector.data.index.dicom_headers.merge_split_series` replaced by a shared one; else "".
     """
 
     patient: str
@@ -160,13 +157,17 @@ def is_dicom(path: Path) -> bool:
     try:
         with path.open("rb") as file:
             prefix = file.read(512)
-    except OSError:  # decoding the file will raise it again, and explain it
+    except OSError:  # the error is reported when the file is decoded
         return False
     return (prefix[128:132] == b"DICM" or _starts_without_preamble(prefix)) and DICOMDIR_UID not in prefix
 
 
 def _starts_without_preamble(prefix: bytes) -> bool:
-    """Return whether the bytes look like DICOM without its 132-byte preamble: a short element of group 2 or 8."""
+    """Return whether the bytes look like DICOM that lacks the 128-byte preamble and the "DICM" prefix.
+
+    Such a file starts with one of the first tags (below 0x100) of group 0002 or 0008. Next comes a small length, or a
+    VR of two capital letters.
+    """
     group, element, length = (int.from_bytes(prefix[start:end], "little") for start, end in ((0, 2), (2, 4), (4, 8)))
     return group in (2, 8) and element < 0x100 and (length < 0x100 or (prefix[4:6].isalpha() and prefix[4:6].isupper()))
 
@@ -178,26 +179,28 @@ def read_dicom_info(path: Path) -> DicomInfo:
         UnreadableData: the extra `dicom` is not installed, or the header is damaged.
     """
     header = _read_info_tags(path)
+    # All tags except the numbers (NumberOfFrames, Rows, Columns) and SpecificCharacterSet.
     text = {name: _element_text(header, name) for name in INFO_TAGS[:4] + INFO_TAGS[7:-1]}
-    patient = "" if PLACEHOLDER_PATIENT_ID.fullmatch(text["PatientID"].strip()) else text["PatientID"]
-    study, series, accession = (hash_identifier(text[name]) for name in INFO_TAGS[1:4])
+    patient_id = "" if PLACEHOLDER_PATIENT_ID.fullmatch(text["PatientID"].strip()) else text["PatientID"]
+    # StudyInstanceUID, SeriesInstanceUID and AccessionNumber.
+    study_hash, series_hash, accession_hash = (hash_identifier(text[name]) for name in INFO_TAGS[1:4])
     birth = text["PatientBirthDate"].strip()
     sex = text["PatientSex"].strip()
     frames = _frame_count(header)
     plane = _parse_plane(header)
     planes = _frame_planes(path) if frames and "Enhanced" in _sop_class_words(text) else ()
     return DicomInfo(
-        patient=hash_identifier(patient),
-        study=study,
-        series=series,
-        accession=accession,
+        patient=hash_identifier(patient_id),
+        study=study_hash,
+        series=series_hash,
+        accession=accession_hash,
         frames=frames,
         size=(int(header.get("Columns") or 0), int(header.get("Rows") or 0)),
         kind=_classify_object(text, frames),
         birth_sex_hash=hash_identifier(f"{birth} {sex}") if birth and sex else "",
         description=intern(text["SeriesDescription"].strip()),
         instance_number=text["InstanceNumber"].strip(),
-        normalized_patient=hash_identifier(normalize_patient_id(patient)),
+        normalized_patient=hash_identifier(normalize_patient_id(patient_id)),
         modality=intern(text["Modality"].strip()),
         normal=plane.normal if plane else (),
         position=plane.position if plane else 0,
@@ -207,17 +210,21 @@ def read_dicom_info(path: Path) -> DicomInfo:
 
 
 def _read_info_tags(path: Path) -> Any:
-    """Read INFO_TAGS and PLANE_TAGS, with a single read if possible, so that threads rarely block each other."""
-    with suppress(Exception):  # the header is longer or damaged, or a package is missing, which the fallback reports
+    """Read INFO_TAGS and PLANE_TAGS, from a single read of the file's start if possible.
+
+    Many threads call this at once, and each small read would make them compete for the GIL.
+    """
+    with suppress(Exception):  # on any failure, the whole header is read below, which reports real errors
         with path.open("rb") as file:
             prefix = file.read(HEADER_PREFIX_BYTES)
         header = _pydicom().dcmread(
             BytesIO(prefix), force=True, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True
         )
-        if len(prefix) < HEADER_PREFIX_BYTES or "Columns" in header:  # the last of these tags in file order
-            _frame_count(header)
+        # Columns is the last wanted tag in file order, so a prefix that has it has all the others.
+        if len(prefix) < HEADER_PREFIX_BYTES or "Columns" in header:
+            _frame_count(header)  # raises if a number is damaged
             return header
-    return _read_header(path, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True)
+    return _dcmread_checked(path, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True)
 
 
 def _parse_plane(header: Any) -> Plane | None:
@@ -231,7 +238,7 @@ def _parse_plane(header: Any) -> Plane | None:
                 row_z * column_x - row_x * column_z,
                 row_x * column_y - row_y * column_x,
             )
-            rounded = tuple(round(component, 2) + 0.0 for component in normal)
+            rounded = tuple(round(component, 2) + 0.0 for component in normal)  # adding 0.0 turns -0.0 into 0.0
             return Plane(rounded, sum(map(operator.mul, normal, origin)), tuple(origin))
     return None
 
@@ -256,7 +263,7 @@ def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
     """Read the plane of each frame of an enhanced multi-frame file."""
     with suppress(Exception):  # without geometry, the frames stay in stored order
         name = "FunctionalGroupsSequence"
-        header = _read_header(
+        header = _dcmread_checked(
             path, specific_tags=[*PLANE_TAGS, f"Shared{name}", f"PerFrame{name}"], stop_before_pixels=True
         )
         planes = []
@@ -273,7 +280,10 @@ def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
 
 
 def read_attributes(image_refs: Iterable[tuple[Path, int]]) -> dict[tuple[Path, int], dict[str, str]]:
-    """Read each image's short attributes as text, including its functional groups, keyed by keyword or private tag."""
+    """Read each image's attributes as text, keyed by keyword or, for private attributes, by tag.
+
+    Per-frame attributes (functional groups) are included, and long binary values are not. An unreadable file has none.
+    """
     attributes = dict[tuple[Path, int], dict[str, str]]()
     last_path = None
     common = dict[str, str]()
@@ -315,9 +325,8 @@ def _classify_object(text: Mapping[str, str], frames: int) -> str:
     """Return the kind of a non-diagnostic object, such as "scout"; "" for an ordinary image."""
     sop_class_words = _sop_class_words(text)
     types = [value.strip().upper() for value in text["ImageType"].split("\\")]
-    if (
-        text["Manufacturer"].strip() == DATAVECTOR_MANUFACTURER
-    ):  # predictions are never used as training or inference input
+    # DataVector's own predictions are never used as training or inference input.
+    if text["Manufacturer"].strip() == DATAVECTOR_MANUFACTURER:
         return PREDICTION_KIND
     kind = next(
         (
@@ -327,7 +336,7 @@ def _classify_object(text: Mapping[str, str], frames: int) -> str:
         ),
         "",
     )
-    # An image without frames is damaged.
+    # An image SOP class without frames keeps the kind "", so that decoding reports the file.
     return kind or (NON_IMAGE_KIND if sop_class_words and not frames and "Image" not in sop_class_words else "")
 
 
@@ -341,7 +350,7 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
 
     Args:
         frame: the frame number, starting at 1; 0 requires a single-frame file.
-        reserve: called with the pixel count before decoding.
+        reserve: called with the pixel count before decoding, to reserve memory.
         header: the result of `read_header`, to avoid parsing it again for each frame.
     """
     header, stored = _read_frame(path, frame, reserve, header)
@@ -358,7 +367,7 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
         values *= -1
         values += np.float32(_value_range(header).sum())
     fill_non_finite(values)
-    size = _square_size(header)
+    size = _size_with_square_pixels(header)
     return values if size is None else np.array(Image.fromarray(values).resize(size, BILINEAR))
 
 
@@ -367,7 +376,7 @@ def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], head
 
     Args:
         frame: the frame number, starting at 1; 0 requires a single-frame file.
-        reserve: called with the pixel count before decoding.
+        reserve: called with the pixel count before decoding, to reserve memory.
         header: the result of `read_header`, to avoid parsing it again for each frame.
     """
     header, stored = _read_frame(path, frame, reserve, header)
@@ -378,13 +387,13 @@ def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], head
         greys = np.rint(_apply_voi_window(path, header, _apply_modality_lut(header, stored)))
         pixels = np.nan_to_num(255 - greys if header.PhotometricInterpretation == "MONOCHROME1" else greys)
     image = Image.fromarray(np.ascontiguousarray(pixels, dtype=np.uint8))
-    size = _square_size(header)
+    size = _size_with_square_pixels(header)
     return image if size is None else image.resize(size, BILINEAR)
 
 
 def read_header(path: Path) -> Any:
     """Read all elements of a file except the pixel data."""
-    return _read_header(path, stop_before_pixels=True)
+    return _dcmread_checked(path, stop_before_pixels=True)
 
 
 def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -> tuple[Any, NDArray[Any]]:
@@ -408,15 +417,16 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
     reserve(int(header.Rows) * int(header.Columns))
     from pydicom.pixels.utils import pixel_array
 
-    # A single-frame file is parsed completely, because pydicom then tolerates more encoding errors.
-    source = (
+    # Of a multi-frame file with a preamble, only the wanted frame is read. Any other file is parsed completely, because
+    # pydicom then tolerates more encoding errors.
+    path_or_dataset = (
         path if frames > 1 and header.preamble else _ensure_transfer_syntax(path, _pydicom().dcmread(path, force=True))
     )
     try:
-        with path.open("rb") as file:  # pydicom does not find a file in memory by its path
-            return header, pixel_array(file if source is path else source, index=index)
+        with path.open("rb") as file:  # `path` may be an upload held in memory, which pydicom cannot open itself
+            return header, pixel_array(file if path_or_dataset is path else path_or_dataset, index=index)
     except (NotImplementedError, RuntimeError) as error:  # no decoder is installed, or all have failed
-        if (stored := _decode_12bit_jpeg(header, source, index)) is not None:
+        if (stored := _decode_12bit_jpeg(header, path_or_dataset, index)) is not None:
             return header, stored
         raise file_error(
             path,
@@ -426,10 +436,10 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
         ) from error
 
 
-def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | None:
+def _decode_12bit_jpeg(header: Any, path_or_dataset: Any, index: int) -> NDArray[Any] | None:
     """Decode a 12-bit greyscale JPEG, which pydicom never passes to GDCM; None for any other image.
 
-    The precision is set explicitly, because GDCM writes to standard error when it has to detect it.
+    GDCM is a DICOM codec library. It is told the bit depth, because it writes to standard error if it has to detect it.
     """
     pydicom = _pydicom()
     syntax = header.file_meta.TransferSyntaxUID
@@ -441,52 +451,55 @@ def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | N
         import gdcm
     except ImportError:
         return None
-    file = pydicom.dcmread(source, force=True) if isinstance(source, Path) else source
-    content = pydicom.encaps.get_frame(file.PixelData, index, number_of_frames=_frame_count(header))
-    compressed, pixels = (gdcm.DataElement(gdcm.Tag(0x7FE0, 0x0010)) for _ in range(2))
+    dataset = pydicom.dcmread(path_or_dataset, force=True) if isinstance(path_or_dataset, Path) else path_or_dataset
+    content = pydicom.encaps.get_frame(dataset.PixelData, index, number_of_frames=_frame_count(header))
+    compressed, pixels = (gdcm.DataElement(gdcm.Tag(0x7FE0, 0x0010)) for _ in range(2))  # the PixelData tag
     compressed.SetByteStringValue(content)
     codec = gdcm.JPEGCodec()
     codec.SetNumberOfDimensions(2)
     codec.SetDimensions((int(header.Columns), int(header.Rows), 1))
+    # Samples per pixel, bits allocated, bits stored, high bit, unsigned.
     codec.SetPixelFormat(gdcm.PixelFormat(1, 12, 12, 11, 0))
     codec.SetPhotometricInterpretation(gdcm.PhotometricInterpretation(gdcm.PhotometricInterpretation.MONOCHROME2))
     if not codec.Decode(compressed, pixels):
         return None
+    # GDCM's Python binding returns the bytes as a str; encoding it restores them.
     stored: NDArray[Any] = np.frombuffer(
         pixels.GetByteValue().GetBuffer().encode("utf-8", "surrogateescape"), np.uint16
     )
     if stored.size != int(header.Rows) * int(header.Columns):
         return None
-    if header.get("PixelRepresentation"):
-        sign = 1 << (bits - 1)
-        stored = ((stored.astype(np.int32) & (2 * sign - 1)) ^ sign).astype(np.int16) - np.int16(sign)
+    if header.get("PixelRepresentation"):  # signed pixels: sign-extend them from BitsStored to 16 bits
+        sign_bit = 1 << (bits - 1)
+        stored = ((stored.astype(np.int32) & (2 * sign_bit - 1)) ^ sign_bit).astype(np.int16) - np.int16(sign_bit)
     return stored.reshape(int(header.Rows), int(header.Columns))
 
 
-def _ensure_transfer_syntax(path: Path, file: Any) -> Any:
+def _ensure_transfer_syntax(path: Path, dataset: Any) -> Any:
     """Check that a parsed file has pixel data, and infer its transfer syntax if that is missing."""
-    if not any(name in file for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData")):
+    if not any(name in dataset for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData")):
         raise file_error(
             path,
             DataErrorCode.DICOM_NO_PIXEL_DATA,
             "is a DICOM file that lacks its pixels",
             remedy="export it again, with its pixels",
         )
-    if not file.file_meta.get("TransferSyntaxUID"):
-        if bytes(file.PixelData[:4]) == ENCAPSULATED_ITEM_TAG:
+    if not dataset.file_meta.get("TransferSyntaxUID"):
+        if bytes(dataset.PixelData[:4]) == ENCAPSULATED_ITEM_TAG:
             raise file_error(
                 path,
                 DataErrorCode.DICOM_NO_TRANSFER_SYNTAX,
                 "does not say how its pixels are compressed (the transfer syntax is missing)",
                 remedy="export it again, as a DICOM file",
             )
-        implicit, little_endian = file.original_encoding
+        implicit, little_endian = dataset.original_encoding
         name = f"{'Implicit' if implicit else 'Explicit'}VR{'Little' if implicit or little_endian else 'Big'}Endian"
-        file.file_meta.TransferSyntaxUID = getattr(_pydicom().uid, name)
-    return file
+        dataset.file_meta.TransferSyntaxUID = getattr(_pydicom().uid, name)
+    return dataset
 
 
-def _read_header(path: Path, **options: Any) -> Any:
+def _dcmread_checked(path: Path, **options: Any) -> Any:
+    """Call pydicom's `dcmread` with `options`, and raise UnreadableData if that fails or pydicom is missing."""
     try:
         header = _pydicom().dcmread(path, force=True, **options)
         _frame_count(header)  # pydicom parses numbers only when they are used, so this finds damaged ones
@@ -518,7 +531,7 @@ def _apply_functional_groups(header: Any, index: int) -> None:
 
 @cache
 def _pydicom() -> Any:
-    """Import pydicom and silence it, because its warnings quote header values."""
+    """Import pydicom and silence it for the whole process, because its warnings quote header values."""
     import pydicom
 
     logging.getLogger("pydicom").setLevel(logging.CRITICAL + 1)
@@ -528,11 +541,15 @@ def _pydicom() -> Any:
 
 
 def _frame_count(header: Any) -> int:
+    """Return the number of frames; 0 for an object without an image. Raises if the numbers are damaged."""
     return int(header.get("NumberOfFrames") or 1) if header.get("Rows") else 0
 
 
 def hash_identifier(text: str) -> str:
-    """Return the pseudonym of a DICOM identifier: a truncated SHA-256; "" for an empty one."""
+    """Return the truncated, unsalted SHA-256 of a DICOM identifier; "" for an empty one.
+
+    This keeps the identifier out of messages, but does not anonymize it: short IDs can be found by trying all values.
+    """
     return intern(hashlib.sha256(text.strip().encode()).hexdigest()[:16]) if text.strip() else ""
 
 
@@ -584,29 +601,33 @@ def _apply_modality_lut(header: Any, stored: NDArray[Any]) -> FloatArray:
         values = np.asarray(stored * np.float64(slope) + intercept, dtype=np.float32)
     padding = [header.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")]
     if isinstance(padding[0], int):
-        ends = np.array([end for end in padding if isinstance(end, int)]).astype(stored.dtype)  # 63536 may mean -2000
-        values[(stored >= ends.min()) & (stored <= ends.max())] = np.nan
+        # The cast repairs signed padding values that were written as unsigned, such as 63536 for -2000.
+        padding_range = np.array([end for end in padding if isinstance(end, int)]).astype(stored.dtype)
+        values[(stored >= padding_range.min()) & (stored <= padding_range.max())] = np.nan
     return values
 
 
 def _rescale_parameters(header: Any) -> tuple[float, float]:
-    """The rescale slope and intercept."""
+    """Return the rescale slope and intercept. A missing or zero slope counts as 1, a missing intercept as 0."""
     slope, intercept = (_element_numbers(header, name) for name in ("RescaleSlope", "RescaleIntercept"))
     return (slope or [1.0])[0] or 1.0, (intercept or [0.0])[0]
 
 
 def _value_range(header: Any) -> NDArray[np.float64]:
-    """Return the lowest and highest value that the file's bit depth allows, after the modality LUT."""
+    """Return the two ends of the value range that the file's bit depth allows, after the modality LUT.
+
+    The lower end comes first, unless the rescale slope is negative.
+    """
     signed = bool(header.get("PixelRepresentation"))
     if table := _first_lut(header, "ModalityLUTSequence", signed=signed):
         return np.array([0, 2**table.bits - 1], dtype=np.float64)
     bits = int(header.BitsStored)
-    ends = np.array([0, 2**bits - 1], dtype=np.float64) - (2 ** (bits - 1) if signed else 0)
+    stored_range = np.array([0, 2**bits - 1], dtype=np.float64) - (2 ** (bits - 1) if signed else 0)
     slope, intercept = _rescale_parameters(header)
-    return ends * slope + intercept
+    return stored_range * slope + intercept
 
 
-def _square_size(header: Any) -> tuple[int, int] | None:
+def _size_with_square_pixels(header: Any) -> tuple[int, int] | None:
     """Return the reduced width and height that make the pixels square (C.7.6.3.1.7); None if they already are."""
     names = ("PixelAspectRatio", "PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing")
     pixel_height, pixel_width = next(
@@ -637,6 +658,7 @@ def _apply_voi_window(path: Path, header: Any, values: FloatArray) -> FloatArray
     if function == "SIGMOID":
         return np.asarray(255 / (1 + np.exp(-4 * (values - np.float32(centre)) / np.float32(width))), dtype=np.float32)
     if function == "LINEAR":
+        # The standard defines LINEAR with these offsets (C.11.2.1.2); LINEAR_EXACT has none.
         centre -= 0.5
         width -= 1
         if width <= 0:

@@ -1,6 +1,10 @@
 """DICOM lookup tables (LUTs): palettes, modality LUTs and VOI LUTs.
 
-pydicom's functions compute table indices in the dtype of the entries, so their indices wrap around at 256.
+pydicom's functions are not used, because they compute indices in the dtype of the entries: with 8-bit entries, the
+indices wrap around at 256.
+
+A palette maps stored values to colours, a modality LUT to physical units, and a VOI (values of interest) LUT to grey
+levels for display. Section numbers such as C.11.1.1 refer to part 3 of the DICOM standard.
 """
 
 from __future__ import annotations
@@ -49,12 +53,14 @@ def parse_lookup_table(
         content: 16-bit words, each holding one 16-bit entry or two 8-bit entries.
         signed: whether input values, and therefore the first mapped value, can be negative.
     """
+    # The descriptor may have been parsed as signed. Read it as unsigned here; `first` gets its sign back below.
     count, first, bits = (int(number) & 0xFFFF for number in descriptor)
     count = count or 1 << 16
     if isinstance(content, bytes):
         words = np.frombuffer(content + b"\0" * (len(content) % 2), dtype=">u2" if big_endian else "<u2")
     else:
         words = np.atleast_1d(np.asarray(content)).astype(np.uint16)
+    # Fewer words than entries means that each word holds two 8-bit entries.
     entries = (words if len(words) >= count else words.astype("<u2").view(np.uint8))[:count].astype(np.uint16)
     if len(entries) < count:
         raise ValueError("a lookup table is too short")

@@ -1,4 +1,8 @@
-"""The supported image file formats, and how to recognize them by extension or magic bytes."""
+"""The supported image file formats, and how to recognize them by extension or magic bytes.
+
+A case-level model classifies several images together, such as the slices of a CT study. A PACS is a hospital's image
+archive.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,7 @@ def supported_extensions(classes: Classes) -> Sequence[str]:
 
 
 def is_image(name: str, classes: Classes = UNNAMED_CLASSES) -> bool:
-    """Return whether a file name has a supported extension and is not hidden, like macOS's `._scan.jpg`."""
+    """Return whether a file name has a supported extension. Hidden files, such as `._scan.jpg`, never count."""
     return extension(name) in supported_extensions(classes) and not name.startswith(".")
 
 

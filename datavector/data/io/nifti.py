@@ -21,7 +21,7 @@ from datavector.data.io.resize import BILINEAR, size_for_square_pixels
 from datavector.errors import DataErrorCode
 
 MAX_COMPRESSED_VOLUME_BYTES = 900_000_000  # after decompression, because such a volume is loaded completely
-DECODING_BYTES_PER_PIXEL = 10
+DECODING_BYTES_PER_PIXEL = 10  # converts bytes to the pixel counts in which memory is reserved
 SPACING_TOLERANCE = 0.001  # relative; allows for rounding
 
 SliceReader = Callable[[int], Image.Image | NDArray[np.float32]]
@@ -79,6 +79,7 @@ def open_volume(path: Path, reserve: Callable[[int], None]) -> SliceReader:
 
     def read(number: int) -> Image.Image | NDArray[np.float32]:
         raise_file_problems(path, check_frame_number(len(slices), number))
+        # RAS axes point right, forward and up. Flip and transpose them into the rows and columns that a viewer shows.
         pixels = slices[max(number, 1) - 1][::-1, ::-1].T
         if pixels.dtype != np.uint8 or (slope, intercept) != (1, 0):
             pixels = (pixels * np.float64(slope) + intercept).astype(np.float32)
@@ -113,6 +114,7 @@ def _orientation_and_slice_axis(volume: Any) -> tuple[Any, int]:
         )
         if is_square and not math.isclose(spacing[axis], spacing[first], rel_tol=SPACING_TOLERANCE):
             return orientation, axis
+    # argmin takes the first of equal values, so search the reversed list to get the last.
     return orientation, 2 - int(np.argmin(counts[::-1]))
 
 

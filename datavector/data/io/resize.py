@@ -2,6 +2,9 @@
 
 Measured values are windowed to grey levels; the image is padded, cropped or stretched to a square, and resized with an
 antialiased bilinear filter. A released ONNX graph does the same, and the results differ only by rounding.
+
+"Measured" values are pixel values as the scanner recorded them, such as Hounsfield units, rather than 8-bit display
+colours. A window is the range of values that is mapped to black..white.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ def to_graph_input(squares: NDArray[np.uint8], input: Input) -> NDArray[Any]:
     would window the grey levels a second time: use `downscale_values` for those.
 
     Args:
-        squares: uint8, shape (images, 3, size, size).
+        squares: results of `to_network_input`: uint8, shape (images, 3, size, size).
     Returns:
         uint8, shape (images, size, size, 3); for measured values float32, shape (images, size, size).
     """
@@ -106,6 +109,7 @@ def _percentile_window(values: FloatArray, input: Input) -> tuple[float, float]:
     """Compute an image's window from percentiles of its values, after resizing it to the network's input size."""
     small = Image.fromarray(values).resize((input.size, input.size), BILINEAR)
     low, high = np.percentile(np.asarray(small), input.percentiles or (0, 100))
+    # A range that is only rounding noise collapses to nothing, so that a constant image stays constant.
     return float(low), float(high if high - low > CONSTANT_IMAGE_TOLERANCE * (abs(low) + abs(high)) else low)
 
 

@@ -24,7 +24,7 @@ FFMPEG_ALLOWLIST = (
 )
 OPENCV_ENVIRONMENT = {
     "OPENCV_FFMPEG_CAPTURE_OPTIONS": FFMPEG_ALLOWLIST,
-    "OPENCV_FFMPEG_LOGLEVEL": "-8",
+    "OPENCV_FFMPEG_LOGLEVEL": "-8",  # FFmpeg's AV_LOG_QUIET
     "OPENCV_LOG_LEVEL": "SILENT",
 }
 MAX_CACHED_FRAME_COUNTS = 100_000
@@ -38,6 +38,7 @@ def count_frames(path: Path) -> int:
 
 @lru_cache(MAX_CACHED_FRAME_COUNTS)
 def _count_frames_cached(path: Path, _size: int, _mtime_ns: int) -> int:
+    """Count the frames. The size and modification time are only part of the cache key."""
     with _open_capture(path) as (capture, _):
         count = 0
         while capture.grab():
@@ -79,6 +80,7 @@ def open_video(path: Path, reserve: Callable[[int], None]) -> Iterator[Callable[
                     path, DataErrorCode.TRUNCATED_VIDEO, f"ends before its frame {number}", remedy="save it again"
                 )
             image = Image.fromarray(cv2.cvtColor(pixels, cv2.COLOR_BGR2RGB))
+            # SAR is the sample aspect ratio: a pixel's width (NUM) to its height (DEN).
             size = size_for_square_pixels(
                 image.size, capture.get(cv2.CAP_PROP_SAR_DEN), capture.get(cv2.CAP_PROP_SAR_NUM)
             )
@@ -89,7 +91,7 @@ def open_video(path: Path, reserve: Callable[[int], None]) -> Iterator[Callable[
 
 @contextmanager
 def _open_capture(path: Path) -> Iterator[tuple[Any, Any]]:
-    """Yield an OpenCV capture of the file, and the `cv2` module."""
+    """Yield an OpenCV capture of the file, and the `cv2` module. Sets OPENCV_ENVIRONMENT for the whole process."""
     os.environ.update(OPENCV_ENVIRONMENT)
     try:
         import cv2
