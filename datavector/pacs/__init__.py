@@ -2,4 +2,6 @@
 
 `listener` is the main loop, `dimse` the network layer, and `result_objects` builds the DICOM objects. In released
 names, such as `ArchiveSettings`, "archive" means the PACS.
+
+The PACS is the hospital's image archive.
 """

@@ -1,7 +1,7 @@
-"""Copies the identification of a patient and a study into results, byte for byte.
+"""Copy the attributes that identify a patient and a study into DataVector's DICOM results, byte for byte.
 
-A PACS files an object by these attributes. Their character set is often undeclared or wrong, so text is not decoded:
-results get the bytes and the Specific Character Set of the images.
+A PACS (the hospital's image archive) files an object by these attributes. Their character set is often undeclared or
+wrong, so text is normally not decoded: results get the bytes and the Specific Character Set of the images.
 """
 
 from __future__ import annotations
@@ -42,24 +42,28 @@ def placeholder_identification() -> Dataset:
 
 
 def copy_identification(source: Dataset, result: Dataset) -> None:
-    """Give a finished result the identification of `source`, whose text attributes must not have been accessed.
+    """Copy the patient and study attributes of `source` into a finished result, in place.
 
     A result may have text of its own outside ASCII, such as a class name. It is then written in UTF-8 if the source's
     text can be converted without loss; else only the sequence items with such text declare UTF-8.
+
+    The text attributes of `source` must not have been accessed before, because pydicom decodes them on first access.
     """
     identification = _copy(source, map(Tag, (*REQUIRED, *OPTIONAL)))
     _repair(identification)
     declared = source.get("SpecificCharacterSet")
-    terms = [declared] if isinstance(declared, str) else list(declared or ())
+    character_sets = [declared] if isinstance(declared, str) else list(declared or ())
     items = [item for element in result.iterall() if element.VR == "SQ" for item in element.value]
     non_ascii = [item for item in items if not all(str(element.value).isascii() for element in _texts(item))]
-    if non_ascii and (decoded := _decoded(source, identification, terms)) is not None:
+    if non_ascii and (decoded := _decoded(source, identification, character_sets)) is not None:
         result.update(decoded)
         result.SpecificCharacterSet = UTF8
         return
     for item in non_ascii:
         item.SpecificCharacterSet = UTF8
-    if terms and python_encoding.get(terms[0], "").startswith("iso2022_jp"):  # pydicom cannot write ASCII in it
+    if character_sets and python_encoding.get(character_sets[0], "").startswith(
+        "iso2022_jp"
+    ):  # pydicom cannot write ASCII in it
         for item in (result, *items):
             for element in _texts(item):
                 element.value = str(element.value).encode()
@@ -75,7 +79,7 @@ def _texts(dataset: Dataset) -> list[DataElement]:
 
 
 def _copy(source: Dataset, tags: Iterable[BaseTag]) -> Dataset:
-    """The standard attributes among `tags`, with text as bytes. Damaged ones are left out."""
+    """Copy the non-private attributes among `tags`, with text as bytes. Damaged ones are left out."""
     copied = Dataset()
     for tag in tags:
         if tag not in source or tag.is_private:
@@ -91,9 +95,9 @@ def _copy(source: Dataset, tags: Iterable[BaseTag]) -> Dataset:
     return copied
 
 
-def _decoded(source: Dataset, identification: Dataset, terms: list[str]) -> Dataset | None:
-    """The identification with its text decoded; None if the declared character set does not say how."""
-    if not terms or not all(term in python_encoding for term in terms):
+def _decoded(source: Dataset, identification: Dataset, character_sets: list[str]) -> Dataset | None:
+    """Return the identification with its text decoded; None if the character set is missing, unknown or wrong."""
+    if not character_sets or not all(term in python_encoding for term in character_sets):
         return None
     decoded = Dataset()
     decoded.update({element.tag: source[element.tag] for element in identification if element.tag in source})

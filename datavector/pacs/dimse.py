@@ -1,4 +1,10 @@
-"""The DICOM network layer: a Storage SCP for the configured senders, and C-STORE and C-FIND requests to the PACS."""
+"""The DICOM network layer: a Storage SCP for the configured senders, and C-STORE and C-FIND requests to the PACS.
+
+The PACS is the hospital's image archive. DIMSE is DICOM's message protocol: C-STORE sends an object, and C-FIND
+queries. An SCP is a server, an association a connection, and an AE title a node's name. Each presentation context of an
+association pairs a SOP class (type of object) with transfer syntaxes (encodings). The spool is the folder in which
+received studies wait.
+"""
 
 from __future__ import annotations
 
@@ -44,18 +50,20 @@ TIMEOUT_SECONDS = 60.0
 MAX_ASSOCIATIONS = 50
 RESULT_SOP_CLASSES = (EnhancedSRStorage, SecondaryCaptureImageStorage)
 STORAGE_SERVICE = UID("1.2.840.10008.4.2")
-NOT_DICOM = ("Sta2", "Evt19")  # PS3.8, 9.2: a new connection brings an unrecognised PDU
+NOT_DICOM = ("Sta2", "Evt19")  # state and event (PS3.8, 9.2) when a new connection sends something else
 
 _config.LOG_RESPONSE_IDENTIFIERS = False  # logging decodes the text of a C-FIND response, whose bytes are needed
-logging.getLogger("pynetdicom").setLevel(
-    logging.CRITICAL
-)  # its log contains patient data; this module logs failures itself
+# pynetdicom's log contains patient data, so this module logs failures itself.
+logging.getLogger("pynetdicom").setLevel(logging.CRITICAL)
 
 
 def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociationServer:
     """Start the Storage SCP in background threads. It runs until the caller shuts it down.
 
     A C-STORE succeeds only once the file is durably in the spool; otherwise the status asks the sender to retry.
+
+    This deletes partly received files of an earlier run, and makes pynetdicom write incoming files to `arriving/` for
+    the whole process. It raises UsageError if it cannot listen on the address.
     """
     arriving = settings.folder / "arriving"
     arriving.mkdir(parents=True, exist_ok=True)
@@ -111,9 +119,8 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
 
     tls = tls_context(settings.tls, report_tls, server=True)
     entity = AE(settings.title)
-    entity.network_timeout = (
-        MAX_IDLE_SECONDS + TIMEOUT_SECONDS
-    )  # by then the study of an idle sender counts as complete
+    # An idle sender is disconnected only after its study has come to count as complete.
+    entity.network_timeout = MAX_IDLE_SECONDS + TIMEOUT_SECONDS
     entity.maximum_associations = MAX_ASSOCIATIONS
     entity.acse_timeout = TIMEOUT_SECONDS
     entity.add_supported_context(Verification)
@@ -152,7 +159,8 @@ def _negotiate(association: Association) -> list[str]:
         if syntax:
             context.transfer_syntax = [syntax]
             supported[UID(str(context.abstract_syntax))].append(syntax)
-    # A class without a usable syntax gets the default ones, so that the reason given is "transfer syntax".
+    # A class without a usable syntax gets the default ones, so that the sender is told that the transfer syntax is
+    # unsupported, rather than the class.
     contexts = [build_context(sop_class, [*syntaxes] or None) for sop_class, syntaxes in supported.items()]
     association.acceptor.supported_contexts = [build_context(Verification), *contexts]
     return [sop_class.name for sop_class, syntaxes in supported.items() if not syntaxes]
@@ -186,10 +194,10 @@ def check_connection(settings: ArchiveSettings) -> None:
 def store(dataset: Dataset, settings: ArchiveSettings) -> Response:
     """Send an object over an association of its own, so that its failure does not affect another object.
 
-    A failure that does not say whether it will last is tried a second time at once.
+    If the PACS does not answer, or fails without saying whether a retry would help, the object is sent once more.
 
     Raises:
-        TryAgain: there is no association with the archive now.
+        TryAgain: the PACS cannot be reached at the moment.
     """
     for _ in range(2):
         with _associate(settings, *RESULT_SOP_CLASSES, KeyObjectSelectionDocumentStorage) as association:
@@ -208,7 +216,8 @@ def find_study(study: str, settings: ArchiveSettings) -> Dataset:
         TryAgain: there is no association with the PACS.
         DataVectorError: the query has no match.
     """
-    for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):  # it may refuse optional keys
+    # A PACS may refuse a query with optional attributes, so ask for fewer each time.
+    for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):
         query = Dataset()
         query.QueryRetrieveLevel = "STUDY"
         query.StudyInstanceUID = study

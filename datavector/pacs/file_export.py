@@ -1,4 +1,7 @@
-"""Writes the predictions of `datavector predict --dicom` as DICOM files, two per study."""
+"""Writes the predictions of `datavector predict --dicom` as DICOM files, two per study.
+
+A result is two DICOM objects: a structured report for programs, and a page (an image of text) for people.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPr
     written = list[Path]()
     for prediction in predictions:
         if "error" not in prediction:
+            # `pictures` lists the images of a prediction that was made for several images together.
             images = [(Path(image["image"]), image["frame"]) for image in prediction.get("pictures", [])]
             sample = SamplePrediction(prediction, images or [(Path(prediction["image"]), 0)])
             studies[read_study_uid(sample.images[0][0])].append(sample)

@@ -1,4 +1,10 @@
-"""The DICOM listener: receives studies from the PACS, classifies them, and stores the results in the same study."""
+"""The DICOM listener: receives studies from the PACS, classifies them, and stores the results in the same study.
+
+The PACS is the hospital's image archive. A result is two DICOM objects: a structured report for programs, and a page
+(an image of text) for people. A version is one released model. The spool is the folder in which received studies wait;
+`study` is a study's folder there. A study's inventory lists the images that were already processed. Its primary images
+are those of the configured series, or else all but localizers (overview images) and screen captures.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +38,14 @@ from datavector.utils.console import format_count
 
 logger = logging.getLogger(__name__)
 
-MAX_CONCURRENT_STUDIES = 4  # studies
+MAX_CONCURRENT_STUDIES = 4
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 30.0  # after a study has failed
 MAX_RETRY_DURATION = timedelta(days=1)  # for an object that the PACS cannot store at the moment
-MAX_BACKOFF_DOUBLINGS = 5  # of RETRY_SECONDS, between retries of such an object: each retry runs the model
+MAX_BACKOFF_DOUBLINGS = 5  # how often RETRY_SECONDS doubles for such an object; each retry runs the model
 
-# A report has room for 64 characters of these reasons. Their digest is their code in the report: do not reword them.
+# Reasons for giving no prediction. A report has room for 64 characters of each, and uses the hash of the text as its
+# code, so do not reword them.
 INTERRUPTED = "the transfer broke off; send the whole study again"
 LATE_IMAGES = "images came after the last answer; send the whole study again"
 
@@ -58,10 +65,11 @@ class Predictor(Protocol):
         """Return the version that is served under a name."""
 
     async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
-        """What a model says of a study's files.
+        """Run the model on the files in a study's folder.
 
         Raises:
-            DataError: it can never say anything of them. After other errors it is asked again.
+            DataError: these files can never be classified, unless the error `is_transient`. After a transient error
+                or any other exception, the listener tries again.
         """
 
 
@@ -81,9 +89,9 @@ class _Listener:
         self._studies = studies
         self._tasks = dict[Path, asyncio.Task[None]]()
         self._postponed = dict[Path, tuple[float, str]]()  # the time of the next attempt, and the last error
-        self._retries = dict[Path, int]()  # of studies whose result the PACS could not store
-        self._settled = dict[Path, dict[str, Response]]()  # their objects that need no retry, by SOPInstanceUID
-        self._unconfirmed = dict[Path, set[str]]()  # their objects that an earlier delivery may have stored
+        self._retries = dict[Path, int]()  # the retry count of each study whose result the PACS could not store
+        self._settled = dict[Path, dict[str, Response]]()  # per study: objects that need no retry, by SOPInstanceUID
+        self._unconfirmed = dict[Path, set[str]]()  # per study: objects that an earlier delivery may have stored
 
     async def run(self) -> None:
         """Receive studies, and process up to MAX_CONCURRENT_STUDIES at a time."""
@@ -112,7 +120,7 @@ class _Listener:
         """Process a study and remove it from the spool. After any failure it is retried from the start."""
         try:
             files = list_files(study)
-            await asyncio.to_thread(check_connection, self._settings)  # no model is asked in vain
+            await asyncio.to_thread(check_connection, self._settings)  # skip inference if the PACS is down
             await self._process(study, files)
             await asyncio.to_thread(self._studies.remove, study, files)
             self._retries.pop(study, None)
@@ -141,12 +149,13 @@ class _Listener:
         inventory = await asyncio.to_thread(Inventory.read, self._settings.folder, study.name)
         earlier_instances = inventory.instances(series)
         present_instances = {file.stem for file in primary}
-        lacks_series = bool(series and images and not earlier_instances)  # the result then reports that
+        lacks_series = bool(series and images and not earlier_instances)  # the result will say that it is missing
         if not primary and not lacks_series:
             logger.info("skipped files without primary images, such as localizers, screen captures or reports")
             return
-        has_earlier = earlier_instances <= {file.stem for file in files}  # one of them may count as a localizer by now
-        if not has_earlier or not await asyncio.to_thread(inventory.covers_requests, study, images):
+        # Compare with all files, because an image that was primary earlier may count as a localizer now.
+        has_all_earlier_images = earlier_instances <= {file.stem for file in files}
+        if not has_all_earlier_images or not await asyncio.to_thread(inventory.covers_requests, study, images):
             logger.warning(
                 "part of an already processed study arrived, and gets no score: send the whole study again; "
                 "if images were deleted from it, remove %s first",
@@ -174,7 +183,8 @@ class _Listener:
             study_prediction = (
                 _no_prediction(refusal, version, images) if refusal else await self._predict(study, images, version)
             )
-            # A result with a defect gets a digest of its own, so that it does not block the repaired study.
+            # A result with missing scores gets a different digest, so that the study is not skipped as already
+            # classified when it is sent again with intact files.
             if defects := _defects(study_prediction):
                 request = digest([request, *defects])
             record = await asyncio.to_thread(results.find, request, study_prediction.version)
@@ -190,14 +200,14 @@ class _Listener:
         # A result that was in transit at a crash may have arrived, so it is resent with the same timestamp.
         resumed = record if record and record.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
-        size = format_count(len(images), "image")
-        partial = _partial_reason(study_prediction, images)
+        image_count_text = format_count(len(images), "image")
+        partial_reason = _partial_reason(study_prediction, images)
         try:
             result = await asyncio.to_thread(
-                build_result, study_prediction.samples, study_prediction.input, now, request, partial
+                build_result, study_prediction.samples, study_prediction.input, now, request, partial_reason
             )
         except DataError as error:
-            logger.error("no result can be written for a study of %s: %s", size, error)
+            logger.error("no result can be written for a study of %s: %s", image_count_text, error)
             return
         objects = [object_uids(dataset) for dataset in result]
         study_uid = str(result.page.StudyInstanceUID)
@@ -206,16 +216,16 @@ class _Listener:
         )
         if not resumed:
             await asyncio.to_thread(results.add, record)  # write-ahead, so that a crash loses no record
-        await self._require_valid(study_prediction.version)  # a later revocation finds the record
+        await self._require_valid(study_prediction.version)  # any revocation after this check finds the record
         record = await asyncio.to_thread(
             self._deliver, study, result, record, retry=datetime.now(UTC) - now < MAX_RETRY_DURATION
         )
         await asyncio.to_thread(results.add, record)
         prediction = study_prediction.samples[0].prediction
         if "error" in prediction:
-            logger.warning("a study of %s gets no score: %s", size, prediction["error"])
+            logger.warning("a study of %s gets no score: %s", image_count_text, prediction["error"])
         elif record.state == "sent":
-            logger.info("%s classified a study of %s", study_prediction.version, size)
+            logger.info("%s classified a study of %s", study_prediction.version, image_count_text)
 
     async def _predict(self, study: Path, images: Headers, version: str) -> StudyPrediction:
         try:
@@ -251,7 +261,7 @@ class _Listener:
         stored = {uid for uid, response in settled.items() if response.outcome is Outcome.STORED}
         failed = {uid for uid, response in settled.items() if response.outcome is Outcome.FAILED}
         unconfirmed = (failed | self._unconfirmed.get(study, set())) - stored
-        objects = [uids for uids in record.objects if uids[2] in stored | unconfirmed]
+        objects = [uids for uids in record.objects if uids[2] in stored | unconfirmed]  # [2]: the SOPInstanceUID
         if not objects:
             return record._replace(state="refused")
         return record._replace(
@@ -273,6 +283,7 @@ def _has_page(record: ResultRecord | None) -> bool:
 
 def _no_prediction(reason: str, version: str, images: Headers) -> StudyPrediction:
     sample = SamplePrediction({"error": reason, "version": version}, [(min(images), 0)])
+    # The input specification is a dummy: without a prediction, no image is decoded.
     return StudyPrediction([sample], Input(1, (0, 0, 0), (1, 1, 1)))
 
 

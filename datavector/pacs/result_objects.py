@@ -2,6 +2,10 @@
 
 Both are needed, because most viewers do not show a report whose findings have no image coordinates. The report follows
 TID 1500. Classes and thresholds have private codes (99DATAVECTOR), since no standard defines any.
+
+A secondary capture is a plain image; here it is called the page. TID 1500 is DICOM's template for measurement reports.
+A sample is an image, or a case: several images with one prediction. The decisive image is the one that contributes most
+to a class's score. "Unfamiliar" means out-of-distribution (OOD).
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page, reached_thresholds
 
 SCHEME = "99DATAVECTOR"
+# SNOMED CT codes.
 YES = Code("373066001", "SCT", "Yes")
 NO = Code("373067005", "SCT", "No")
 UNKNOWN = Code("261665006", "SCT", "Unknown")
@@ -80,6 +85,7 @@ def build_result(
         DataError: a file is not DICOM, or lacks its UIDs.
     """
     headers = {path: _read_header(path) for sample in samples for path, _ in sample.images}
+    # The true SOP classes (object types) are replaced while the report is built, and restored afterwards.
     sop_classes = {header.SOPInstanceUID: header.SOPClassUID for header in headers.values()}
     for header in headers.values():
         header.SOPClassUID = SecondaryCaptureImageStorage  # highdicom raises for private and retired SOP classes
@@ -111,10 +117,10 @@ def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
     for index, element in enumerate(generated):
         element.value = _uid(*names, str(index))
     local = created.astimezone()
-    for prefix in ("Content{}", "InstanceCreation{}", "{}OfSecondaryCapture"):
-        if prefix.format("Date") in dataset:
-            setattr(dataset, prefix.format("Date"), f"{local:%Y%m%d}")
-            setattr(dataset, prefix.format("Time"), f"{local:%H%M%S}")
+    for keyword_template in ("Content{}", "InstanceCreation{}", "{}OfSecondaryCapture"):
+        if keyword_template.format("Date") in dataset:
+            setattr(dataset, keyword_template.format("Date"), f"{local:%Y%m%d}")
+            setattr(dataset, keyword_template.format("Time"), f"{local:%H%M%S}")
 
 
 def _uid(*names: str) -> str:
@@ -187,7 +193,7 @@ def _measurement_groups(
     if is_partial:
         common_evaluations.append(QualitativeEvaluation(_private_code("partial", "Partial study"), YES))
 
-    def group(name: str, image: ImageRef, **content: Any) -> MeasurementsAndQualitativeEvaluations:
+    def build_group(name: str, image: ImageRef, **content: Any) -> MeasurementsAndQualitativeEvaluations:
         path, frame = image
         source = headers[path].SOPClassUID, headers[path].SOPInstanceUID, [frame] if frame else None
         return MeasurementsAndQualitativeEvaluations(
@@ -203,7 +209,7 @@ def _measurement_groups(
             _private_code("error", "No answer"), _private_code(prediction["error"], prediction["error"])
         )
     if "error" in prediction or prediction["unfamiliar"]:
-        return [group("no answer", sample.images[0], qualitative_evaluations=common_evaluations)]
+        return [build_group("no answer", sample.images[0], qualitative_evaluations=common_evaluations)]
     groups = []
     for label, score in prediction["probabilities"].items():
         measurements = [
@@ -222,13 +228,18 @@ def _measurement_groups(
             *(QualitativeEvaluation(reaches_code, answer) for answer in threshold_codes),
         ]
         groups.append(
-            group(label, sample.decisive_image(label), measurements=measurements, qualitative_evaluations=evaluations)
+            build_group(
+                label, sample.decisive_image(label), measurements=measurements, qualitative_evaluations=evaluations
+            )
         )
     return groups
 
 
 def _private_code(name: str, meaning: str) -> CodedConcept:
-    """Create a private code, whose value depends only on `name`, not on the model."""
+    """Create a private code, whose value depends only on `name`, not on the model.
+
+    DICOM limits a code's value to 16 characters, and its meaning, like other short texts, to 64.
+    """
     return CodedConcept(hashlib.sha256(name.encode()).hexdigest()[:16], SCHEME, meaning[:64])
 
 
@@ -264,7 +275,11 @@ def _build_page(
 
 
 def common_attributes(model: str, *, series: int) -> dict[str, Any]:
-    """Return the highdicom arguments that all result objects share. Each object gets a new series."""
+    """Return the highdicom arguments that all result objects share. Each object gets a new series.
+
+    `model` is the model's version. `series` is the SeriesNumber; callers use 9001 and up, so that viewers list results
+    after the scanner's series.
+    """
     return {
         "series_instance_uid": UID(),
         "series_number": series,
@@ -285,7 +300,7 @@ def make_page(study: Dataset, pixels: NDArray[np.uint8], model: str) -> Dataset:
         bits_allocated=8,
         coordinate_system="PATIENT",
         **common_attributes(model, series=9002),
-        patient_orientation=("L", "P"),
+        patient_orientation=("L", "P"),  # highdicom requires one; it is cleared below
     )
     page.PatientOrientation = []
     page.Laterality = ""  # a page has no sides

@@ -1,4 +1,9 @@
-"""Renders the result page for people: a study's predictions, each beside its decisive image."""
+"""Renders the result page for people: a study's predictions, each beside its decisive image.
+
+The page is an image that is stored with the study, so that any DICOM viewer shows it. The decisive image is the one
+that contributes most to the highest score. In a prediction, `unfamiliar` means out-of-distribution (OOD), and `above`
+names the decision thresholds that each class's score reaches.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +108,7 @@ def _render(lines: Sequence[Sequence[Text]], thumbnails: Mapping[int, NDArray[np
 
 
 def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
-    """Yield the lines beside an image. OOD input gets no scores, and an unknown is never shown as "no"."""
+    """Yield the lines beside an image. OOD input gets no scores; if OOD cannot be detected, a line says so."""
     prediction = block.prediction
     class_x, score_x, thresholds_x = COLUMNS
     if "error" in prediction:
@@ -145,7 +150,10 @@ def describe_thresholds(prediction: Prediction, label: str) -> str:
 
 
 def reached_thresholds(prediction: Prediction, label: str) -> Sequence[str] | None:
-    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet."""
+    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet.
+
+    An alias is a second name for the same threshold.
+    """
     names = None if prediction["above"] is None else prediction["above"].get(label, ())
     return None if names is None else [*without_aliases({name: {} for name in names})]
 
@@ -157,6 +165,7 @@ def _height(lines: Sequence[Sequence[Text]]) -> int:
         heights = []
         for text, wrapped in zip(line, _wrap_line(line), strict=True):
             row_count = 1 + wrapped.count("\n")
+            # 8 pixels between lines, and 5 between the wrapped rows of one line.
             heights.append(8 + (text.size + 5) * row_count)
         total += max(heights, default=14)
     return total

@@ -1,7 +1,10 @@
 """Marks the results of a revoked model in the PACS.
 
-Objects cannot be deleted from a PACS, so each study gets two more: a rejection note, which a PACS with IHE Imaging
-Object Change Management honours, and a page that tells people.
+Objects cannot be deleted from a PACS, so each study gets two more: a rejection note, which makes a PACS that supports
+IHE Imaging Object Change Management hide the result, and a page that says that the result is no longer valid.
+
+The listener is DataVector's DICOM service, which receives studies from the PACS (the hospital's image archive) and
+sends predictions back. A version is one released model. A page is an image of text, which any DICOM viewer shows.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ def _mark(record: ResultRecord, settings: ArchiveSettings) -> str:
     """Send the page and the rejection note for a result. Return a remark if the PACS stores only the page.
 
     Raises:
-        DataVectorError: the page is not stored, or the note is worth a retry.
+        DataVectorError: the study is not found, the page is not stored, or the PACS is too busy to store the note.
     """
     identification = find_study(record.study, settings)
     references = [_reference(record.study, uids) for uids in record.objects]

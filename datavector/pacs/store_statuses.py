@@ -1,4 +1,8 @@
-"""The meaning of the status with which a PACS answers a C-STORE (PS3.4, B.2.3; PS3.7, annex C)."""
+"""The meaning of the status with which a PACS answers a C-STORE (PS3.4, B.2.3; PS3.7, annex C).
+
+The PACS is the hospital's image archive. C-STORE is the DICOM request that sends it an object. PS3.4 and PS3.7 are
+parts of the DICOM standard.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,13 @@ from typing import NamedTuple
 
 SUCCESS = 0x0000
 OUT_OF_RESOURCES = 0xA700
-WARNINGS = (0x0001, 0x0107, 0x0116)  # besides Bxxx
+WARNINGS = (0x0001, 0x0107, 0x0116)  # stored, with a warning; so is every status 0xB000 to 0xBFFF
 PROCESSING_FAILURE = 0x0110
 DUPLICATE_INSTANCE = 0x0111
 RESOURCE_LIMITATION = 0x0213
-DCM4CHEE_REFUSALS = range(0xA770, 0xA780)  # permanent, such as A772: a rejection note names an unknown instance
+# The PACS dcm4chee uses these "out of resources" codes for permanent refusals, such as A772: a rejection note names an
+# unknown instance.
+DCM4CHEE_REFUSALS = range(0xA770, 0xA780)
 
 
 class Outcome(Enum):

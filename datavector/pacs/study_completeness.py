@@ -1,7 +1,11 @@
-"""Tells whether the files at hand are a whole study, as far as the listener can know.
+"""Decide whether the received files are a whole study, as far as the listener can know.
 
 Images are deleted once a study has been processed. `received/<study>.json` remembers their digests, so that
-images that arrive later are not mistaken for the study.
+images that arrive later are not mistaken for the whole study.
+
+The listener is DataVector's DICOM service, which receives studies from the PACS (the hospital's image archive) and
+sends predictions back. A localizer is an overview image for planning a scan. `study` is a study's folder. Folders and
+files are named by the digest of their UID, so `file.stem` identifies an image.
 """
 
 from __future__ import annotations
@@ -59,8 +63,8 @@ def read_images(files: Iterable[Path]) -> Headers:
 
 def primary_images(images: Headers, series: str) -> Headers:
     """The images that make up a study: those of the configured series, else all but localizers and screen captures."""
-    if wanted := _series_names(series):
-        return {file: header for file, header in images.items() if _series_name(header.description) in wanted}
+    if wanted := _description_digests(series):
+        return {file: header for file, header in images.items() if _description_digest(header.description) in wanted}
     localizers = _three_plane_series(images)
     return {
         file: header
@@ -91,7 +95,7 @@ def _three_plane_series(images: Headers) -> set[str]:
 
 
 def has_gaps(images: Headers, used: Collection[Path]) -> bool:
-    """True if instance numbers are missing within a series of slices from which images were used."""
+    """Return whether the instance numbers are unevenly spaced in any series of slices that has a file in `used`."""
     series = {
         images[file].series for file in used if file in images and images[file].modality not in PROJECTION_MODALITIES
     }
@@ -108,12 +112,13 @@ def request_digest(study: Path, images: Iterable[Path]) -> str:
     return digest([study.name, *sorted(file.name for file in images)])
 
 
-def _series_name(description: str) -> str:
+def _description_digest(description: str) -> str:
+    """Return the digest of a SeriesDescription, which is stored in place of the text."""
     return digest([fold_case(description.strip())])
 
 
-def _series_names(series: str) -> set[str]:
-    return {_series_name(name) for name in series.split(LABEL_SEPARATOR) if name.strip()}
+def _description_digests(series: str) -> set[str]:
+    return {_description_digest(name) for name in series.split(LABEL_SEPARATOR) if name.strip()}
 
 
 @dataclass
@@ -122,7 +127,7 @@ class Inventory:
 
     Attributes:
         images: the digests of their SOPInstanceUIDs, by the digest of their SeriesDescription.
-        requests: the `request_digest` values of results from release 0.13, which kept no inventory.
+        requests: the `request_digest` values of results from DataVector 0.13, which kept no inventory.
     """
 
     path: Path
@@ -146,17 +151,20 @@ class Inventory:
 
     def instances(self, series: str) -> set[str]:
         """The known images: those of the configured series, or all."""
-        wanted = _series_names(series) or self.images.keys()
+        wanted = _description_digests(series) or self.images.keys()
         return {instance for name in wanted for instance in self.images.get(name, ())}
 
     def add(self, images: Headers) -> None:
         instances = self.instances("")
         for file, header in images.items():
             if file.stem not in instances:
-                self.images.setdefault(_series_name(header.description), []).append(file.stem)
+                self.images.setdefault(_description_digest(header.description), []).append(file.stem)
 
     def covers_requests(self, study: Path, images: Headers) -> bool:
-        """Return whether the images that release 0.13 classified are all present, as the earliest of `images`."""
+        """Return whether all images that DataVector 0.13 classified for this study are among `images`.
+
+        Only the digest of their whole set is known, so it is compared with that of the first n arrivals, for every n.
+        """
         if not self.requests:
             return True
         ordered: Sequence[Path] = sorted(images, key=lambda file: (file.stat().st_mtime_ns, file.stat().st_ino))
@@ -164,7 +172,10 @@ class Inventory:
 
 
 def start_inventories(folder: Path, results: ResultLog) -> None:
-    """Create `received/` if it is absent, with an inventory for each study in the results log."""
+    """Create `received/` if it is absent, with an inventory for each study in the results log.
+
+    This upgrades a folder of DataVector 0.13, which kept only the log.
+    """
     if (folder / "received").is_dir():
         return
     draft = folder / "received.new"

@@ -8,6 +8,10 @@
     results.jsonl       the state of each result: UIDs, but no patient attributes
 
 Nothing else is kept. A file is flushed to disk before its C-STORE is acknowledged.
+
+The listener is DataVector's DICOM service, which receives studies from the PACS (the hospital's image archive) and
+sends predictions back. C-STORE is the DICOM request that sends one file, and an association is a connection. A sender
+that has finished releases its association. A version is one released model.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ if TYPE_CHECKING:
 FORMAT = "datavector-results/1"
 MAX_IDLE_SECONDS = 600.0  # between two files of a study on an open association
 HEADER_KEYWORDS = ("StudyInstanceUID", "SOPInstanceUID", "Manufacturer", "SOPClassUID", "SeriesInstanceUID", "Rows")
-ANY_SERIES = ""  # of a transfer that has brought no image yet
+ANY_SERIES = ""  # the `series` of a transfer that has brought no image yet
 
 Files = Mapping[Path, int]
 """The files of a study, each with its inode, which changes when the file is sent again."""
@@ -59,9 +63,10 @@ class _Transfer:
     """The files of one study that come over one association.
 
     Attributes:
-        series: that of the latest image; None once the transfer has ended in order.
-        refused: the series of each file that could not be kept, by the name of the file.
-        markers: a file for each series that may be incomplete, so that this also outlasts a crash.
+        series: the digest that identifies the latest image's series; None once the transfer has ended normally.
+        refused: the series of each file that is not safely stored, by file name. A file is entered before it is
+            stored and removed afterwards, so it stays here if storing fails.
+        markers: an empty file for each series that may be incomplete, so that this knowledge survives a crash.
     """
 
     study: Path
@@ -83,9 +88,10 @@ class _Transfer:
             self.markers.pop(series).unlink(missing_ok=True)
 
     def finish(self) -> None:
+        """End the transfer normally: delete the markers, except those of series that lost a file."""
         self.series = None
         if set(self.refused.values()) - self.markers.keys():
-            return  # the disk had no room for a marker, so the others stand in for it
+            return  # a lost file has no marker (disk full), so keep the others to show that the study is incomplete
         for series in self.markers.keys() - self.refused.values():
             self.markers.pop(series).unlink(missing_ok=True)
 
@@ -133,7 +139,7 @@ class StudySpool:
             transfer.last_file = time.monotonic()
 
     def _transfer_of(self, association: Association, study: Path) -> _Transfer:
-        """The transfer to which a file belongs."""
+        """Return the association's transfer of this study. A transfer of another study is finished and replaced."""
         transfer = self._transfers.get(association)
         if transfer and transfer.study == study:
             return transfer
@@ -143,12 +149,13 @@ class StudySpool:
         return transfer
 
     def _resume(self, study: Path, series: set[str]) -> None:
-        """Forget the transfers that broke off in these series. The one that resumes them has its own marker."""
+        """Delete the markers of interrupted transfers of these series. The current transfer has its own marker."""
         for marker in self._broken_markers(study):
             if marker.suffix.partition("-")[2] in series:
                 marker.unlink()
 
     def _broken_markers(self, study: Path) -> set[Path]:
+        """Return the study's markers that belong to no open association, and so to interrupted transfers."""
         under_way = {marker for transfer in self._transfers.values() for marker in transfer.markers.values()}
         return {*self._markers.glob(f"{study.name}.*")} - under_way
 
@@ -183,7 +190,7 @@ class StudySpool:
         A sender that is still connected, or whose transfer was interrupted, has MAX_IDLE_SECONDS to continue.
         """
         for association in [candidate for candidate in self._transfers.copy() if not candidate.is_alive()]:
-            self.close(association)  # it died in the middle of a file, on a full disk
+            self.close(association)  # its thread died without a close event, as on a full disk
         unfinished = {transfer.study.name for transfer in self._transfers.copy().values()}
         if require_release:
             unfinished |= {marker.stem for marker in self._markers.iterdir()}
@@ -223,8 +230,9 @@ class ResultRecord(NamedTuple):
         asked: the digest of the input images.
         objects: the SOP class, series and instance UID of each result object.
         state: "written" to a folder; "sending" before the first C-STORE; "sent" once the PACS has the result;
-            "refused" if it stored no object; "unconfirmed" if the page was given up, but may have arrived; "revoked"
-            once the result is marked in the PACS. A revoked record without objects revokes the whole version.
+            "refused" if it stored no object; "unconfirmed" if sending the page (the result as an image) failed, but it
+            may have arrived; "revoked" once the result is marked as invalid in the PACS. A revoked record without
+            objects revokes the whole version.
     """
 
     time: str
@@ -259,7 +267,11 @@ class ResultLog:
                     yield offset, ResultRecord(**fields)
 
     def latest_records(self) -> list[ResultRecord]:
-        """Return the latest record of each result. Its records share an object, but may omit a refused one."""
+        """Return the latest record of each result.
+
+        Records belong to one result if they share an object's UID. A later record may omit an object that the PACS
+        refused.
+        """
         latest = dict[str, ResultRecord]()
         first_uid = dict[str, str]()
         for _, record in self._read_records():

@@ -1,4 +1,4 @@
-"""Mutual TLS for DICOM associations. It reports failed handshakes, which pynetdicom only writes to its own log."""
+"""Mutual TLS for DICOM connections. Failed handshakes are reported here, as pynetdicom only logs them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def tls_context(tls: Tls | None, on_failure: OnFailure, *, server: bool) -> ssl.
         context = _Context(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(tls.ca)
         context.load_cert_chain(tls.certificate, tls.key)
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # includes ssl.SSLError
         raise CertificateError(
             f"archive.tls cannot be used ({error.strerror or error})",
             remedy="give a certificate, its key without a password, and the CA of the PACS, as PEM files",
@@ -43,7 +43,11 @@ class _Socket(ssl.SSLSocket):
             raise
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
-        """Receive data. A server's handshake fails here, as does a TLS 1.3 client whose certificate is refused."""
+        """Receive data, and report TLS errors.
+
+        Two handshake failures surface only here: a server's, because its handshake is deferred to the first read, and
+        that of a TLS 1.3 client whose certificate is refused.
+        """
         try:
             return super().recv(buflen, flags)
         except ssl.SSLError as error:

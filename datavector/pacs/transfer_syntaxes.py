@@ -1,4 +1,8 @@
-"""Chooses the transfer syntax of each presentation context that a sender proposes (PS3.8, 9.3.3.2)."""
+"""Chooses the transfer syntax of each presentation context that a sender proposes (PS3.8, 9.3.3.2).
+
+A transfer syntax is an encoding, such as JPEG 2000, and a SOP class is a type of DICOM object. A presentation context
+offers one SOP class (its abstract syntax) in several transfer syntaxes. PS3.n is part n of the DICOM standard.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +18,25 @@ LOSSY = (uid.JPEGBaseline8Bit, uid.JPEGExtended12Bit, uid.JPEGLSNearLossless, ui
 
 
 def is_storage(sop_class: str) -> bool:
-    """True for storage SOP classes, and for private, retired and unknown ones: a sender may stop at a rejected one."""
+    """Return whether a SOP class is for storage, or is private, retired or unknown.
+
+    The latter are accepted too, because a sender may abort the whole study if one class is rejected.
+    """
     return uid_to_service_class(sop_class) in (StorageServiceClass, ServiceClass)
 
 
 def choose_syntax(context: PresentationContext, proposed: Sequence[PresentationContext]) -> uid.UID | None:
     """The first lossless syntax of a context that can be decoded here, else the first lossy one; None to reject it.
 
-    A context with only lossy syntaxes is accepted: a sender need not decompress what it holds lossy (PS3.5, 10.1).
-    So are videos and objects that are no images, if the sender offers no other way to send them.
+    A context with only lossy syntaxes is accepted, because a sender need not decompress images that it stores lossily
+    (PS3.5, 10.1). Videos and non-image objects are accepted even in an undecodable syntax, if no other is offered.
 
     Args:
         proposed: all contexts of the association.
     """
     decodable = [syntax for syntax in context.transfer_syntax if _can_decode(syntax)]
     if decodable:
+        # False sorts before True, so this is the first lossless syntax if there is one.
         return min(decodable, key=LOSSY.__contains__)
     siblings = [other for other in proposed if other.abstract_syntax == context.abstract_syntax]
     if any(_can_decode(syntax) for other in siblings for syntax in other.transfer_syntax):
