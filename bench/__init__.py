@@ -1,1 +1,1 @@
-"""Measurements; see README.md."""
+"""Benchmarks. README.md lists the commands, and docs/benchmarks.md has the results."""

@@ -1,4 +1,4 @@
-"""Every benchmark, one table after the other: `make bench`. They measure ratios side by side and assert nothing."""
+"""Run all benchmarks of speed that need no data: `make bench`. They print tables and assert nothing."""
 
 import argparse
 from importlib import import_module

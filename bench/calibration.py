@@ -1,10 +1,9 @@
-"""Measures whether probabilities mean something once hospitals' counts have calibrated them.
+"""How well the hospitals' score histograms calibrate the merged model's probabilities at another hospital.
 
-    python -m bench.calibration ../shared/data --output RESULTS       # after bench.accuracy, whose answers it reads
+    python -m bench.calibration ../shared/data --output RESULTS small-brain-0 small-skin-0 --blocks 2
 
-For each class: by how much what a model says and what is seen differ, in the mean, at hospitals from which the
-calibration was not made: without any, with it, and with it once it is told how common the class is there. Test images
-of skin belong to the clinic that took them; those of brain MRI are dealt out to four hospitals.
+The table has each class's mean calibration error at hospitals that had no part in the calibration. Test images belong
+to the clinic that took them; if the data set does not say, they are dealt to four hospitals.
 """
 
 from __future__ import annotations
@@ -14,53 +13,64 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from bench.accuracy import COLLECTIONS, clinics_of, divide, folders
+from bench.runs import Run, create_runs_parser, open_runs
+from bench.tables import print_table
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
 from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, calibration_errors, fit_calibration
+from datavector.simulation.experiment import Experiment
 
-ANSWERS = "hospitals came by: mean.npy"  # of the merged model, as bench.accuracy calls it
+DEALT_HOSPITALS = 4
+IDENTITY = (0.0, 1.0)  # the intercept and slope that change no probability
 
 
 def main() -> None:
-    chosen = folders(__doc__).parse_args()
-    for name in ("brain", "skin"):
-        collection = COLLECTIONS[name]
-        for seed in range(collection.seeds):
-            answers = chosen.output / f"{name}-{seed}" / "said" / ANSWERS
-            if not answers.is_file():
+    for run in open_runs(create_runs_parser(__doc__).parse_args()):
+        rows = {}
+        for label, *histograms in zip(run.federation.base.classes, *histograms_by_hospital(run), strict=True):
+            calibration = fit_calibration(histograms)
+            if calibration is None or calibration.gap is None:
                 continue
-            _, _, test, classes = divide(chosen.data, collection, seed)
-            clinics = clinics_of(chosen.data, collection, test)
-            places = np.array([clinic or str(image % 4) for image, clinic in enumerate(clinics)])
-            labels = np.array([classes.index(record.label) for record in test])
-            patients, logits = np.array([record.group for record in test]), np.load(answers)
-            tables = []
-            for place in np.unique(places):
-                own = places == place
-                counts = evaluate_logits(
-                    labels[own], logits[own], patients[own].tolist(), min_patients=MIN_CLASS_PATIENTS
-                )
-                assert counts.scores is not None
-                tables.append(counts.scores)
-            for label, *hospitals in zip(classes, *tables, strict=True):
-                able = np.array(
-                    [each for each in hospitals if each.sum(axis=1).min() >= MIN_PATIENTS], dtype=np.float64
-                )
-                found = fit_calibration(hospitals)
-                if found and found.gap is not None:
-                    before = calibration_errors(able, np.tile([0.0, 1.0], (len(able), 1))).mean()
-                    told = calibration_errors(able, np.array([shifted(each, hospitals) for each in able])).mean()
-                    text = f"{before:.3f} before, {found.gap:.3f} after, {told:.3f} told"
-                    print(f"{name}-{seed} {label:<12} {len(able)} hospitals: {text}")
+            eligible = np.array([counts for counts in histograms if counts.sum(axis=1).min() >= MIN_PATIENTS], float)
+            uncalibrated = calibration_errors(eligible, np.tile(IDENTITY, (len(eligible), 1))).mean()
+            lines = np.array([adjusted_calibration(counts, histograms) for counts in eligible])
+            errors = (uncalibrated, calibration.gap, calibration_errors(eligible, lines).mean())
+            rows[label] = [str(len(eligible)), *(f"{error:.3f}" for error in errors)]
+        print_table(run.name, ("Hospitals", "Uncalibrated", "Calibrated", "Also prevalence-adjusted"), rows)
 
 
-def shifted(own: NDArray[np.float64], hospitals: Sequence[ScoreHistograms]) -> tuple[float, float]:
-    """Intercept and slope by the other hospitals, for a place where the class is as common as at this one."""
-    others = np.sum(hospitals, axis=0) - own
-    found = fit_calibration([others])
-    assert found
-    odds = [(having + 0.5) / (without + 0.5) for without, having in (own.sum(axis=1), others.sum(axis=1))]
-    return found.intercept + float(np.log(odds[0] / odds[1])), found.slope
+def histograms_by_hospital(run: Run) -> list[ScoreHistograms]:
+    """Evaluate the release of generation 0 on each hospital's share of the test images."""
+    evaluator = run.federation.evaluator
+    logits = evaluator.test_logits(Experiment(run.federation).generation(0).weights)
+    labels = evaluator.test.labels.numpy()
+    patients = np.array(evaluator.test_patients)
+    clinics = run.consortium.clinics(run.data, evaluator.test.records)
+    hospitals = np.array([clinic or str(index % DEALT_HOSPITALS) for index, clinic in enumerate(clinics)])
+    histograms = []
+    for hospital in np.unique(hospitals):
+        mask = hospitals == hospital
+        results = evaluate_logits(labels[mask], logits[mask], patients[mask].tolist(), min_patients=MIN_CLASS_PATIENTS)
+        assert results.scores is not None
+        histograms.append(results.scores)
+    return histograms
+
+
+def adjusted_calibration(local: NDArray[np.float64], histograms: Sequence[ScoreHistograms]) -> tuple[float, float]:
+    """Fit intercept and slope on the other hospitals, and shift the intercept to the local prevalence.
+
+    Args:
+        local: one hospital's score histograms of negative and positive patients.
+        histograms: those of all hospitals.
+    """
+    elsewhere = np.sum(histograms, axis=0) - local
+    calibration = fit_calibration([elsewhere])
+    assert calibration
+    return calibration.intercept + _log_odds(local) - _log_odds(elsewhere), calibration.slope
+
+
+def _log_odds(histograms: NDArray[np.float64]) -> float:
+    negatives, positives = histograms.sum(axis=1)
+    return float(np.log((positives + 0.5) / (negatives + 0.5)))
 
 
 if __name__ == "__main__":

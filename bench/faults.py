@@ -1,107 +1,103 @@
-"""What a hospital that trained wrongly does to the first model, and which faults the site notices.
+"""What a hospital that trained wrongly does to the first model, and which faults the aggregator notices.
 
-    python -m bench.faults ../shared/data --output RESULTS       # after bench.accuracy, whose honest vectors it reads
+    python -m bench.faults ../shared/data --output RESULTS small-brain-0 --blocks 2
 
-The hospital `west` of brain MRI makes one mistake at a time. The real job merges its vector with that of another
-hospital, then with those of three. The figures are of test images.
+The last hospital makes one mistake at a time. The merge Job merges its vector with that of one other hospital, then
+with those of all others. The figures are of the model with the faulty vector, even if that is then quarantined.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from shutil import copyfile
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import torch
 
-from aggregator.control.policy_state import PolicyState
-from aggregator.job import build_version
-from aggregator.resources.common import Metadata, utc_now
-from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import Artifact, DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
-from bench.accuracy import BRAIN, VALIDATION, Study, divide, guard_arguments, scores, softmax
+from bench.runs import create_runs_parser, create_variant, open_runs, without_visits
+from bench.tables import format_metrics, print_table
 from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
-from datavector.artifacts.vector import write_vector
-from datavector.data import DecodedImages, ImageDataset
-from datavector.data.records import assign_splits
-from datavector.training.train import train
-from datavector.utils.fs import sha256_file
-
-FAULTY = "west"
-COMPANIES = (("east",), ("east", "north", "south"))  # who joins with it
-
-Fault = Callable[[DecodedImages], DecodedImages]
+from datavector.data import DecodedImages
+from datavector.simulation.federation import Federation, NoModel
+from datavector.simulation.hospital import Hospital
+from datavector.simulation.results import TITLES
 
 
-def shuffled(images: DecodedImages) -> DecodedImages:
+@dataclass(frozen=True)
+class Fault:
+    """A mistake in training.
+
+    Attributes:
+        corrupt: changes a set of images, given the number of classes.
+    """
+
+    corrupt: Callable[[DecodedImages, int], DecodedImages] = lambda images, _classes: images
+    learning_rate_factor: float = 1
+
+
+def invert_images(images: DecodedImages, _classes: int) -> DecodedImages:
+    return replace(images, images=255 - images.images)
+
+
+def shift_labels(images: DecodedImages, classes: int) -> DecodedImages:
+    return replace(images, labels=(images.labels + 1) % classes)
+
+
+def shuffle_labels(images: DecodedImages, _classes: int) -> DecodedImages:
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
     return replace(images, labels=images.labels[order])
 
 
-FAULTS: Mapping[str, tuple[Fault, float]] = {  # what it does to the images, and by what it multiplies the learning rate
-    "nothing": (lambda images: images, 1),
-    "inverted images": (lambda images: replace(images, images=255 - images.images), 1),
-    "each label is the next one's": (lambda images: replace(images, labels=(images.labels + 1) % 4), 1),
-    "labels at random": (shuffled, 1),
-    "10 times the learning rate": (lambda images: images, 10),
+FAULTS: Mapping[str, Fault] = {
+    "none": Fault(),
+    "inverted images": Fault(invert_images),
+    "labels shifted by one": Fault(shift_labels),
+    "random labels": Fault(shuffle_labels),
+    "10 times the learning rate": Fault(learning_rate_factor=10),
 }
 
 
 def main() -> None:
-    chosen = guard_arguments(__doc__).parse_args()
-    study = Study(chosen.data, chosen.output / "brain-0", BRAIN, 0, architecture=chosen.base, blocks=chosen.blocks)
-    for name, (fault, times) in FAULTS.items():
-        wrong = faulty_vector(study, chosen.data, name, fault, times)
-        for others in COMPANIES:
-            figures, named = released(study, {FAULTY: wrong, **{other: study.vector(other) for other in others}})
-            print(
-                f"{name}, with {len(others)} others: {' / '.join(f'{each:.3f}' for each in figures)}  {named}",
-                flush=True,
-            )
+    for run in open_runs(create_runs_parser(__doc__).parse_args()):
+        *honest, faulty = run.federation.hospitals
+        rows = {}
+        for name, fault in FAULTS.items():
+            variant = train_faulty_vector(run.federation, faulty, name, fault)
+            for partners in (honest[:1], honest):
+                rows[f"{name}, {1 + len(partners)} hospitals"] = merge_and_evaluate(variant, [faulty, *partners])
+        print_table(f"{run.name}: mistakes of {faulty}", (*TITLES.values(), "Quarantined"), rows)
 
 
-def faulty_vector(study: Study, data: Path, name: str, fault: Fault, times: float) -> Path:
-    path = study.folder / f"{name}.faulty"
-    if not path.is_file():
-        _, hospitals, _, classes = divide(data, study.collection, study.seed)
-        records, sets = assign_splits(hospitals[FAULTY], validation=VALIDATION, seed=study.seed), []
-        for split in ("train", "val"):
-            images = ImageDataset([each for each in records if each.split == split], classes).decode(study.base.input)
-            sets.append(study.seen(fault(images), f"{name}.{split}"))
-        settings = study.settings.model_copy(update={"learning_rate": times * study.settings.learning_rate})
-        unlimited = replace(study.base, recipe=replace(study.base.recipe, max_learning_rate=MAX_LEARNING_RATE))
-        result = train(unlimited, *sets, settings, study.folder / name)
-        write_vector(path, study.base, result.tensors(study.base))
-    return path
+def train_faulty_vector(federation: Federation, faulty: str, variant_name: str, fault: Fault) -> Federation:
+    """Return a variant of the federation in which the hospital `faulty` has trained with a fault."""
+    base = federation.base
+    hospital = federation.hospitals[faulty]
+    train, val = (fault.corrupt(images, len(base.classes)) for images in (hospital.train, hospital.val))
+    hospitals = {**federation.hospitals, faulty: Hospital.from_images(train, val, base, federation.settings)}
+    variant = create_variant(federation, f"fault {variant_name}", hospitals)
+
+    learning_rate = fault.learning_rate_factor * base.recipe.learning_rate
+    training = variant.settings.training.model_copy(update={"learning_rate": learning_rate})
+    unlimited = replace(base, recipe=replace(base.recipe, max_learning_rate=MAX_LEARNING_RATE))
+    replace(variant, base=unlimited, settings=variant.settings.model_copy(update={"training": training})).train(faulty)
+    return variant
 
 
-def released(study: Study, files: Mapping[str, Path]) -> tuple[tuple[float, float, float], dict[str, Any]]:
-    """What the job makes of these vectors: the figures of its model, and the vectors that wait for a person."""
-    with TemporaryDirectory() as folder:
-        store = Store(Path(folder, "store"))
-        base = store.import_base(study.base.path)
-        vectors = tuple(put(store, hospital, file, base.digest) for hospital, file in files.items())
-        policy = MergePolicy.parse({"metadata": {"name": "faults"}, "spec": {"baseModelRef": base.digest}})
-        version = PolicyState(policy, base, vectors).desired_version
-        store.write_version(version.name, version.dump())
-        report = build_version(store, version.name)
-        answers = study.answers(store.weights(version.name)).logits.numpy()
-        return scores(softmax(answers), study.test.labels.numpy()), report["outliers"]
-
-
-def put(store: Store, hospital: str, file: Path, base: str) -> DataVector:
-    """Puts a vector into a store, as the receiver does."""
-    digest = f"sha256:{sha256_file(file)}"
-    blob = store.blob(hospital, digest)
-    blob.parent.mkdir(parents=True)
-    copyfile(file, blob)
-    artifact = Artifact(digest=digest, size=blob.stat().st_size)
-    spec = VectorSpec(hospital=hospital, base_model_ref=base, sequence=1, artifact=artifact, sample_count=100)
-    return DataVector(metadata=Metadata(name=f"{hospital}-1"), spec=spec, status=VectorStatus(stored_at=utc_now()))
+def merge_and_evaluate(federation: Federation, hospitals: Sequence[str]) -> list[str]:
+    """Return the metrics of the first model of these hospitals, and the Job's reasons for any quarantine."""
+    vectors = {name: federation.train(name) for name in hospitals}
+    with TemporaryDirectory(dir=federation.folder) as folder:
+        with suppress(NoModel):  # one of two vectors is quarantined
+            without_visits(replace(federation, folder=Path(folder))).release(vectors)
+        store = Store(Path(folder, "stores", "default"))
+        with_all_vectors = max(store.versions(), key=lambda name: len(store.read_version(name)["spec"]["inputs"]))
+        report = store.report(with_all_vectors)
+        assert report is not None
+        metrics = format_metrics(federation, federation.evaluator.test_logits(store.weights(with_all_vectors)))
+    return [*metrics, "; ".join(f"{vector}: {reason}" for vector, reason in report["outliers"].items()) or "no"]
 
 
 if __name__ == "__main__":

@@ -1,64 +1,74 @@
-"""Attacks the guarantee of guests with the best test there is, and compares its AUROC with what was promised.
+"""Audit the differential privacy of guests with the optimal attack, and compare its AUROC with the promised one.
 
     python -m bench.guarantee --draws 20000
 
-Of a hospital somebody knows everything but whether one patient is there. He knows the patient, too, whose features are
-as far out as can be. The likelihood ratio of the sums with and without the patient is then the best of all tests
-(Neyman and Pearson). For the discrete Gaussian its order is that of the product with the patient's own values.
+The attacker knows all of a hospital's data except whether one patient is in it, and knows that patient, whose features
+are as extreme as clipping allows. The likelihood ratio of the noisy statistics with and without the patient is then the
+most powerful test (Neyman-Pearson). For the discrete Gaussian it is monotonic in their inner product with the patient's
+contribution.
 """
 
 from __future__ import annotations
 
-import argparse
 import math
 
 import numpy as np
-from numpy.typing import NDArray
 
-from bench.accuracy import area
+from bench.cli import create_parser
+from bench.tables import print_table
 from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import COUNT_WEIGHT, FEATURE_WEIGHT, ClippingFrame, compute_noisy_statistics
+from datavector.simulation.metrics import auroc
 
-PROMISED = (0.6, 0.7, 0.8, 0.9)
-PATIENTS, CLASSES, DIRECTIONS = 6, 2, 2
+PROMISED_AUROCS = (0.6, 0.7, 0.8, 0.9)
+PATIENTS = 6
+CLASSES = 2
+DIMENSIONS = 2
 
 
 def attack(promised: float, draws: int, *, looks: int = 1, noise: float = 1.0) -> tuple[float, float]:
-    """The AUROC of the best test on so many hospitals with the patient and as many without, and its standard error.
+    """Return the AUROC of the optimal attack, and its standard error.
 
     Args:
-        promised: the AUROC that the guarantee allows, for all looks together.
-        noise: below 1, the hospital adds too little.
+        promised: the AUROC that the privacy budget allows, for all queries together.
+        draws: of the noise with the patient, and as many without.
+        looks: the number of DP queries, as in the setting `visits.most_looks`.
+        noise: a factor on the noise. Below 1, the hospital adds too little.
     """
-    distance = mu_from_auroc(promised) / math.sqrt(looks) / noise
-    random, frame = np.random.default_rng(0), ClippingFrame(np.zeros(DIRECTIONS), 1.0)
-    features, labels = random.normal(size=(PATIENTS, DIRECTIONS)), random.integers(CLASSES, size=PATIENTS)
-    features[0], labels[0] = (1e3, 0), 0  # the patient, who is cut to a length of 1
-    own = np.zeros((CLASSES, 1 + DIRECTIONS))
-    own[0, :2] = COUNT_WEIGHT, FEATURE_WEIGHT
+    mu = mu_from_auroc(promised) / math.sqrt(looks) / noise
+    random = np.random.default_rng(0)
+    frame = ClippingFrame(np.zeros(DIMENSIONS), 1.0)
+    patients = [str(number) for number in range(PATIENTS)]
+    features = random.normal(size=(PATIENTS, DIMENSIONS)).astype(np.float32)
+    labels = random.integers(CLASSES, size=PATIENTS)
+    # The first patient is the target, whose features are clipped to a norm of 1.
+    features[0] = (1e3, 0)
+    labels[0] = 0
+    contribution = np.zeros((CLASSES, 1 + DIMENSIONS))
+    contribution[0, :2] = (COUNT_WEIGHT, FEATURE_WEIGHT)
 
-    def evidence(*, there: bool) -> float:
-        kept = slice(0 if there else 1, None)
-        names, total = [str(number) for number in range(PATIENTS)][kept], 0.0
+    def score(*, has_target: bool) -> float:
+        rows = slice(0 if has_target else 1, None)
+        total = 0.0
         for _ in range(looks):
-            sums = compute_noisy_statistics(features[kept], labels[kept], names, frame, CLASSES, CLASSES, distance)
-            total += float((np.insert(sums.sums, 0, sums.counts, axis=1) * own).sum())
+            noisy = compute_noisy_statistics(features[rows], labels[rows], patients[rows], frame, CLASSES, CLASSES, mu)
+            total += float((np.insert(noisy.sums, 0, noisy.counts, axis=1) * contribution).sum())
         return total
 
-    found: NDArray[np.float64] = np.array([evidence(there=number < draws) for number in range(2 * draws)])
-    reached = area(found, np.arange(2 * draws) < draws)
-    return reached, math.sqrt(reached * (1 - reached) / draws)
+    has_target = np.arange(2 * draws) < draws
+    area = float(auroc(np.array([score(has_target=flag) for flag in has_target]), has_target)[0])
+    return area, math.sqrt(area * (1 - area) / draws)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = create_parser(__doc__)
     parser.add_argument("--draws", type=int, default=20_000)
     draws = parser.parse_args().draws
-    print(f"{'promised':>8} {'one look':>16} {'four looks':>16} {'noise halved':>16}")
-    for promised in PROMISED:
-        found = attack(promised, draws), attack(promised, draws, looks=4), attack(promised, draws, noise=0.5)
-        cells = (f"{reached:.4f} ±{1.96 * error:.4f}" for reached, error in found)
-        print(f"{promised:>8} " + " ".join(f"{cell:>16}" for cell in cells))
+    rows = {}
+    for promised in PROMISED_AUROCS:
+        results = (attack(promised, draws), attack(promised, draws, looks=4), attack(promised, draws, noise=0.5))
+        rows[f"Promised {promised}"] = [f"{area:.4f} ±{1.96 * error:.4f}" for area, error in results]
+    print_table("AUROC of the optimal attack", ("One query", "Four queries", "Half the noise"), rows)
 
 
 if __name__ == "__main__":

@@ -1,94 +1,93 @@
-"""What a guest brings: each hospital in turn sends no vector, and nothing but sums with a guarantee.
+"""What a guest adds: each hospital in turn sends no vector, only differentially private feature statistics.
 
-    python -m bench.guests ../shared/data --output RESULTS       # after bench.accuracy, whose vectors it reads
+    python -m bench.guests ../shared/data --output RESULTS small-brain-0 small-skin-0 --blocks 2
 
-The other hospitals make the model as ever. The rows are means over all guests and seeds, and over some draws of noise.
+The other hospitals make the model as usual. The rows are means over all guests, and over some draws of the noise.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from unittest.mock import patch
 
 import numpy as np
-from numpy.typing import NDArray
 
 from agent.training.private_visit import compute_private_statistics
 from aggregator.pipeline.head_refit import fit_head
 from aggregator.pipeline.reference_set import ReferenceSet
-from bench.accuracy import COLLECTIONS, Study, arguments, scores, softmax
-from datavector.backbones.factory import build_model, load_weights
+from bench.runs import create_runs_parser, create_variant, open_runs, without_visits
+from bench.tables import print_table
 from datavector.data import DecodedImages
 from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import GuestStatistics
 from datavector.head.ridge import FeatureStatistics
-from datavector.merge import MergeInput, merge_vectors
-from datavector.merge.apply_vector import replace_tensors
-from datavector.merge.batchnorm import pool_batchnorm_statistics
-from datavector.training.inference import run_inference
+from datavector.simulation.federation import Federation
+from datavector.simulation.metrics import Array, metrics
+from datavector.simulation.partition import patient_id
+from datavector.simulation.results import TITLES
 
-DRAWS = 5
-LOOKS = 4  # for which a guarantee suffices by default
-SETS = ("brain", "skin")
+NOISE_DRAWS = 5
+BUDGETS = ((0.7, 1), (0.7, 4), (0.6, 1), (0.6, 4))  # the promised AUROC, and the number of queries that share it
 
 
 def main() -> None:
-    chosen = arguments(__doc__).parse_args()
-    for name in SETS:
-        rows = defaultdict[str, list[NDArray[np.float64]]](list)
-        for seed in range(COLLECTIONS[name].seeds):
-            folder = chosen.output / f"{name}-{seed}"
-            if (folder / "base").is_dir():
-                study = Study(chosen.data, folder, COLLECTIONS[name], seed, architecture=chosen.base)
-                for guest in study.training:
-                    for row, reached in models(study, guest):
-                        rows[row].append(reached)
-        print(f"\n{name:<36}{'accuracy':>10}{'balanced':>10}{'AUROC':>10}")
-        for row, found in rows.items():
-            print(f"{row:<36}" + "".join(f"{value:>10.3f}" for value in np.mean(found, axis=0)), flush=True)
+    for run in open_runs(create_runs_parser(__doc__).parse_args()):
+        results: dict[str, list[Array]] = {}
+        for guest in run.federation.hospitals:
+            for model, values in evaluate_guest(run.federation, guest):
+                results.setdefault(model, []).append(values)
+        rows = {model: [f"{mean:.3f}" for mean in np.mean(values, axis=0)] for model, values in results.items()}
+        print_table(run.name, TITLES.values(), rows)
 
 
-def models(study: Study, guest: str) -> Iterator[tuple[str, NDArray[np.float64]]]:
-    """What the models reach that the others make without the guest, and with what it sends."""
-    base, weights = study.base, study.folder / "merged-with-guest"
-    others = [name for name in study.training if name != guest]
-    vectors, told = [study.vector(name) for name in others], dict(zip(study.training, study.told_counts(), strict=True))
-    inputs, statistics = [MergeInput(path, str(path)) for path in vectors], pool_batchnorm_statistics(base, vectors)
-    merge_vectors(base, inputs, base.recipe.method, {}, weights, batchnorm_statistics=statistics)
-    first = fit_head(base, weights, vectors, [told[name] for name in others], {})
-    replace_tensors(weights, base, first.head)
-    every, site, network = study.visits(weights, first.projection), ReferenceSet.load(base, weights), build_model(base)
-    load_weights(network, base, weights)
-    tests, own = (run_inference(network, base, images) for images in (study.test.images, study.training[guest].images))
+def evaluate_guest(federation: Federation, guest: str) -> Iterator[tuple[str, Array]]:
+    """Yield the metrics of the other hospitals' model, with heads that are fitted without and with the guest."""
+    base = federation.base
+    members = {name: hospital for name, hospital in federation.hospitals.items() if name != guest}
+    variant = without_visits(create_variant(federation, f"guest {guest}", members))
+    vectors = variant.vectors()
+    generation = variant.release(vectors)
+    weights = generation.provisional_weights
+    projection = generation.store.load_projection(generation.provisional.spec.body)
+    if projection is None or not len(projection):
+        raise SystemExit(f"without {guest}, the hospitals have too few images for feature statistics")
+    reference_set = ReferenceSet.load(base, weights)
+    test = federation.evaluator.test
+    test_features = federation.evaluator.outputs(weights, test).features.numpy()
 
-    def reached(visits: Mapping[str, FeatureStatistics], guests: GuestStatistics) -> NDArray[np.float64]:
-        with patch.object(ReferenceSet, "load", return_value=site):  # it is the same each time
-            head = fit_head(base, weights, vectors, [], visits, first.projection, guests).head
-        logits = tests.features.numpy() @ head[f"{base.head}.weight"].T + head[f"{base.head}.bias"]
-        return np.array(scores(softmax(logits), study.test.labels.numpy()))
+    def evaluate(statistics: Mapping[str, FeatureStatistics], guests: GuestStatistics) -> Array:
+        head = fit_head(base, weights, [], [], statistics, projection, guests).head
+        logits = test_features @ head[f"{base.head}.weight"].T + head[f"{base.head}.bias"]
+        return np.asarray(metrics(logits, test.labels.numpy())[0])
 
-    sums = {name: each for name, each in every.items() if name != guest}
-    yield "without the guest", reached(sums, GuestStatistics())
-    yield "with its sums as a hospital", reached(every, GuestStatistics())
-    assert first.frame
-    images = _with_patients(study.training[guest])
-    features = own.features.numpy() @ first.projection[: len(first.frame.centre)].T
-    for promised, looks in ((0.7, 1), (0.7, LOOKS), (0.6, 1), (0.6, LOOKS)):
-        distance, found = mu_from_auroc(promised) / np.sqrt(looks), []
-        for _ in range(DRAWS):
-            told_by_guest = compute_private_statistics(
-                features, own.image_logits.numpy(), images, first.frame, base, distance
-            )
-            found.append(reached(sums, GuestStatistics(first.frame, {guest: told_by_guest})))
-        yield f"guaranteed {promised}, look 1 of {looks}", np.mean(found, axis=0)
+    all_statistics = {}
+    for name, hospital in federation.hospitals.items():
+        statistics = federation.statistics(hospital, weights, projection)
+        if statistics is not None:
+            all_statistics[name] = statistics
+    member_statistics = {name: statistics for name, statistics in all_statistics.items() if name != guest}
+
+    with patch.object(ReferenceSet, "load", return_value=reference_set):  # embeds the reference set only once
+        yield "Without the guest", evaluate(member_statistics, GuestStatistics())
+        yield "With its statistics, without noise", evaluate(all_statistics, GuestStatistics())
+        frame = fit_head(base, weights, [], [], {}, projection).frame
+        assert frame
+        images = _with_patient_ids(federation.hospitals[guest].train)
+        outputs = federation.evaluator.outputs(weights, images)
+        features = outputs.features.numpy() @ projection[: len(frame.centre)].T
+        for promised, queries in BUDGETS:
+            mu = mu_from_auroc(promised) / np.sqrt(queries)
+            draws = []
+            for _ in range(NOISE_DRAWS):
+                noisy = compute_private_statistics(features, outputs.image_logits.numpy(), images, frame, base, mu)
+                draws.append(evaluate(member_statistics, GuestStatistics(frame, {guest: noisy})))
+            yield f"Promised AUROC {promised}, query 1 of {queries}", np.mean(draws, axis=0)
 
 
-def _with_patients(images: DecodedImages) -> DecodedImages:
-    """The images, of which each has a patient of its own where nobody knows whose they are."""
-    records = (replace(each, group=each.group or str(place)) for place, each in enumerate(images.records))
-    return replace(images, records=tuple(records))
+def _with_patient_ids(images: DecodedImages) -> DecodedImages:
+    """Make every image without a patient a patient of its own."""
+    return replace(images, records=tuple(replace(record, group=patient_id(record)) for record in images.records))
 
 
 if __name__ == "__main__":

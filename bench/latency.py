@@ -1,7 +1,7 @@
-"""Measures the time from the last vector's arrival to a merged model, and from a withdrawal to the next model.
+"""Time from the last vector's arrival to a merged model, and from a withdrawal to the next model.
 
-`python -m bench.latency` teaches the usual base model, starts an aggregator without a cluster, uploads four
-vectors, withdraws one, and reads the times that the aggregator has recorded. The next model has two hospitals.
+`python -m bench.latency` creates the default base model, starts an embedded aggregator, uploads four vectors, withdraws
+one, and reads the times that the aggregator has recorded. The next model has two hospitals.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ from datavector.training.create_base import create_and_warm_start
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 HOSPITALS = ("east", "north", "south", "west")
-SITE_IMAGES, HOSPITAL_IMAGES = 120, 100
-QUIET_SECONDS = 1.0  # the aggregator waits so long for more vectors, so it does not merge the first two alone
+REFERENCE_IMAGES = 120
+HOSPITAL_IMAGES = 100
+QUIET_SECONDS = 1.0  # the aggregator waits this long for more vectors, so that it does not merge the first two alone
 REPEATS = 3
 
 
 def main() -> None:
-    """Measures a few times and prints a table."""
     with tempfile.TemporaryDirectory(prefix="dv-bench-") as folder:
-        bench = Bench(Path(folder))
-        print(f"\n{bench.base.architecture}, {len(HOSPITALS)} hospitals, {SITE_IMAGES} labelled images at the site")
+        benchmark = LatencyBenchmark(Path(folder))
+        print(f"\n{benchmark.base.architecture}, {len(HOSPITALS)} hospitals, {REFERENCE_IMAGES} reference images")
         print(f"{'run':>4}{'last vector to Ready, s':>26}{'withdrawal to next Ready, s':>30}")
         for run in range(1, REPEATS + 1):
-            merged, renewed = bench.measure(Path(folder) / str(run))
-            print(f"{run:>4}{merged:>26.1f}{renewed:>30.1f}", flush=True)
+            merge_seconds, withdrawal_seconds = benchmark.measure(Path(folder) / str(run))
+            print(f"{run:>4}{merge_seconds:>26.1f}{withdrawal_seconds:>30.1f}", flush=True)
 
 
-class Bench:
-    """A taught base model, certificates, and a vector of each hospital, which is the base model with some noise."""
+class LatencyBenchmark:
+    """A base model with a reference set, certificates, and a vector of noise for each hospital."""
 
     def __init__(self, folder: Path) -> None:
-        images = synthesise(folder / "images", hospitals=1, images=SITE_IMAGES, test_images=0)
+        images = synthesise(folder / "images", hospitals=1, images=REFERENCE_IMAGES, test_images=0)
         self.base = create_and_warm_start(folder / "base", images=images, epochs=1, mirror="both")
         self.certificates = folder / "certs"
         init_authority(self.certificates)
@@ -72,21 +72,23 @@ class Bench:
                 "trigger": {"minHospitals": 2, "quietPeriodSeconds": QUIET_SECONDS},
             },
         }
-        sites = LocalDeployment(folder, self.certificates)
+        deployment = LocalDeployment(folder, self.certificates)
         with (
-            sites.aggregator(self.base.path, policy) as store,
+            deployment.aggregator(self.base.path, policy) as store,
             closing(SqliteRegistry(store / REGISTRY_FILE)) as registry,
         ):
             for hospital, (path, info) in self.vectors.items():
-                with self._client(sites.address, folder, hospital) as client:
+                with self._client(deployment.address, folder, hospital) as client:
                     upload(client, path, info)
             first = wait_for_model(registry, lambda version: version.hospitals == HOSPITALS)
-            arrived = max(vector.arrived_at for vector in registry.vectors())
-            with self._client(sites.address, folder, HOSPITALS[-1]) as client:
+            arrived_at = max(vector.arrived_at for vector in registry.vectors())
+            with self._client(deployment.address, folder, HOSPITALS[-1]) as client:
                 client.withdraw()
-            next_one = wait_for_model(registry, lambda version: version.hospitals == HOSPITALS[:2])
-            withdrawn = max(filter(None, (vector.status.withdrawn_at for vector in registry.vectors())))
-        return _seconds(arrived, first) - QUIET_SECONDS, _seconds(withdrawn, next_one)
+            after_withdrawal = wait_for_model(registry, lambda version: version.hospitals == HOSPITALS[:2])
+            withdrawn_at = max(filter(None, (vector.status.withdrawn_at for vector in registry.vectors())))
+        return _seconds_until_ready(arrived_at, first) - QUIET_SECONDS, _seconds_until_ready(
+            withdrawn_at, after_withdrawal
+        )
 
     def _client(self, address: str, folder: Path, hospital: str) -> Client:
         files = (self.certificates / name for name in (f"{hospital}.crt", f"{hospital}.key", "ca.crt"))
@@ -96,8 +98,9 @@ class Bench:
 def _write_vector(path: Path, base: BaseModel, seed: int) -> VectorInfo:
     random = np.random.default_rng(seed)
     with base.open() as pretrained:
-        tuned = {spec.name: _nudged(pretrained, spec.name, random) for spec in base.layout.tensors}
-    sha256, classes = write_vector(path, base, tuned), len(base.classes)
+        weights = {spec.name: _add_noise(pretrained, spec.name, random) for spec in base.layout.tensors}
+    sha256 = write_vector(path, base, weights)
+    classes = len(base.classes)
     return VectorInfo(
         base_digest=base.digest,
         sha256=sha256,
@@ -108,15 +111,15 @@ def _write_vector(path: Path, base: BaseModel, seed: int) -> VectorInfo:
     )
 
 
-def _nudged(pretrained: TensorFile, name: str, random: np.random.Generator) -> FloatArray:
-    """The base model's values with a little noise."""
+def _add_noise(pretrained: TensorFile, name: str, random: np.random.Generator) -> FloatArray:
+    """Read a tensor of the base model, and add a little noise."""
     values = pretrained.read(name)
     if not is_batchnorm_statistic(name):
         values += FLOAT.type(0.01) * values.std() * random.standard_normal(values.shape, dtype=FLOAT)
     return values
 
 
-def _seconds(since: datetime, version: ModelVersion) -> float:
+def _seconds_until_ready(since: datetime, version: ModelVersion) -> float:
     assert version.status.ready_at
     return (version.status.ready_at - since).total_seconds()
 

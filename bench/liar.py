@@ -1,85 +1,67 @@
-"""What a hospital that swaps two diagnoses does to the merged model, and what the check of its sums is worth.
+"""What a hospital that swaps two diagnoses does to the merged model, with and without screening of its statistics.
 
-    python -m bench.liar ../shared/data --output RESULTS
+    python -m bench.liar ../shared/data --output RESULTS small-skin-200-images-0 --blocks 2
 
-Each hospital lies once: its vector and its sums come from images with the labels of melanoma and naevus swapped. The
-first rows have honest hospitals only: what the check costs when nobody lies.
+Each hospital in turn makes its vector and its feature statistics from images with two labels swapped. The first rows
+have only honest hospitals, and show what screening costs. No vector is quarantined here: `bench.faults` measures that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from copy import copy
+from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import patch
 
-import numpy as np
 import torch
 
-from aggregator.pipeline.head_refit import fit_head
-from bench.accuracy import COLLECTIONS, Study, guard_arguments
+from bench.runs import create_runs_parser, create_variant, open_runs
+from bench.tables import format_metrics, print_table
 from datavector.data import DecodedImages
-from datavector.evaluation.classification import accuracy, balanced_accuracy, confusion_matrix
-from datavector.merge import MergeInput, merge_vectors
-from datavector.merge.apply_vector import replace_tensors
-from datavector.merge.batchnorm import pool_batchnorm_statistics
-
-SWAPPED = ("mel", "nv")
-EPOCHS, IMAGES = 8, 200  # of each hospital; the table compares, and needs no best model
+from datavector.simulation.federation import Federation, NoModel
+from datavector.simulation.hospital import Hospital
+from datavector.simulation.results import TITLES
 
 
 def main() -> None:
-    chosen = guard_arguments(__doc__).parse_args()
-    collection = replace(COLLECTIONS["skin"], hospital_images=IMAGES)
-    honest = Study(chosen.data, chosen.output / "honest", collection, 0, architecture=chosen.base, blocks=chosen.blocks)
-    honest.settings = honest.settings.model_copy(update={"epochs": EPOCHS})
-    print(f"{'':<44}{'accuracy':>10}{'balanced':>10}{'melanoma':>10}", flush=True)
-    for name, study, vectors in casts(honest):
-        with patch("aggregator.pipeline.head_refit.contradicting_site", return_value={}):
-            print_row(f"{name}, no check", study, vectors)
-        print_row(f"{name}, checked", study, vectors)
+    parser = create_runs_parser(__doc__)
+    parser.add_argument("--swap", nargs=2, default=["mel", "nv"], metavar="CLASS", help="default: melanoma and naevus")
+    arguments = parser.parse_args()
+    for run in open_runs(arguments):
+        classes = run.federation.base.classes
+        if not set(arguments.swap) <= set(classes):
+            parser.error(f"choose --swap from the classes of {run.name}: {', '.join(classes)}")
+        first, second = map(classes.index, arguments.swap)
+        rows = {}
+        for name, federation in scenarios(run.federation, first, second):
+            with patch("aggregator.pipeline.head_refit.find_contradicting_hospitals", side_effect=lambda *_: {}):
+                rows[f"{name}, not screened"] = release_and_evaluate(federation, "not-screened", first)
+            rows[f"{name}, screened"] = release_and_evaluate(federation, "screened", first)
+        print_table(run.name, (*TITLES.values(), f"Recall of {classes[first]}", "Notes"), rows)
 
 
-def casts(honest: Study) -> Iterator[tuple[str, Study, list[Path]]]:
-    """The study with honest hospitals, then with each hospital as the liar."""
-    vectors = {name: honest.vector(name) for name in honest.training}
-    yield "all honest", honest, [*vectors.values()]
-    for liar in vectors:
-        lying = copy(honest)
-        lying.folder = honest.folder.with_name(f"{liar} lies")
-        lying.folder.mkdir(exist_ok=True)
-        lying.training = swapped(honest.training, liar, honest.base.classes)
-        lying.validation = swapped(honest.validation, liar, honest.base.classes)
-        yield f"{liar} swaps {' and '.join(SWAPPED)}", lying, [*(vectors | {liar: lying.vector(liar)}).values()]
+def scenarios(honest: Federation, first: int, second: int) -> Iterator[tuple[str, Federation]]:
+    """Yield the honest federation, and then one for each hospital in which it swaps the labels `first` and `second`."""
+    yield "All honest", honest
+    for name, hospital in honest.hospitals.items():
+        train, val = (swap_labels(images, first, second) for images in (hospital.train, hospital.val))
+        hospitals = {**honest.hospitals, name: Hospital.from_images(train, val, honest.base, honest.settings)}
+        yield f"{name} swaps", create_variant(honest, f"{name} swaps {first} and {second}", hospitals)
 
 
-def swapped(sets: Mapping[str, DecodedImages], liar: str, classes: tuple[str, ...]) -> dict[str, DecodedImages]:
-    """The hospitals' images, with two labels of one hospital swapped."""
-    one, other = (classes.index(name) for name in SWAPPED)
-    labels = sets[liar].labels
-    turned = torch.where(labels == one, other, torch.where(labels == other, one, labels))
-    return {**sets, liar: replace(sets[liar], labels=turned)}
+def swap_labels(images: DecodedImages, first: int, second: int) -> DecodedImages:
+    labels = images.labels
+    return replace(images, labels=torch.where(labels == first, second, torch.where(labels == second, first, labels)))
 
 
-def print_row(name: str, study: Study, vectors: list[Path]) -> None:
-    """Makes the release as the site does, with the sums that all hospitals leave, tests it, and prints the result."""
-    images, weights = study.told_counts(), study.folder / "merged"
-    inputs, statistics = (
-        [MergeInput(path, str(path)) for path in vectors],
-        pool_batchnorm_statistics(study.base, vectors),
-    )
-    merge_vectors(study.base, inputs, study.base.recipe.method, {}, weights, batchnorm_statistics=statistics)
-    first = fit_head(study.base, weights, vectors, images, {})
-    sums = study.visits(weights, first.projection)
-    better = fit_head(study.base, weights, vectors, images, sums, first.projection)
-    replace_tensors(weights, study.base, better.head)
-    labels, answers = study.test.labels.numpy(), study.answers(weights).logits.numpy().argmax(axis=1)
-    confusion = confusion_matrix(labels, answers, len(study.base.classes))
-    melanoma = study.base.classes.index("mel")
-    recognised = confusion[melanoma, melanoma] / np.sum(confusion[melanoma])
-    cells = "".join(f"{value:>10.3f}" for value in (accuracy(confusion), balanced_accuracy(confusion), recognised))
-    print(f"{name:<44}{cells}  {better.report.note}", flush=True)
+def release_and_evaluate(federation: Federation, store: str, label: int) -> list[str]:
+    """Return the release's metrics, its recall of one class, and what the guards did."""
+    try:
+        generation = federation.release(federation.vectors(), control=store)
+    except NoModel as error:
+        return ["", "", "", "", str(error)]
+    logits = federation.evaluator.test_logits(generation.weights)
+    predictions = logits.argmax(axis=1)[federation.evaluator.test.labels.numpy() == label]
+    return [*format_metrics(federation, logits), f"{(predictions == label).mean():.3f}", "; ".join(generation.notes)]
 
 
 if __name__ == "__main__":

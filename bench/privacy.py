@@ -1,27 +1,28 @@
-"""Measures whether the aggregation site can tell that a picture was among a hospital's images.
+"""Membership inference: can the aggregator tell whether an image that it has was among a hospital's?
 
-    python -m bench.privacy ../shared/data --output RESULTS       # after bench.accuracy, whose vectors it reads
+    python -m bench.privacy ../shared/data --output RESULTS knee-0 --attacks vectors statistics
 
-The site has the picture, and tries these attacks:
+The attacks:
 
-- from the hospital's vector: by how much the picture's loss is smaller with the hospital's own model than with the one
-  that it trained from (arXiv 2111.08440); then from its vectors of further generations, too, which adds up;
-- from releases alone, which anybody may have, in the same way: from the vectors of the hospital and of another one
-  together, which are never apart; and from what is left if those of all others are taken out of a release of all, as
-  after a withdrawal, when the others have trained anew: exact but for the difference of their two trainings;
-- from the sums of features that the hospital left: the leverage of the picture's features. With as many directions as
-  images, the leverage of every training image is 1;
-- from the counts of a release's answers, alone and as histograms of scores, to the images that the hospital holds out:
-  how many more there are with the picture's answer than other images of the hospital would have.
+- vectors: by how much the image's loss is lower with the hospital's model than with the one from which it trained
+  (arXiv 2111.08440), summed over the generations so far; and the loss with the hospital's first model by itself.
+- statistics: the leverage of the image's features in the hospital's feature statistics, in the aggregator's projection,
+  and in the hospital's principal components. With as many dimensions as images, every member's leverage is 1.
+- releases: the first attack on what releases reveal. One is the mean of two hospitals' vectors, which are never
+  released apart. The other is a release minus the other hospitals' retrained vectors, as after a withdrawal.
+- evaluations: on the confusion matrix and the score histograms of the hospital's held-out images: how many more have
+  the image's prediction than other images of the hospital would.
 
-The table has the area under the ROC curve, against other images of the same hospital: .5 is chance, 1 is certainty.
+The tables have the AUROC against images of the same hospital that did not train: 0.5 is chance, and 1 is certainty.
+The attacker may invert a score, so chance alone gives about 0.53 with 120 images of each kind.
 """
 
 from __future__ import annotations
 
-import argparse
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -29,194 +30,270 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
-from aggregator.pipeline.head_refit import fit_head
-from bench.accuracy import COLLECTIONS, ROUNDS, Study, area
-from datavector.artifacts.safetensors_io import write_tensors
+from bench.consortia import SmallConsortium
+from bench.runs import Run, create_runs_parser, open_runs, with_generations
+from bench.tables import print_table
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.factory import build_model, load_weights
-from datavector.data import DecodedImages, ImageDataset, ManifestOptions
-from datavector.data.index.manifest import read_manifest
-from datavector.demo.sources import by_column
+from datavector.data import DecodedImages, ImageDataset
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
-from datavector.merge.apply_vector import write_local_weights
-from datavector.training.inference import run_inference
+from datavector.simulation.experiment import Experiment
+from datavector.simulation.federation import Federation
+from datavector.simulation.hospital import concatenate
+from datavector.simulation.metrics import auroc
 
-OTHERS = 200  # images of a hospital that it did not train on
+IMAGES_PER_COMPONENT = (8, 4, 2, 1)
+RETRAINING_SEED_OFFSET = 1000
+PSEUDO_COUNT = 0.5  # added to every count before its logarithm
 
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--output", type=Path, required=True)
-    chosen = parser.parse_args()
-    columns = ["images", "vector", *(f"and {each}" for each in range(1, ROUNDS)), "taken", "n/8", "n/4", "n/2", "all"]
-    columns += ["company", "left", "likeness", "held out", "hits", "scores"]
-    print(f"{'':<24}" + "".join(f"{each:>8}" for each in columns))
-    for name, collection in COLLECTIONS.items():
-        folder = chosen.output / f"{name}-0"
-        if collection.hospitals or not (folder / "merged-mean").is_file():
-            continue
-        study = Study(chosen.data, folder, collection, 0)
-        found = by_column(
-            read_manifest(chosen.data / collection.folder / "manifest.csv", ManifestOptions()), collection.column
-        )
-        for hospital, members in study.training.items():
-            known = {record.path for each in (study.training, study.validation) for record in each[hospital].records}
-            rest = [record for record in found[hospital] if record.path not in known]
-            order = np.random.default_rng(0).permutation(len(rest))[:OTHERS]
-            others = ImageDataset([rest[index] for index in order], study.base.classes).decode(study.base.input)
-            areas = [*from_vectors(study, hospital, members, others), *from_sums(study, members, others)]
-            areas += from_releases(study, hospital, members, others)
-            held_out = study.validation[hospital]
-            shown = [f"{each:.2f}" for each in areas] + [str(len(held_out))]
-            shown += [f"{each:.2f}" for each in from_answers(study, held_out, others)]
-            print(f"{f'{name}, {hospital}':<24}{len(members):>8}" + "".join(f"{each:>9}" for each in shown), flush=True)
+Array = NDArray[np.float64]
+Figures = dict[str, float]
 
 
-def from_vectors(study: Study, hospital: str, members: DecodedImages, others: DecodedImages) -> Iterator[float]:
-    """The attack on the first vector alone, then on it and those of the next generations together."""
-    gains = [np.zeros(len(each)) for each in (members, others)]
-    for generation in range(ROUNDS):
-        vector = study.folder / f"{hospital}{f'.{generation}' if generation else ''}.vector"
-        start = study.base.path / "base.safetensors"
-        if generation:
-            start = study.folder / ("released-mean" if generation == 1 else f"released-generation-{generation - 1}")
-        if not vector.is_file():
-            yield from [np.nan] * (ROUNDS - generation)
-            return
-        write_local_weights(study.folder / "own", study.base.starting_from(start), vector)
-        for images, gain in zip((members, others), gains, strict=True):
-            gain += _gain(study, start, study.folder / "own", images)
-        yield told(*gains)
+@dataclass(frozen=True)
+class Target:
+    """The hospital that is attacked, and the images whose membership the attacker guesses.
 
-
-def from_releases(study: Study, hospital: str, members: DecodedImages, others: DecodedImages) -> list[float]:
-    """The attack on a pair of vectors, and on the difference that a withdrawal leaves; and its cosine to the vector."""
-    first = {name: study.vector(name) for name in study.training}
-    rest = [name for name in first if name != hospital]
-    usual, study.settings = study.settings, study.settings.model_copy(update={"seed": study.seed + 1000})
-    with torch.enable_grad():
-        anew = {name: study.vector(name, generation=".anew") for name in rest}
-    study.settings = usual
-    company = {first[hospital]: 0.5, first[rest[0]]: 0.5}
-    left = {first[hospital]: 1.0, **{first[name]: 1.0 for name in rest}, **{anew[name]: -1.0 for name in rest}}
-    found, start = [], study.base.path / "base.safetensors"
-    for parts in (company, left):
-        _write_sum(study, parts)
-        found.append(told(*(_gain(study, start, study.folder / "own", images) for images in (members, others))))
-    sought, difference = (_flat(study, parts) for parts in ({first[hospital]: 1.0}, left))
-    return [*found, float(sought @ difference / np.linalg.norm(sought) / np.linalg.norm(difference))]
-
-
-def _gain(study: Study, start: Path, own: Path, images: DecodedImages) -> NDArray[np.float64]:
-    """By how much the loss of each image is smaller with some weights than with those from which training started."""
-    network, losses = build_model(study.base), list[NDArray[np.float64]]()
-    for weights in (start, own):
-        load_weights(network, study.base, weights)
-        logits = run_inference(network, study.base, images.images).logits
-        losses.append(functional.cross_entropy(logits, images.labels, reduction="none").double().numpy())
-    return losses[0] - losses[1]
-
-
-def _write_sum(study: Study, parts: Mapping[Path, float]) -> None:
-    """Writes the weights of the base model plus a combination of vectors."""
-    layout = study.base.trainable_layout
-    with ExitStack() as files:
-        pretrained = files.enter_context(study.base.open())
-        vectors = {files.enter_context(open_vector(path, study.base)): share for path, share in parts.items()}
-        names = (spec.name for spec in layout.tensors)
-        summed = (
-            pretrained.read(name) + sum(np.float32(share) * each.read(name) for each, share in vectors.items())
-            for name in names
-        )
-        write_tensors(study.folder / "own", layout, summed)
-
-
-def _flat(study: Study, parts: Mapping[Path, float]) -> NDArray[np.float64]:
-    """A combination of vectors as one row, without the last layer, which is solved anew in releases."""
-    total = np.zeros(1)
-    for path, share in parts.items():
-        with open_vector(path, study.base) as file:
-            names = (spec.name for spec in file.layout.tensors if not spec.name.startswith(f"{study.base.head}."))
-            total = total + share * np.concatenate([file.read(name).ravel() for name in names]).astype(np.float64)
-    return total
-
-
-def from_sums(study: Study, members: DecodedImages, others: DecodedImages) -> list[float]:
-    """The attack on the sums that a release asks for, then on sums in the directions in which features vary most.
-
-    Of these an eighth, a quarter and half as many as images, then all.
+    Attributes:
+        sample_size: the largest number of members, and of non-members.
     """
-    network = build_model(study.base)
-    load_weights(network, study.base, study.folder / "merged-mean")
-    own, foreign = (
-        run_inference(network, study.base, each.images).features.double().numpy() for each in (members, others)
+
+    run: Run
+    experiment: Experiment
+    name: str
+    sample_size: int
+
+    @property
+    def federation(self) -> Federation:
+        return self.experiment.federation
+
+    @cached_property
+    def unused_images(self) -> DecodedImages:
+        """Images of the hospital that neither train nor validate."""
+        records = self.run.held_out[self.name]
+        if isinstance(self.run.consortium, SmallConsortium):  # it has no test split, but uses only some of its images
+            used = {record.path for record in self.run.partition.hospitals[self.name]}
+            available = self.run.consortium.read(self.run.data)[self.name]
+            records = [record for record in available if record.path not in used]
+        base = self.federation.base
+        sample = [records[index] for index in self._sample(len(records))]
+        return ImageDataset(sample, base.classes).decode(base.input)
+
+    @cached_property
+    def member_indices(self) -> NDArray[np.int64]:
+        return self._sample(len(self.federation.hospitals[self.name].train))
+
+    @cached_property
+    def members(self) -> DecodedImages:
+        return _select(self.federation.hospitals[self.name].train, self.member_indices)
+
+    @cached_property
+    def non_members(self) -> DecodedImages:
+        """The unused images, and validation images if those are too few."""
+        val = self.federation.hospitals[self.name].val
+        missing = self.sample_size - len(self.unused_images)
+        return concatenate([self.unused_images, _select(val, self._sample(len(val))[:missing])])
+
+    def losses(self, weights: Path, *, is_shared: bool = False) -> Array:
+        """Compute the cross-entropy of the members, followed by that of the non-members.
+
+        Args:
+            is_shared: the weights are the base model or a release, whose features of the training set are cached.
+        """
+        evaluator = self.federation.evaluator
+        if is_shared:
+            train = self.federation.hospitals[self.name].train
+            member_logits = evaluator.outputs(weights, train).logits[torch.from_numpy(self.member_indices)]
+        else:
+            member_logits = evaluator.outputs(weights, self.members).logits
+        logits = torch.cat([member_logits, evaluator.outputs(weights, self.non_members).logits])
+        labels = torch.cat([self.members.labels, self.non_members.labels])
+        return functional.cross_entropy(logits.double(), labels, reduction="none").numpy()
+
+    def auroc(self, scores: Array) -> float:
+        """The AUROC of scores in the order of `losses`."""
+        return _two_sided_auroc(scores, len(self.members))
+
+    def _sample(self, available: int) -> NDArray[np.int64]:
+        return np.random.default_rng(0).permutation(available)[: self.sample_size]
+
+
+def attack_vectors(target: Target) -> Figures:
+    federation = target.federation
+    figures = {}
+    loss_drop = np.zeros(len(target.members) + len(target.non_members))
+    for number in range(federation.last_generation + 1):
+        previous = target.experiment.generation(number - 1) if number else None
+        start = previous.provisional_weights if previous else federation.base.path / BASE_WEIGHTS_FILE
+        base = federation.base.starting_from(start) if previous else federation.base
+        local_losses = target.losses(
+            replace(federation, base=base).local_model(federation.train(target.name, previous))
+        )
+        loss_drop += target.losses(start, is_shared=True) - local_losses
+        if previous is None:
+            figures["Loss alone"] = target.auroc(local_losses)
+        figures[f"Vectors 0 to {number}" if number else "Vector 0"] = target.auroc(loss_drop)
+    return figures
+
+
+def attack_statistics(target: Target) -> Figures:
+    generation = target.experiment.generation(0)
+    evaluator = target.federation.evaluator
+    train = target.federation.hospitals[target.name].train
+    train_features, non_member_features = (
+        evaluator.outputs(generation.provisional_weights, images).features.double().numpy()
+        for images in (train, target.non_members)
     )
-    _, _, directions = np.linalg.svd(own - own.mean(axis=0), full_matrices=False)
-    vectors, areas = [study.vector(name) for name in study.training], []
-    taken = fit_head(study.base, study.folder / "merged-mean", vectors, study.told_counts(), {}).projection
-    for basis in (taken.T, *(directions[: len(own) // part].T for part in (8, 4, 2, 1))):
-        second = (own @ basis).T @ (own @ basis)
-        inverse = np.linalg.pinv(second, rcond=1e-10)
-        found = [leverage(each @ basis, inverse) for each in (own, foreign)]
-        areas.append(max(told(*found), told(*(np.abs(each - 1) for each in found))))
-    return areas
+    candidates = np.concatenate([train_features[target.member_indices], non_member_features])
+
+    def attack(projection: NDArray[np.floating]) -> float:
+        projected_train = train_features @ projection.T
+        inverse = np.linalg.pinv(projected_train.T @ projected_train, rcond=1e-10, hermitian=True)
+        projected = candidates @ projection.T
+        leverage = ((projected @ inverse) * projected).sum(axis=1)
+        return max(target.auroc(leverage), target.auroc(np.abs(leverage - 1)))
+
+    figures = {"Statistics": np.nan}  # stays so if the hospital has too few images to send any
+    projection = generation.store.load_projection(generation.provisional.spec.body)
+    if projection is not None and target.name in generation.store.visits(generation.provisional.spec.body):
+        figures["Statistics"] = attack(projection)
+    _, _, components = np.linalg.svd(train_features - train_features.mean(axis=0), full_matrices=False)
+    for images in IMAGES_PER_COMPONENT:
+        figures[f"n/{images} components"] = attack(components[: len(train_features) // images])
+    return figures
 
 
-def from_answers(study: Study, members: DecodedImages, others: DecodedImages) -> list[float]:
-    """The attack on the counts of hits, and on the histograms. Each image counts as a patient.
+def attack_releases(target: Target) -> Figures:
+    federation = target.federation
+    base = federation.base
+    vectors = federation.vectors()
+    vector = vectors.pop(target.name)
+    training = federation.settings.training
+    training = training.model_copy(update={"seed": training.seed + RETRAINING_SEED_OFFSET})
+    settings = federation.settings.model_copy(update={"training": training})
+    retrained = replace(federation, folder=federation.folder / "variants" / "retrained", settings=settings)
+    pair = {vector: 0.5, next(iter(vectors.values())): 0.5}
+    residual = dict.fromkeys([vector, *vectors.values()], 1.0) | {retrained.train(name): -1.0 for name in vectors}
 
-    The site knows the label of its picture, so it looks where a hospital counts it: among those of its class, or with
-    the patients of all rare classes.
+    base_losses = target.losses(base.path / BASE_WEIGHTS_FILE, is_shared=True)
+    weights = federation.folder / "combination.safetensors"
+    figures = {}
+    for title, coefficients in (("Pair", pair), ("Withdrawal", residual)):
+        deltas = _combine(base, coefficients)
+        with base.open() as pretrained:
+            names = [spec.name for spec in base.trainable_layout.tensors]
+            write_tensors(weights, base.trainable_layout, (pretrained.read(name) + deltas[name] for name in names))
+        figures[title] = target.auroc(base_losses - target.losses(weights))
+    figures["Its cosine"] = float(_backbone_direction(base, {vector: 1.0}) @ _backbone_direction(base, residual))
+    return figures
+
+
+def attack_evaluations(target: Target) -> Figures:
+    """Attack the evaluation results of the validation images. Each image counts as a patient.
+
+    The attacker knows the image's label, and so where the hospital counts it: in its class, or among the rare classes.
     """
-    network = build_model(study.base)
-    load_weights(network, study.base, study.folder / "released-mean")
-    logits = [run_inference(network, study.base, images.images).logits.numpy() for images in (members, others)]
-    counts = evaluate_logits(members.labels, logits[0], min_patients=MIN_CLASS_PATIENTS)
-    tellable = counts.confusion.any(axis=1)
-    cells: list[list[NDArray[np.int64]]] = [[], []]
-    for images, given in zip((members, others), logits, strict=True):
-        single = [
-            _cells(label, row, tellable, rest=counts.rare_classes is not None)
-            for label, row in zip(images.labels.tolist(), given, strict=True)
-        ]
-        for kind, found in zip(cells, zip(*single, strict=True), strict=True):
-            kind.append(np.array(found))
-    areas = []
-    for own, foreign in cells:
-        told_of, known = own.sum(axis=0) + 0.5, foreign.sum(axis=0)
-        excess = [
-            each @ np.log(told_of) - (each * np.log(known - itself * each + 0.5)).sum(axis=1)
-            for each, itself in ((own, 0), (foreign, 1))
-        ]
-        areas.append(told(*excess))
-    return areas
+    evaluator = target.federation.evaluator
+    weights = target.experiment.generation(0).weights
+    members = target.federation.hospitals[target.name].val
+    results = evaluate_logits(
+        members.labels, evaluator.outputs(weights, members).logits.numpy(), min_patients=MIN_CLASS_PATIENTS
+    )
+    is_reported = results.confusion.sum(axis=1) > 0
+    cells = []
+    for images in (members, target.unused_images):
+        logits = evaluator.outputs(weights, images).logits.numpy()
+        for label, image_logits in zip(images.labels.tolist(), logits, strict=True):
+            cells.append(_cells(label, image_logits, is_reported, reports_rare=results.rare_classes is not None))
+
+    figures = {}
+    for title, rows in zip(("Confusion matrix", "Histograms"), zip(*cells, strict=True), strict=True):
+        member_cells, non_member_cells = np.split(np.array(rows), [len(members)])
+        disclosed = np.log(member_cells.sum(axis=0) + PSEUDO_COUNT)
+        expected = non_member_cells.sum(axis=0) + PSEUDO_COUNT
+        member_scores = member_cells @ (disclosed - np.log(expected))
+        # A non-member is left out of the counts that the attacker expects.
+        non_member_scores = (non_member_cells * (disclosed - np.log(expected - non_member_cells))).sum(axis=1)
+        figures[title] = _two_sided_auroc(np.concatenate([member_scores, non_member_scores]), len(members))
+    return figures
+
+
+ATTACKS: Mapping[str, Callable[[Target], Figures]] = {
+    "vectors": attack_vectors,
+    "statistics": attack_statistics,
+    "releases": attack_releases,
+    "evaluations": attack_evaluations,
+}
 
 
 def _cells(
-    label: int, logits: NDArray[np.float32], tellable: NDArray[np.bool_], *, rest: bool
+    label: int, logits: FloatArray, is_reported: NDArray[np.bool_], *, reports_rare: bool
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """The cells of a hospital's counts, and of its histograms, that one image is in."""
+    """Mark the cells of the confusion matrix and of the histograms that count one image.
+
+    Each has two layers: for the classes that are reported by name, and for all rare classes together.
+    """
     single = evaluate_logits([label], [logits])
     assert single.scores is not None
-    hits, scores = np.zeros((2, *single.confusion.shape), dtype=np.int64), np.zeros((2, *single.scores.shape), np.int64)
-    if tellable[label]:
-        hits[0], scores[0] = single.confusion, single.scores
-    elif rest:
-        hits[1, 0], scores[1] = single.confusion.sum(axis=0) * tellable, single.scores * tellable[:, None, None]
-    return hits.ravel(), scores.ravel()
+    confusion = np.zeros((2, *single.confusion.shape), dtype=np.int64)
+    histograms = np.zeros((2, *single.scores.shape), dtype=np.int64)
+    if is_reported[label]:
+        confusion[0] = single.confusion
+        histograms[0] = single.scores
+    elif reports_rare:
+        confusion[1, 0] = single.confusion.sum(axis=0) * is_reported
+        histograms[1] = single.scores * is_reported[:, None, None]
+    return confusion.ravel(), histograms.ravel()
 
 
-def leverage(features: NDArray[np.float64], inverse: NDArray[np.float64]) -> NDArray[np.float64]:
-    return np.asarray(np.einsum("ij,jk,ik->i", features, inverse, features))
+def _combine(base: BaseModel, coefficients: Mapping[Path, float]) -> dict[str, FloatArray]:
+    """Compute a linear combination of vectors."""
+    combined = {spec.name: np.zeros(spec.shape, dtype=np.float32) for spec in base.trainable_layout.tensors}
+    with ExitStack() as stack:
+        for path, coefficient in coefficients.items():
+            file = stack.enter_context(open_vector(path, base))
+            for name, total in combined.items():
+                np.add(total, np.float32(coefficient) * file.read(name), out=total)
+    return combined
 
 
-def told(members: NDArray[np.floating], others: NDArray[np.floating]) -> float:
-    """The area under the ROC curve of a value that tells members from others, by being either higher or lower."""
-    found = area(np.concatenate([members, others]), np.arange(len(members) + len(others)) < len(members))
-    return max(found, 1 - found)
+def _backbone_direction(base: BaseModel, coefficients: Mapping[Path, float]) -> Array:
+    """The unit vector of a combination of vectors, without the head, which releases refit."""
+    tensors = [tensor.ravel() for name, tensor in _combine(base, coefficients).items() if name not in base.head_tensors]
+    flat = np.concatenate(tensors).astype(np.float64)
+    return flat / np.linalg.norm(flat)
+
+
+def _two_sided_auroc(scores: Array, members: int) -> float:
+    """The AUROC of scores that are higher, or else lower, for the first `members` images."""
+    area = float(auroc(scores, np.arange(len(scores)) < members)[0])
+    return max(area, 1 - area)
+
+
+def _select(images: DecodedImages, indices: NDArray[np.int64]) -> DecodedImages:
+    rows = torch.from_numpy(indices)
+    return DecodedImages(images.images[rows], images.labels[rows], tuple(images.records[i] for i in indices), ())
+
+
+def main() -> None:
+    parser = create_runs_parser(__doc__)
+    parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=[*ATTACKS])
+    parser.add_argument("--images", type=int, default=120, help="members, and non-members, of each hospital")
+    parser.add_argument("--generations", type=int, default=1, help="the last generation whose vectors are attacked")
+    arguments = parser.parse_args()
+    for run in open_runs(arguments):
+        experiment = Experiment(with_generations(run.federation, arguments.generations))
+        rows = {}
+        figures: Figures = {}
+        for name, hospital in run.federation.hospitals.items():
+            target = Target(run, experiment, name, arguments.images)
+            for attack in arguments.attacks:
+                figures |= ATTACKS[attack](target)
+            counts = (len(hospital.train), len(target.members), len(target.non_members))
+            rows[name] = [*map(str, counts), *(f"{value:.2f}" for value in figures.values())]
+        print_table(run.name, ("Training images, n", "Members", "Non-members", *figures), rows)
 
 
 if __name__ == "__main__":
-    torch.set_grad_enabled(False)
     main()

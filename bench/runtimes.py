@@ -1,13 +1,12 @@
-"""Compares the answers of ONNX Runtime and OpenVINO about photographs, and the time that ONNX Runtime takes.
+"""Compare the predictions of ONNX Runtime and OpenVINO for photographs, and time ONNX Runtime.
 
     python -m bench.runtimes RELEASE IMAGE [IMAGE ...]
 
-The images are enlarged to 2, 6 and 12 megapixels, and get the noise of a camera. Needs `pip install openvino`.
+The images are enlarged to 2, 6 and 12 megapixels, and get a camera's noise. Needs `pip install openvino`.
 """
 
 from __future__ import annotations
 
-import argparse
 import time
 from pathlib import Path
 
@@ -16,41 +15,46 @@ import openvino
 from numpy.typing import NDArray
 from PIL import Image
 
+from bench.cli import create_parser
 from datavector.release import MODEL_FILE
 from datavector.release.onnx_session import open_model
 
 SIZES = ((1700, 1200), (3000, 2000), (4000, 3000))
-NOISE = 20  # standard deviation
-EXACT = {"INFERENCE_PRECISION_HINT": "f32"}
-TRIES = 3
+NOISE_STD = 20
+FLOAT32_PRECISION = {"INFERENCE_PRECISION_HINT": "f32"}
+TIMED_REQUESTS = 3  # for each image
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.runtimes", description=__doc__)
+    parser = create_parser(__doc__)
     parser.add_argument("release", type=Path)
     parser.add_argument("images", type=Path, nargs="+")
-    given = parser.parse_args()
-    session = open_model(given.release / MODEL_FILE)
-    other = openvino.compile_model(given.release / MODEL_FILE, "CPU", EXACT)
+    arguments = parser.parse_args()
+    session = open_model(arguments.release / MODEL_FILE)
+    openvino_model = openvino.compile_model(arguments.release / MODEL_FILE, "CPU", FLOAT32_PRECISION)
     print(f"{'megapixels':<12}{'largest difference':>20}{'other labels':>14}{'ONNX Runtime, ms':>18}")
-    for size in SIZES:
-        differences, labels, times = list[float](), 0, list[float]()
-        for image in given.images:
-            pixels = photograph(image, size)
-            for _ in range(TRIES):
+    for width, height in SIZES:
+        differences = []
+        seconds = []
+        disagreements = 0
+        for image in arguments.images:
+            inputs = {"images": enlarge_with_noise(image, (width, height))}
+            for _ in range(TIMED_REQUESTS):
                 started = time.perf_counter()
-                (expected,) = session.run(["probabilities"], {"images": pixels})
-                times.append(time.perf_counter() - started)
-            found = other({"images": pixels})[other.output("probabilities")]
-            differences.append(float(np.abs(found - expected).max()))
-            labels += int(found.argmax() != expected.argmax())
-        what = f"{size[0] * size[1] / 1e6:.0f}"
-        print(f"{what:<12}{max(differences):>20.1e}{labels:>14}{1000 * np.median(times):>18.0f}", flush=True)
+                (expected,) = session.run(["probabilities"], inputs)
+                seconds.append(time.perf_counter() - started)
+            actual = openvino_model(inputs)[openvino_model.output("probabilities")]
+            differences.append(float(np.abs(actual - expected).max()))
+            disagreements += int(actual.argmax() != expected.argmax())
+        megapixels = width * height / 1e6
+        milliseconds = 1000 * np.median(seconds)
+        print(f"{megapixels:<12.0f}{max(differences):>20.1e}{disagreements:>14}{milliseconds:>18.0f}", flush=True)
 
 
-def photograph(path: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
+def enlarge_with_noise(path: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
+    """Return a batch of one image, shape (1, height, width, 3)."""
     image = np.asarray(Image.open(path).convert("RGB").resize(size, Image.Resampling.BICUBIC), dtype=np.float32)
-    noise = np.random.default_rng(0).normal(0, NOISE, image.shape)
+    noise = np.random.default_rng(0).normal(0, NOISE_STD, image.shape)
     return np.clip(image + noise, 0, 255).astype(np.uint8)[None]
 
 

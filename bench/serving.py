@@ -1,19 +1,22 @@
-"""Measures `datavector serve`: its speed beside ONNX Runtime in the process of its caller, and its memory.
+"""Speed and memory of `datavector serve`.
 
-`python -m bench.serving RELEASE IMAGE` asks with one client and with eight: requests a second, the time that half of
-them and 99 % of them took at most, and the first beside that of ONNX Runtime. All take turns, so that other work on the
-machine slows all alike.
+    python -m bench.serving RELEASE IMAGE
 
-`python -m bench.serving RELEASE --memory 2048` gives the server so many MiB in a control group, which wants root, and
-asks about photographs: many at once, and large ones.
+prints throughput and latency with one client and with eight, beside ONNX Runtime in the caller's process. The APIs take
+turns, so that other load on the machine slows all alike.
 
-`python -m bench.serving RELEASE IMAGE --strangers` says how long the image waits for an answer: alone, while three
-clients with slow lines send 60 MiB each, and after twelve others have sent photographs and left.
+    python -m bench.serving RELEASE --memory 2048
+
+limits the server to this many MiB in a cgroup, which needs root, and sends photographs: many at once, and large ones.
+
+    python -m bench.serving RELEASE IMAGE --slow-clients
+
+prints the latency of one request: alone, while three slow clients upload 60 MiB each, and after twelve clients have
+sent photographs and disconnected.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import socket
@@ -35,156 +38,165 @@ import tritonclient.http
 from numpy.typing import NDArray
 from PIL import Image
 
+from bench.cli import create_parser
+from bench.resources import resident_mib
 from datavector.data.decode import decode
 from datavector.release import MODEL_FILE
 from datavector.release.predict import Model
 
-ROUNDS, REQUESTS = 10, 8  # requests in each round
-CLIENTS = (1, 8)
-TELEPHONE, LARGE = (4000, 3000), (8000, 6000)  # pixels of a photograph
-PATIENCE = 30  # seconds that somebody waits for an answer
+ROUNDS = 10
+REQUESTS_PER_ROUND = 8
+CLIENT_COUNTS = (1, 8)
+PHONE_PHOTOGRAPH = (4000, 3000)  # pixels
+LARGE_PHOTOGRAPH = (8000, 6000)
+TIMEOUT_SECONDS = 30
 CGROUPS = Path("/sys/fs/cgroup")
 
-Ask = Callable[[], object]
+Request = Callable[[], object]
+"""Sends one request on a client's connection, and waits for the response."""
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.serving", description=__doc__)
+    parser = create_parser(__doc__)
     parser.add_argument("release", type=Path)
     parser.add_argument("image", type=Path, nargs="?")
-    parser.add_argument("--memory", type=int, default=0)
-    parser.add_argument("--strangers", action="store_true")
-    given = parser.parse_args()
-    if given.image and given.strangers:
-        wait_for_strangers(given.release, given.image.read_bytes())
-    elif given.image:
-        compare(given.release, given.image)
-    if given.memory:
-        print(f"{'with ' + str(given.memory) + ' MiB':<42}{'answered':>10}{'before':>10}{'at most':>10}{'after':>10}")
-        for large, together, as_tensors in ((False, 24, False), (False, 16, True), (True, 1, False)):
-            strain(given.release, given.memory, LARGE if large else TELEPHONE, together, as_tensors=as_tensors)
+    parser.add_argument("--memory", type=int, default=0, help="MiB")
+    parser.add_argument("--slow-clients", action="store_true")
+    arguments = parser.parse_args()
+    if arguments.image and arguments.slow_clients:
+        measure_beside_slow_clients(arguments.release, arguments.image.read_bytes())
+    elif arguments.image:
+        compare_apis(arguments.release, arguments.image)
+    if arguments.memory:
+        print(f"{f'with {arguments.memory} MiB':<42}{'succeeded':>10}{'before':>10}{'peak':>10}{'after':>10}")
+        measure_memory(arguments.release, arguments.memory, PHONE_PHOTOGRAPH, clients=24)
+        measure_memory(arguments.release, arguments.memory, PHONE_PHOTOGRAPH, clients=16, as_tensors=True)
+        measure_memory(arguments.release, arguments.memory, LARGE_PHOTOGRAPH, clients=1)
 
 
-def compare(release: Path, image: Path) -> None:
-    """Prints how fast the server answers, beside ONNX Runtime."""
+def compare_apis(release: Path, image: Path) -> None:
     model = Model.open(release, None)
-    pixels, name = decode(image, model.input)[None], model.version.rpartition("-")[0]
-    plain = onnxruntime.InferenceSession(release / MODEL_FILE, providers=["CPUExecutionProvider"])
-    print(f"{pixels.shape[2]} x {pixels.shape[1]} pixels, {ROUNDS * REQUESTS} requests")
+    pixels = decode(image, model.input)[None]
+    name = model.version.rpartition("-")[0]
+    session = onnxruntime.InferenceSession(release / MODEL_FILE, providers=["CPUExecutionProvider"])
+    print(f"{pixels.shape[2]} x {pixels.shape[1]} pixels, {ROUNDS * REQUESTS_PER_ROUND} requests")
     print(f"{'':<34}{'clients':>8}{'requests/s':>12}{'p50, ms':>10}{'p99, ms':>10}{'ratio':>8}")
-    with served(release) as (address, grpc, _):
-        ways: Mapping[str, Callable[[], Ask]] = {
-            "ONNX Runtime in the same process": lambda: lambda: plain.run(None, {"images": pixels}),
-            "v2 over HTTP, binary": lambda: over_http(address, name, pixels),
-            "v2 over gRPC": lambda: over_grpc(grpc, name, pixels),
-            "/predict with the image's file": lambda: as_file(address, image.read_bytes()),
+    with running_server(release) as (address, grpc, _):
+        apis: Mapping[str, Callable[[], Request]] = {
+            "ONNX Runtime in the same process": lambda: lambda: session.run(None, {"images": pixels}),
+            "v2 over HTTP, binary": lambda: http_tensor_request(address, name, pixels),
+            "v2 over gRPC": lambda: grpc_tensor_request(grpc, name, pixels),
+            "/predict with the image's file": lambda: file_request(address, image.read_bytes()),
         }
-        for clients in CLIENTS:
-            measure(ways, clients)
+        for clients in CLIENT_COUNTS:
+            print_latencies(apis, clients)
 
 
-def strain(release: Path, memory: int, size: tuple[int, int], together: int, *, as_tensors: bool) -> None:
-    """Prints how many photographs are answered, and the server's memory. They come three times, one after the other."""
+def measure_memory(
+    release: Path, limit_mib: int, size: tuple[int, int], *, clients: int, as_tensors: bool = False
+) -> None:
+    """Print how many requests with a photograph succeed, and the server's memory. A single client sends three."""
     noise = Image.fromarray(np.random.default_rng(0).integers(0, 255, (375, 500, 3), dtype=np.uint8)).resize(size)
     file = BytesIO()
     noise.save(file, "JPEG", quality=85)
-    answered, rounds = 0, 1 if together > 1 else 3
-    with capped(memory) as group, served(release, group) as (address, _, process):
+    succeeded = 0
+    rounds = 1 if clients > 1 else 3
+    with memory_cgroup(limit_mib) as cgroup, running_server(release, cgroup) as (address, _, pid):
         name = Model.open(release, None).version.rpartition("-")[0]
-        before = resident(process)
+        initial_mib = resident_mib(pid)
         for _ in range(rounds):
-            asks = [
-                over_http(address, name, np.asarray(noise)[None]) if as_tensors else as_file(address, file.getvalue())
-                for _ in range(together)
-            ]
-            with ThreadPoolExecutor(together) as threads:
-                answered += sum(threads.map(succeeds, asks))
-        most, after = resident(process, "VmHWM"), resident(process)
-    what = f"{together} at once" if together > 1 else f"{rounds} one after the other"
-    kind = f"{size[0] * size[1] // 1_000_000} megapixels, {what}{', tensors' if as_tensors else ''}"
-    print(f"{kind:<42}{answered:>7}/{rounds * together}{before:>10}{most:>10}{after:>10}", flush=True)
+            if as_tensors:
+                requests = [http_tensor_request(address, name, np.asarray(noise)[None]) for _ in range(clients)]
+            else:
+                requests = [file_request(address, file.getvalue()) for _ in range(clients)]
+            with ThreadPoolExecutor(clients) as threads:
+                succeeded += sum(threads.map(succeeds, requests))
+        memory = f"{initial_mib:>10.0f}{resident_mib(pid, peak=True):>10.0f}{resident_mib(pid):>10.0f}"
+    load = f"{clients} at once" if clients > 1 else f"{rounds} in sequence"
+    title = f"{size[0] * size[1] // 1_000_000} megapixels, {load}{', tensors' if as_tensors else ''}"
+    print(f"{title:<42}{succeeded:>7}/{rounds * clients}{memory}", flush=True)
 
 
-def wait_for_strangers(release: Path, image: bytes) -> None:
-    """Prints how long an image waits beside clients that are slow, or have gone."""
+def measure_beside_slow_clients(release: Path, image: bytes) -> None:
+    """Print the latency of a request beside clients that are slow, or have disconnected."""
     photograph = BytesIO()
-    Image.effect_noise(TELEPHONE, 60).convert("RGB").save(photograph, "JPEG")
-    with served(release) as (address, _, _), ExitStack() as connections:
+    Image.effect_noise(PHONE_PHOTOGRAPH, 60).convert("RGB").save(photograph, "JPEG")
+    with running_server(release) as (address, _, _), ExitStack() as connections:
 
-        def begin(size: int, sent: bytes) -> socket.socket:
+        def start_upload(size: int, sent: bytes) -> socket.socket:
             host, _, port = address.rpartition(":")
             client = connections.enter_context(socket.create_connection((host, int(port))))
             client.sendall(b"POST /predict HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size + sent)
             return client
 
-        def wait() -> str:
-            connection = HTTPConnection(address, timeout=PATIENCE)
+        def measure_latency() -> str:
+            connection = HTTPConnection(address, timeout=TIMEOUT_SECONDS)
             started = time.perf_counter()
             try:
                 connection.request("POST", "/predict", image)
                 connection.getresponse().read()
             except TimeoutError:
-                return f"no answer in {PATIENCE} s"
+                return f"no response in {TIMEOUT_SECONDS} s"
             return f"{time.perf_counter() - started:.2f} s"
 
-        wait()
-        print(f"alone: {wait()}")
-        slow = [begin(60 << 20, bytes(45 << 20)) for _ in range(3)]
+        measure_latency()  # warms up
+        print(f"alone: {measure_latency()}")
+        slow = [start_upload(60 << 20, bytes(45 << 20)) for _ in range(3)]
         for client in slow:
             client.sendall(bytes(1 << 16))
-        print(f"beside three slow uploads: {wait()}", flush=True)
+        print(f"beside three slow uploads: {measure_latency()}", flush=True)
         for client in slow:
             client.close()
-        gone = [begin(len(photograph.getvalue()), photograph.getvalue()) for _ in range(12)]
-        time.sleep(0.5)  # as long as these clients are patient
-        for client in gone:
+        abandoned = [start_upload(len(photograph.getvalue()), photograph.getvalue()) for _ in range(12)]
+        time.sleep(0.5)  # these clients' timeout
+        for client in abandoned:
             client.close()
-        print(f"after twelve clients have gone: {wait()}", flush=True)
+        print(f"after twelve clients have disconnected: {measure_latency()}", flush=True)
 
 
-def succeeds(ask: Ask) -> bool:
+def succeeds(request: Request) -> bool:
     try:
-        ask()
+        request()
     except (OSError, HTTPException, AssertionError):
         return False
     return True
 
 
-def resident(process: int, name: str = "VmRSS") -> str:
-    """MiB of memory that a process has, or had at most; "killed" if it is gone."""
-    found = re.search(rf"{name}:\s+(\d+)", Path(f"/proc/{process}/status").read_text(encoding="utf-8"))
-    return str(int(found[1]) // 1024) if found else "killed"
-
-
 @contextmanager
-def capped(memory: int) -> Iterator[str]:
-    """A control group of so many MiB: the file into which its processes are written."""
-    old = (CGROUPS / "memory").is_dir()
-    group = CGROUPS / ("memory" if old else "") / f"datavector-bench-{os.getpid()}"
-    group.mkdir()
-    (group / ("memory.limit_in_bytes" if old else "memory.max")).write_text(str(memory << 20), encoding="utf-8")
+def memory_cgroup(limit_mib: int) -> Iterator[str]:
+    """Create a cgroup with a memory limit, and yield the file into which a process writes its id to join it."""
+    is_v1 = (CGROUPS / "memory").is_dir()
+    cgroup = CGROUPS / ("memory" if is_v1 else "") / f"datavector-bench-{os.getpid()}"
+    cgroup.mkdir()
+    limit_file = cgroup / ("memory.limit_in_bytes" if is_v1 else "memory.max")
+    limit_file.write_text(str(limit_mib << 20), encoding="utf-8")
     try:
-        yield str(group / "cgroup.procs")
+        yield str(cgroup / "cgroup.procs")
     finally:
-        group.rmdir()
+        cgroup.rmdir()
 
 
 @contextmanager
-def served(release: Path, group: str = os.devnull) -> Iterator[tuple[str, str, int]]:
-    """The server's addresses for HTTP and gRPC, and its process id. It has begun to answer.
+def running_server(release: Path, cgroup_procs: str = os.devnull) -> Iterator[tuple[str, str, int]]:
+    """Start a server, and yield its HTTP address, gRPC address and process id once it listens.
 
     Args:
-        group: as `capped` gives it.
+        cgroup_procs: the `cgroup.procs` file of the cgroup in which the server runs.
     """
     addresses = ("--listen=127.0.0.1:0", "--grpc=127.0.0.1:0")
     command = (sys.executable, "-m", "datavector", "serve", str(release), "--unsigned", *addresses)
-    enter = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', group)
-    with subprocess.Popen([*enter, *command], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
+    join_cgroup = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', cgroup_procs)
+    with subprocess.Popen(
+        [*join_cgroup, *command], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    ) as process:
         assert process.stdout
-        said = ""
-        while not (http := re.search(r"http://(\S+)", said)):
-            said += process.stdout.readline()
-        grpc = re.search(r"gRPC on (\S+)", said)
+        output = ""
+        while not (http := re.search(r"http://(\S+)", output)):
+            line = process.stdout.readline()
+            if not line:
+                sys.exit(f"the server did not start; try: datavector serve {release} --unsigned")
+            output += line
+        grpc = re.search(r"gRPC on (\S+)", output)
         assert grpc
         try:
             yield http[1], grpc[1], process.pid
@@ -192,69 +204,71 @@ def served(release: Path, group: str = os.devnull) -> Iterator[tuple[str, str, i
             process.terminate()
 
 
-def measure(ways: Mapping[str, Callable[[], Ask]], clients: int) -> None:
-    """Prints a line for each way. Each client has a connection of its own."""
-    asks = {name: [connect() for _ in range(clients)] for name, connect in ways.items()}
-    times: dict[str, list[float]] = {name: [] for name in ways}
-    spent = dict.fromkeys(ways, 0.0)
+def print_latencies(apis: Mapping[str, Callable[[], Request]], clients: int) -> None:
+    """Print a line for each API. The ratio is that of its median latency to the first API's.
+
+    Args:
+        apis: by name, a function that opens a client's connection.
+    """
+    requests = {name: [connect() for _ in range(clients)] for name, connect in apis.items()}
+    latencies: dict[str, list[float]] = {name: [] for name in apis}
+    total_seconds = dict.fromkeys(apis, 0.0)
     with ThreadPoolExecutor(clients) as threads:
-        for turn in range(ROUNDS + 1):
-            for name in ways:
+        for round_number in range(ROUNDS + 1):
+            for name in apis:
                 started = time.perf_counter()
-                found = [
-                    each for client in threads.map(work, asks[name], [REQUESTS // clients] * clients) for each in client
-                ]
-                if turn:  # the first is for practice
-                    spent[name] += time.perf_counter() - started
-                    times[name] += found
-    beside = np.median(next(iter(times.values())))
-    for name, each in times.items():
-        half, most = np.percentile(each, [50, 99])
-        rate = len(each) / spent[name]
+                by_client = [*threads.map(time_requests, requests[name], [REQUESTS_PER_ROUND // clients] * clients)]
+                if round_number > 0:  # the first round warms up
+                    total_seconds[name] += time.perf_counter() - started
+                    latencies[name] += [seconds for client in by_client for seconds in client]
+    baseline = np.median(next(iter(latencies.values())))
+    for name, seconds in latencies.items():
+        p50, p99 = np.percentile(seconds, [50, 99])
+        rate = len(seconds) / total_seconds[name]
         print(
-            f"{name:<34}{clients:>8}{rate:>12.1f}{half * 1000:>10.1f}{most * 1000:>10.1f}{half / beside:>8.2f}",
+            f"{name:<34}{clients:>8}{rate:>12.1f}{p50 * 1000:>10.1f}{p99 * 1000:>10.1f}{p50 / baseline:>8.2f}",
             flush=True,
         )
 
 
-def work(ask: Ask, requests: int) -> Sequence[float]:
-    """Seconds that each request took."""
-    times = []
-    for _ in range(requests):
+def time_requests(request: Request, count: int) -> Sequence[float]:
+    """Repeat a request, and return each latency in seconds."""
+    latencies = []
+    for _ in range(count):
         started = time.perf_counter()
-        ask()
-        times.append(time.perf_counter() - started)
-    return times
+        request()
+        latencies.append(time.perf_counter() - started)
+    return latencies
 
 
-def over_http(address: str, name: str, pixels: NDArray[Any]) -> Ask:
+def http_tensor_request(address: str, name: str, pixels: NDArray[Any]) -> Request:
     tensor = tritonclient.http.InferInput("images", pixels.shape, "UINT8")
     tensor.set_data_from_numpy(pixels)
     body, length = tritonclient.http.InferenceServerClient.generate_request_body([tensor])
-    return post(address, f"/v2/models/{name}/infer", body, {"Inference-Header-Content-Length": str(length)})
+    return post_request(address, f"/v2/models/{name}/infer", body, {"Inference-Header-Content-Length": str(length)})
 
 
-def over_grpc(address: str, name: str, pixels: NDArray[Any]) -> Ask:
+def grpc_tensor_request(address: str, name: str, pixels: NDArray[Any]) -> Request:
     client = tritonclient.grpc.InferenceServerClient(address)
     tensor = tritonclient.grpc.InferInput("images", pixels.shape, "UINT8")
     tensor.set_data_from_numpy(pixels)
     return lambda: client.infer(name, [tensor])
 
 
-def as_file(address: str, image: bytes) -> Ask:
-    return post(address, "/predict", image, {})
+def file_request(address: str, image: bytes) -> Request:
+    return post_request(address, "/predict", image, {})
 
 
-def post(address: str, path: str, body: bytes, headers: dict[str, str]) -> Ask:
+def post_request(address: str, path: str, body: bytes, headers: dict[str, str]) -> Request:
     connection = HTTPConnection(address)
 
-    def ask() -> None:
+    def request() -> None:
         connection.request("POST", path, body, headers)
         reply = connection.getresponse()
         assert reply.read()
         assert reply.status == 200
 
-    return ask
+    return request
 
 
 if __name__ == "__main__":

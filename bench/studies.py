@@ -1,21 +1,19 @@
-"""Draws an archive of CT studies: forty slices each, of which three show a lesion, or none does.
+"""Synthetic CT studies as a PACS exports them: forty slices each, of which three show a lesion, or none does.
 
     python -m bench.studies OUTPUT --studies 200 --seed 0
 
-OUTPUT then has what an archive's export and a hospital's list have: `export/` with DICOM files in folders that name
-nobody, and scouts among them; and `diagnoses.csv` with the columns PatientID and diagnosis. `lesions.csv` is for
-measurements alone: the slices that show a lesion.
+writes `export/`, with DICOM files and scouts in folders that name no patient; `diagnoses.csv`, with the columns
+PatientID and diagnosis; and `lesions.csv`, which lists the slices with a lesion and serves only for evaluation.
 
     python -m bench.studies OUTPUT --release RELEASE
 
-says how often the picture that a release names as decisive shows the lesion.
+prints how often the slice that a release reports as decisive shows the lesion.
 """
 
 from __future__ import annotations
 
-import argparse
 import csv
-from collections.abc import Mapping
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -24,119 +22,150 @@ import numpy as np
 import pydicom
 from numpy.typing import NDArray
 from pydicom.dataset import FileMetaDataset
-from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian
+from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, generate_uid
 
-from datavector.release.predict import predict
+from bench.cli import create_parser
+from bench.predictions import predict_or_exit
 
-SLICES, SHOWING, SIZE = 40, 3, 192
-DIAGNOSES = ("no lesion", "lesion")
+SLICES = 40
+LESION_SLICES = 3
+SIZE = 192  # pixels
 
 
-def draw(random: np.random.Generator, *, lesion: bool) -> tuple[NDArray[np.int16], range]:
-    """The Hounsfield units of a study, shape (SLICES, SIZE, SIZE), and the slices that show a lesion."""
+def draw_volume(random: np.random.Generator, *, has_lesion: bool) -> tuple[NDArray[np.int16], range]:
+    """Draw an abdomen in Hounsfield units, shape (SLICES, SIZE, SIZE). Also return the slices that show a lesion."""
     y, x = (np.mgrid[0:SIZE, 0:SIZE] / SIZE - 0.5) / random.uniform(0.9, 1.1)
     volume = np.full((SLICES, SIZE, SIZE), -1000.0)
 
-    def fill(at: int, place: tuple[float, float], sides: tuple[float, float], units: float) -> NDArray[np.bool_]:
-        inside = ((y - place[0]) / sides[0]) ** 2 + ((x - place[1]) / sides[1]) ** 2 < 1
-        volume[at][inside] = units
-        return np.asarray(inside)
+    def fill_ellipse(index: int, centre: tuple[float, float], radii: tuple[float, float], hounsfield: float) -> None:
+        volume[index][((y - centre[0]) / radii[0]) ** 2 + ((x - centre[1]) / radii[1]) ** 2 < 1] = hounsfield
 
-    width, liver = random.uniform(0.38, 0.46), random.uniform(50, 65)
-    begin = int(random.integers(4, SLICES - 4 - SHOWING)) if lesion else 0
-    spot = random.uniform(-0.08, 0.08), random.uniform(-0.22, -0.1)
-    for at in range(SLICES):
-        share = np.sin(np.pi * (at + 3) / (SLICES + 6))
-        fill(at, (0, 0), (0.33, width), -90)
-        fill(at, (0, 0), (0.29, width - 0.04), 40)
-        fill(at, (0.2, 0), (0.06, 0.06), 350)
-        fill(at, (-0.02, -0.16), (0.2 * share, 0.19 * share), liver)
-        fill(at, (0.02, 0.2), (0.1 * share, 0.08 * share), 80)
-        fill(at, (0.09, 0.07), (0.025, 0.025), 150)
-        if lesion and begin <= at < begin + SHOWING:
-            side = random.uniform(0.045, 0.06) * (1 if at == begin + 1 else 0.75)
-            fill(at, spot, (side, side), liver - 45)
+    body_width = random.uniform(0.38, 0.46)
+    liver_hounsfield = random.uniform(50, 65)
+    lesion_slices = range(0)
+    if has_lesion:
+        first = int(random.integers(4, SLICES - 4 - LESION_SLICES))
+        lesion_slices = range(first, first + LESION_SLICES)
+    lesion_centre = (random.uniform(-0.08, 0.08), random.uniform(-0.22, -0.1))
+    for index in range(SLICES):
+        scale = np.sin(np.pi * (index + 3) / (SLICES + 6))  # organs are largest in the middle slices
+        fill_ellipse(index, (0, 0), (0.33, body_width), -90)  # fat
+        fill_ellipse(index, (0, 0), (0.29, body_width - 0.04), 40)  # soft tissue
+        fill_ellipse(index, (0.2, 0), (0.06, 0.06), 350)  # spine
+        fill_ellipse(index, (-0.02, -0.16), (0.2 * scale, 0.19 * scale), liver_hounsfield)
+        fill_ellipse(index, (0.02, 0.2), (0.1 * scale, 0.08 * scale), 80)  # spleen
+        fill_ellipse(index, (0.09, 0.07), (0.025, 0.025), 150)  # aorta
+        if index in lesion_slices:
+            radius = random.uniform(0.045, 0.06) * (1 if index == lesion_slices[1] else 0.75)
+            fill_ellipse(index, lesion_centre, (radius, radius), liver_hounsfield - 45)
     volume += random.normal(0, 12, volume.shape)
-    return volume.astype(np.int16), range(begin, begin + SHOWING if lesion else begin)
+    return volume.astype(np.int16), lesion_slices
 
 
-def write(folder: Path, volume: NDArray[np.int16], patient: str, description: str, number: int, study: str) -> None:
-    """Writes the slices of a series as DICOM files, named in the order in which an archive happens to give them."""
+def write_series(
+    folder: Path, volume: NDArray[np.int16], description: str, *, patient: str, study_uid: str, seed: int
+) -> None:
+    """Write slices as DICOM files, whose names are in random order."""
     folder.mkdir(parents=True)
-    series = pydicom.uid.generate_uid(entropy_srcs=[study, description])
-    for name, at in enumerate(np.random.default_rng(number).permutation(len(volume))):
-        file = pydicom.Dataset()
-        file.file_meta = FileMetaDataset()
-        file.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
-        file.SOPClassUID = file.file_meta.MediaStorageSOPClassUID = CTImageStorage
-        uid = pydicom.uid.generate_uid(entropy_srcs=[series, str(at)])
-        file.SOPInstanceUID = file.file_meta.MediaStorageSOPInstanceUID = uid
-        file.PatientID, file.StudyInstanceUID, file.SeriesInstanceUID = patient, study, series
-        file.Modality, file.SeriesDescription, file.InstanceNumber = "CT", description, int(at) + 1
-        file.ImageType = ["ORIGINAL", "PRIMARY", "LOCALIZER" if "Topogram" in description else "AXIAL"]
-        file.ImagePositionPatient, file.ImageOrientationPatient = [0, 0, 5 * int(at)], [1, 0, 0, 0, 1, 0]
-        file.PixelSpacing, file.RescaleSlope, file.RescaleIntercept = [2, 2], 1, 0
-        file.Rows, file.Columns = volume.shape[1:]
-        file.SamplesPerPixel, file.PhotometricInterpretation = 1, "MONOCHROME2"
-        file.BitsAllocated, file.BitsStored, file.HighBit, file.PixelRepresentation = 16, 16, 15, 1
-        file.PixelData = volume[at].tobytes()
-        file.save_as(folder / f"IM{name:05}", enforce_file_format=True)
+    series_uid = generate_uid(entropy_srcs=[study_uid, description])
+    for file_number, index in enumerate(np.random.default_rng(seed).permutation(len(volume))):
+        dataset = pydicom.Dataset()
+        dataset.file_meta = FileMetaDataset()
+        dataset.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
+        dataset.SOPClassUID = dataset.file_meta.MediaStorageSOPClassUID = CTImageStorage
+        instance_uid = generate_uid(entropy_srcs=[series_uid, str(index)])
+        dataset.SOPInstanceUID = dataset.file_meta.MediaStorageSOPInstanceUID = instance_uid
+        attributes = {
+            "PatientID": patient,
+            "StudyInstanceUID": study_uid,
+            "SeriesInstanceUID": series_uid,
+            "Modality": "CT",
+            "SeriesDescription": description,
+            "InstanceNumber": int(index) + 1,
+            "ImageType": ["ORIGINAL", "PRIMARY", "LOCALIZER" if "Topogram" in description else "AXIAL"],
+            "ImagePositionPatient": [0, 0, 5 * int(index)],
+            "ImageOrientationPatient": [1, 0, 0, 0, 1, 0],
+            "PixelSpacing": [2, 2],
+            "RescaleSlope": 1,
+            "RescaleIntercept": 0,
+            "Rows": volume.shape[1],
+            "Columns": volume.shape[2],
+            "SamplesPerPixel": 1,
+            "PhotometricInterpretation": "MONOCHROME2",
+            "BitsAllocated": 16,
+            "BitsStored": 16,
+            "HighBit": 15,
+            "PixelRepresentation": 1,
+            "PixelData": volume[index].tobytes(),
+        }
+        for keyword, value in attributes.items():
+            setattr(dataset, keyword, value)
+        dataset.save_as(folder / f"IM{file_number:05}", enforce_file_format=True)
 
 
-def make(folder: Path, seed: int, number: int) -> tuple[str, str, list[int]]:
-    """Writes one study. Returns its patient, the diagnosis, and the InstanceNumbers that show a lesion."""
-    random, patient = np.random.default_rng([seed, number]), f"{7 * number + 100_000 * (seed + 1)}"
-    volume, showing = draw(random, lesion=bool(number % 2))
-    study, place = pydicom.uid.generate_uid(entropy_srcs=[str(seed), str(number)]), folder / f"PA{number:04}" / "ST0000"
-    write(place / "SE0000", volume[:1], patient, "Topogram", number, study)
-    write(place / "SE0001", volume, patient, "Abdomen 5.0", number, study)
-    return patient, DIAGNOSES[number % 2], [at + 1 for at in showing]
+def write_study(export: Path, seed: int, number: int) -> tuple[str, list[str]]:
+    """Write one study; every second has a lesion. Return its patient, and the InstanceNumbers that show the lesion."""
+    patient = str(7 * number + 100_000 * (seed + 1))
+    volume, lesion_slices = draw_volume(np.random.default_rng([seed, number]), has_lesion=number % 2 == 1)
+    study_uid = generate_uid(entropy_srcs=[str(seed), str(number)])
+    folder = export / f"PA{number:04}" / "ST0000"
+    write_series(folder / "SE0000", volume[:1], "Topogram", patient=patient, study_uid=study_uid, seed=number)
+    write_series(folder / "SE0001", volume, "Abdomen 5.0", patient=patient, study_uid=study_uid, seed=number)
+    return patient, [str(index + 1) for index in lesion_slices]
 
 
-def measure(folder: Path, release: Path) -> None:
-    """Prints how often a release is right, and how often the picture that decided shows the lesion."""
-    lesions = {row["PatientID"]: row["slices"].split() for row in _read(folder / "lesions.csv")}
-    places = {_patient(path): path for path in sorted((folder / "export").glob("*"))}
-    right = named = found = 0
-    for patient, answer in zip(places, predict(release, [*places.values()]), strict=True):
-        label = DIAGNOSES[bool(lesions[patient])]
-        right += answer["label"] == label
-        if lesions[patient]:
-            decided = pydicom.dcmread(answer["decided_by"]["lesion"]["image"], stop_before_pixels=True)
-            named += str(decided.InstanceNumber) in lesions[patient]
-            found += answer["label"] == label
-    ill = sum(map(bool, lesions.values()))
-    print(f"{right} of {len(places)} studies recognised, {found} of {ill} with a lesion")
-    print(f"the picture that decided shows the lesion in {named} of {ill}")
+def write_archive(folder: Path, studies: int, seed: int) -> None:
+    with ProcessPoolExecutor() as pool:
+        lesions = dict(pool.map(partial(write_study, folder / "export", seed), range(studies)))
+    diagnoses = [(patient, _diagnosis(slices)) for patient, slices in lesions.items()]
+    _write_csv(folder / "diagnoses.csv", [("PatientID", "diagnosis"), *diagnoses])
+    slice_lists = [(patient, " ".join(slices)) for patient, slices in lesions.items()]
+    _write_csv(folder / "lesions.csv", [("PatientID", "slices"), *slice_lists])
 
 
-def _patient(folder: Path) -> str:
-    return str(pydicom.dcmread(next(folder.rglob("IM*")), stop_before_pixels=True).PatientID)
+def evaluate_release(folder: Path, release: Path) -> None:
+    """Print how often a release is correct, and how often the decisive slice shows the lesion."""
+    with (folder / "lesions.csv").open(newline="", encoding="utf-8") as file:
+        lesions = {row["PatientID"]: row["slices"].split() for row in csv.DictReader(file)}
+    studies = sorted((folder / "export").glob("*"))
+    correct = detected = localised = 0
+    for study, prediction in zip(studies, predict_or_exit(release, studies), strict=True):
+        slices = lesions[_read_header(next(study.rglob("IM*"))).PatientID]
+        is_correct = prediction["label"] == _diagnosis(slices)
+        correct += int(is_correct)
+        if slices:
+            decisive = _read_header(prediction["decided_by"]["lesion"]["image"])
+            localised += int(str(decisive.InstanceNumber) in slices)
+            detected += int(is_correct)
+    positives = sum(1 for slices in lesions.values() if slices)
+    print(f"{correct} of {len(studies)} studies are classified correctly, and {detected} of {positives} with a lesion")
+    print(f"the decisive slice shows the lesion in {localised} of {positives}")
 
 
-def _read(path: Path) -> list[Mapping[str, str]]:
-    with path.open(newline="", encoding="utf-8") as file:
-        return list(csv.DictReader(file))
+def _diagnosis(lesion_slices: Sequence[str]) -> str:
+    return "lesion" if lesion_slices else "no lesion"
+
+
+def _read_header(path: Path | str) -> pydicom.Dataset:
+    return pydicom.dcmread(path, stop_before_pixels=True)
+
+
+def _write_csv(path: Path, rows: Iterable[Sequence[str]]) -> None:
+    with path.open("w", newline="", encoding="utf-8") as file:
+        csv.writer(file).writerows(rows)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = create_parser(__doc__)
     parser.add_argument("output", type=Path)
     parser.add_argument("--studies", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--release", type=Path)
-    chosen = parser.parse_args()
-    if chosen.release:
-        measure(chosen.output, chosen.release)
-        return
-    with ProcessPoolExecutor() as pool:
-        found = list(pool.map(partial(make, chosen.output / "export", chosen.seed), range(chosen.studies)))
-    for name, header, rows in (
-        ("diagnoses", ("PatientID", "diagnosis"), [(patient, diagnosis) for patient, diagnosis, _ in found]),
-        ("lesions", ("PatientID", "slices"), [(patient, " ".join(map(str, slices))) for patient, _, slices in found]),
-    ):
-        with (chosen.output / f"{name}.csv").open("w", newline="", encoding="utf-8") as file:
-            csv.writer(file).writerows([header, *rows])
+    arguments = parser.parse_args()
+    if arguments.release:
+        evaluate_release(arguments.output, arguments.release)
+    else:
+        write_archive(arguments.output, arguments.studies, arguments.seed)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,17 @@
+"""Run a release on files, all of which must be readable."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import cast
+
+from datavector.release.predict import predict
+from datavector.release.prediction_types import Prediction
+
+
+def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[Prediction]:
+    for prediction in predict(release, images):
+        if "error" in prediction:
+            raise SystemExit(f"a prediction failed: {prediction}")
+        yield cast(Prediction, prediction)
