@@ -1,1 +1,4 @@
-"""The hospital's agent: fine-tunes on local images, uploads the data vector, and evaluates the merged models."""
+"""The agent: the federated learning client that runs at a hospital.
+
+It fine-tunes on local images, uploads the weight delta (a "data vector"), and evaluates the merged models.
+"""

@@ -1,4 +1,9 @@
-"""The hospital's commands. Heavy modules are imported inside each command, so that `--help` is fast."""
+"""The hospital's commands. Heavy modules are imported inside each command, so that `--help` is fast.
+
+A vector (data vector) is the weight delta from fine-tuning: the fine-tuned minus the starting weights. A release is a
+merged model as the aggregator publishes it: a folder with ONNX model, model card and signature. A policy is the
+aggregator's set of rules for merging the vectors of one base model.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ from datavector.commands.groups import (
 )
 from datavector.errors import DataError, UsageError
 
+# Older flags that are still accepted, each with the dotted name of the setting that it stands for.
 FLAGS = {"--hospital": "hospital", "--aggregator": "aggregator", "--state": "state", **TLS_FLAGS}
 RELEASE_FLAGS = FLAGS | {"--policy": "policy"}
 AGENT_FLAGS = RELEASE_FLAGS | {
@@ -77,6 +83,7 @@ def check_images(
     names: Annotated[bool, typer.Option("--names", help="Print file names, which may contain patient names.")] = False,
 ) -> None:
     """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
+    # "several" is the older name of "multilabel". `pictures` is the maximum number of images that share one label.
     is_multilabel = labels in ("several", "multilabel")
     has_input_options = any((classes, values, window, percentiles))
     if base is not None and (is_multilabel or has_input_options or pictures > 1):
@@ -92,7 +99,7 @@ def check_images(
     data_settings = settings.require_data()
     from datavector.data import require_manifest_size
 
-    require_manifest_size(data_settings.path)  # before torch is imported, which takes seconds
+    require_manifest_size(data_settings.path)  # fails early: the imports below load torch, which takes seconds
     from agent.evaluation.dataset_check import run_check
     from datavector.artifacts.base_model import InputOptions
     from datavector.utils.names import show_file_paths

@@ -1,4 +1,14 @@
-"""`datavector agent ledger`: a readable account of everything that the hospital has sent."""
+"""`datavector agent ledger`: a readable account of everything that the hospital has sent.
+
+The ledger is the agent's append-only log of everything that it has sent, and of the hospital's decisions. Its entries
+include:
+
+- vector: the weight delta from fine-tuning.
+- announcement: a vector's digest and image counts, which are sent before the vector.
+- visit: the report on a local evaluation of a merged model (a release).
+- DP query: a visit that is answered only with differentially private statistics. A hospital that sends nothing else is
+  a guest, and its privacy budget is its "guarantee".
+"""
 
 from __future__ import annotations
 
@@ -26,7 +36,7 @@ from datavector.utils.log import printable
 from datavector.wire.private_visits import from_guest_message
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, VectorInfo, VisitReport
 
-# Fields of a VisitReport that reveal no patient. `guest` is protected by differential privacy.
+# Fields of a VisitReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
 _NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
 
 
@@ -38,6 +48,7 @@ def print_ledger(state: StateFolder, *, as_json: bool) -> None:
         if as_json:
             print(entry.to_json())
         else:
+            # 19 characters are "sha256:" and 12 digits.
             subject = " ".join(part for part in (entry.version, entry.base[:19]) if part)
             size = f"{entry.bytes:>12,} bytes" if entry.bytes else f"{'':>18}"
             summary = f"{entry.state:<11} {entry.what:<12} {size}  {entry.sha256[:16]:<16}"
@@ -63,7 +74,7 @@ def print_entry(state: StateFolder, number: int) -> None:
         lines = ["Another version of DataVector wrote this line. All that was sent:", *_format_payload(entry)]
     for line in lines:
         print(printable(line))
-    if noise_scales([entry]):
+    if noise_scales([entry]):  # the entry is a DP query
         print(describe_guarantee(entries[:number]))
 
 
@@ -139,7 +150,7 @@ def _describe_visit(report: VisitReport, base: BaseModel) -> Iterator[str]:
             f"Patients, rounded up: {flow.taught} in training, {flow.held_out} held out; "
             f"{flow.left_out} of these are in no result."
         )
-    if report.HasField("validation"):
+    if report.HasField("validation"):  # results on the held-out patients
         yield from _describe_results(report.validation, base)
     for group in report.groups:
         yield from _format_histograms(group.scores, base, f"Those of them whose {group.trait} is {group.value}")
@@ -192,9 +203,10 @@ def _describe_feature_statistics(statistics: FeatureSums, base: BaseModel) -> It
 
 def describe_guarantee(entries: Sequence[Entry]) -> str:
     """State the differential privacy guarantee that holds for these ledger entries together."""
-    mu = spent_mu(entries)
+    mu = spent_mu(entries)  # the privacy loss so far, in Gaussian differential privacy
     if not mu:
         return "Nothing has left with a guarantee."
+    # Round up to two decimals. The 1e-4 keeps floating-point error from turning 0.70 into 0.71.
     bound = math.ceil(100 * auroc_from_mu(mu) - 1e-4) / 100
     unprotected = [str(number) for number, entry in enumerate(entries, 1) if _is_unprotected(entry)]
     opening = f"Apart from lines {', '.join(unprotected)}, which have no guarantee: from" if unprotected else "From"

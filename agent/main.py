@@ -1,5 +1,15 @@
 """The agent's main loop: preflight checks, base model download, fine-tuning, upload, evaluation visits.
 
+Terms:
+
+- vector: the weight delta from fine-tuning. Its announcement is the metadata that is sent first: digest, image counts.
+- policy: the aggregator's rules for merging the vectors of one base model. A release is a merged model.
+- visit: a local evaluation of a release. The reply to a poll (`offer`) names the release to evaluate.
+- guest: a hospital that does not train, and only answers differentially private (DP) queries.
+- cohort: hospitals whose vectors enter a model together, so that comparing two releases reveals no single vector.
+- withdrawal: the permanent removal of a hospital's vectors, which revokes the releases that contain them.
+- ledger: the agent's log of everything that it has sent, and of the hospital's decisions.
+
 Modules that need torchvision are imported after the preflight checks: the import takes seconds, and would delay errors.
 """
 
@@ -71,11 +81,13 @@ RETRYABLE_ERRORS = (ArtifactError, *TRANSIENT_ERRORS)  # a later poll may succee
 def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     """Fine-tune, upload the vector, and evaluate each new release until stopped.
 
-    The agent starts over when the policy gets another base model, and stands by after a withdrawal.
+    The agent starts over when the policy gets another base model. After a withdrawal it stands by: it waits for
+    `datavector rejoin`.
 
     Args:
         once: return after the first poll, and raise AlreadyWithdrawn instead of standing by.
-        trains: if False, only evaluate releases. The hospital must have uploaded a vector before.
+        trains: if False, only evaluate releases. Unless the settings make the hospital a guest or evaluation-only, it
+            must have trained a vector before.
     """
     configure_logging(settings.log_format, settings.log_level)
     redact_labels()
@@ -85,7 +97,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     try:
         _check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
-            withdrawn = threading.Event()  # an agent that stands by works as intended, so it is ready, too
+            withdrawn = threading.Event()  # once set, the readiness probe passes: standing by is no failure
             if settings.metrics_port:
                 serve_metrics(
                     agent.metrics.registry,
@@ -120,25 +132,25 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
 
 def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
     """Prepare, train if this hospital does, and poll until the policy's base model changes."""
-    ready = _prepare(agent, partial(_find_policy, agent), preflight.log_check)
+    inputs = _prepare(agent, partial(_find_policy, agent), preflight.log_check)
     agent.prepared = True
     if agent.settings.visits.as_guest:
         logger.debug("guest mode: answering DP queries only")
-        poll_releases(agent, ready, VectorInfo(), once=once, trains=False)
+        poll_releases(agent, inputs, VectorInfo(), once=once, trains=False)
         return
     trains = trains and agent.settings.training.enabled
     if trains:
-        vector = contribute(agent, ready)
+        vector_info = contribute(agent, inputs)
     elif is_evaluation_only(agent.settings):
         logger.debug("training is disabled and no vector exists: evaluating releases only")
-        vector = VectorInfo()
+        vector_info = VectorInfo()
     else:
         announcement = read_stored(agent.state.announcement, VectorInfo())
-        if announcement is None or announcement.base_digest != ready.base.digest:
+        if announcement is None or announcement.base_digest != inputs.base.digest:
             logger.warning("releases are not evaluated before this hospital has trained: run `datavector agent --once`")
             return
-        vector = announcement
-    poll_releases(agent, ready, vector, once=once, trains=trains)
+        vector_info = announcement
+    poll_releases(agent, inputs, vector_info, once=once, trains=trains)
 
 
 def await_certificate(agent: Agent) -> None:
@@ -169,7 +181,7 @@ def stand_by(agent: Agent) -> None:
 
 
 def _repeat_withdrawals(agent: Agent, client: Client) -> None:
-    """Replay earlier withdrawals if that is due, and log the outcome when it changes."""
+    """Send earlier withdrawals again if that is due, as the aggregator may have lost them. Log a changed outcome."""
     try:
         if agent.withdrawal_replay.replay_if_due(client):
             agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
@@ -208,6 +220,8 @@ def _prepare(
 ) -> TrainingInputs:
     """Run the remaining checks, download the base model, and index the images.
 
+    Also save the policy and the hospital's class counts in the state folder.
+
     Args:
         find_policy: returns the policy to take part in, and the text of its check line.
         report: prints or logs a check line.
@@ -241,6 +255,7 @@ def poll_releases(agent: Agent, ready: TrainingInputs, vector: VectorInfo, *, on
     Returns when the policy gets another base model. Revocations are reported even if visits are disabled.
 
     Args:
+        ready: the policy, base model and images that passed the preflight checks.
         vector: the announcement of this hospital's vector; empty for a guest or an evaluation-only hospital.
         once: return after the first poll.
         trains: if False, never retrain.
@@ -295,7 +310,8 @@ def _requested_start(offer: BeginVisitReply) -> Network | None:
     return offer.anew if offer.HasField("anew") else None
 
 
-def _create_visitor(agent: Agent, ready: TrainingInputs, vector: VectorInfo) -> Visitor | GuestVisitor:
+def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
+    """Create the object that evaluates releases. For a guest, also record its privacy budget in the ledger."""
     from agent.training.evaluation_visit import Visitor
     from agent.training.private_visit import GuestVisitor
     from datavector.training.device import choose_device
@@ -309,8 +325,8 @@ def _create_visitor(agent: Agent, ready: TrainingInputs, vector: VectorInfo) -> 
             budget=budget,
             client=agent.client,
             ledger=agent.state.ledger,
-            base=ready.base,
-            load_images=lambda: load_images(agent, ready, ("train",))[0],
+            base=inputs.base,
+            load_images=lambda: load_images(agent, inputs, ("train",))[0],
             report_progress=partial(report_progress, agent),
             device=device,
         )
@@ -318,12 +334,12 @@ def _create_visitor(agent: Agent, ready: TrainingInputs, vector: VectorInfo) -> 
         settings=settings.visits,
         client=agent.client,
         ledger=agent.state.ledger,
-        base=ready.base,
-        vector=agent.state.vector if vector.sha256 else None,
-        announced=vector.class_counts or [0] * len(ready.base.classes),  # older agents sent no class counts
-        load_images=lambda split: load_images(agent, ready, (split,))[0],
-        held_out="test" if len(ready.images.subset("test")) else "val",
-        records=ready.images.records,
+        base=inputs.base,
+        vector=agent.state.vector if vector_info.sha256 else None,
+        announced=vector_info.class_counts or [0] * len(inputs.base.classes),  # older agents sent no class counts
+        load_images=lambda split: load_images(agent, inputs, (split,))[0],
+        held_out="test" if len(inputs.images.subset("test")) else "val",
+        records=inputs.images.records,
         has_complete_history=TrainingHistory.read(agent.state).whole,
         page=agent.state.page,
         device=device,
@@ -360,11 +376,13 @@ def poll_aggregator(agent: Agent, policy: str) -> BeginVisitReply:
 
 
 def _has_other_base(agent: Agent, policy: PolicyInfo) -> bool:
+    """Whether the policy now has another base model. False if the policy is gone, or has no base model."""
     policies = {current.name: current.base_digest for current in agent.client.describe().policies}
     return policies.get(policy.name, policy.base_digest) not in ("", policy.base_digest)
 
 
 def _wait(agent: Agent, seconds: float) -> None:
+    """Free the GPU's memory and sleep. Raise Interrupted if the agent is stopped meanwhile."""
     from datavector.training.device import release_gpu_memory
 
     release_gpu_memory()

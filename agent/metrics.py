@@ -1,4 +1,9 @@
-"""The agent's Prometheus metrics, served if `metrics_port` is set."""
+"""The agent's Prometheus metrics, served if `metrics_port` is set.
+
+A vector is the weight delta that the agent uploads. A release is a merged model as the aggregator publishes it. A
+release is revoked when a hospital withdraws data that went into it. In metric names, a "visit" or "look" is a poll of
+the aggregator.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ class Metrics:
             "Unix time of the last successful poll for revocations.",
             registry=self.registry,
         )
-        self.last_poll.set(float("nan"))
+        self.last_poll.set(float("nan"))  # until the first poll; 0 would mean 1970
         self.serving_revoked = Gauge(
             "datavector_agent_revoked_release_answering",
             "1 while the managed Triton server may still serve a revoked release.",

@@ -1,4 +1,9 @@
-"""`datavector relay`: delivers the offline bundles of air-gapped hospitals to the aggregator."""
+"""`datavector relay`: delivers the offline bundles of air-gapped hospitals to the aggregator.
+
+An offline bundle is a signed, encrypted file of requests or replies, carried between an air-gapped hospital and the
+aggregator. This command runs on a connected machine. The medium is the folder with the bundles, such as a USB drive:
+`from-NAME.letter` is a hospital's bundle, and `to-NAME.letter` the reply.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +24,16 @@ from datavector.utils.console import ProgressCallback, print_line, progress
 
 logger = logging.getLogger(__name__)
 
-PATIENCE_SECONDS = 120
+PATIENCE_SECONDS = 120  # how long to retry an unreachable aggregator
 
 
 def relay_bundles(settings: AgentSettings, folder: Path) -> None:
     """Deliver each hospital's newest bundle in `folder`, and write the aggregator's reply beside it.
 
     A hospital that has only put its certificate there gets the aggregator's first bundle.
+
+    If one hospital's delivery fails, the others are still delivered, and the last error is raised at the end.
+    Only an unreachable aggregator or a stop signal ends the command at once.
     """
     if settings.offline_dir:
         raise UsageError(
@@ -88,8 +96,12 @@ def _exchange(client: Client, hospital: str, contents: MediumContents, medium: P
 
 
 def _newest_copies(hospital: str, contents: MediumContents) -> list[Path]:
-    """All copies of a hospital's newest bundle. An older bundle is no substitute: it may hold a withdrawn vector."""
+    """List all copies of a hospital's newest bundle.
+
+    An older bundle is no substitute: it may hold weights that the hospital has withdrawn since.
+    """
     bundles = [bundle for bundle in contents.bundles if bundle.sender.hospital == hospital]
+    # The bundles are sorted newest first.
     return [bundle.path for bundle in bundles if bundle.sequence == bundles[0].sequence]
 
 

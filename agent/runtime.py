@@ -1,4 +1,8 @@
-"""The runtime context of an agent: connection, state folder and signal handling. Does not import torch."""
+"""The runtime context of an agent: connection, state folder and signal handling. Does not import torch.
+
+A release is a merged model as the aggregator publishes it, and a policy is the aggregator's set of rules for merging.
+In offline mode, an air-gapped hospital exchanges files (offline bundles) instead of making gRPC calls.
+"""
 
 from __future__ import annotations
 
@@ -58,8 +62,10 @@ class Agent:
     Attributes:
         stop: set by SIGTERM or SIGINT.
         prepared: whether all preflight checks have passed.
-        revoked: the fetched releases that are revoked, as last logged.
-        failed_retrainings: versions from which a retraining failed permanently; "" stands for the base model.
+        revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
+        withdrawal_replay: schedules the resending of this hospital's own withdrawals.
+        failed_retrainings: names of the merged models from which a retraining failed permanently; "" stands for the
+            base model.
     """
 
     settings: AgentSettings
@@ -88,7 +94,7 @@ def require_connection(settings: AgentSettings, consequence: str) -> None:
 def exit_on_signal(exit_code: int) -> None:
     """Exit immediately on SIGTERM and SIGINT, until `open_agent` installs its graceful handlers.
 
-    PID 1 of a container ignores signals for which it has no handler.
+    A handler is needed because PID 1 of a container ignores signals for which it has none.
     """
 
     def stop(_number: int, _frame: FrameType | None) -> None:
@@ -104,6 +110,8 @@ def open_agent(
     settings: AgentSettings, *, patience_seconds: float | None = None, reading: bool = False
 ) -> Iterator[Agent]:
     """Connect, and make SIGTERM and SIGINT raise Interrupted at the next safe point.
+
+    A second signal exits at once. The signal handlers stay installed after the block.
 
     Args:
         patience_seconds: how long to retry an unreachable aggregator; None is forever, 0 a single attempt.
@@ -170,6 +178,7 @@ def connect(
     files = CertificateFiles(settings.tls.certificate, settings.tls.key, settings.tls.ca)
     state = StateFolder(settings.state)
     if settings.offline_dir:
+        # `guest`: sends only differentially private statistics. `only_looks`: evaluates releases, but never retrains.
         poll_request = BeginVisitRequest(
             policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.accepts_retraining
         )

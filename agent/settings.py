@@ -1,6 +1,17 @@
 """A hospital's settings: agent.toml, DATAVECTOR_AGENT_* environment variables, flags.
 
 `make values` copies the descriptions below to docs/agent.md and to the chart's values.
+
+Terms in the descriptions:
+
+- vector: the weight delta from fine-tuning. Its announcement is the metadata that is sent first: digest, image counts.
+- policy: the aggregator's rules for merging the vectors of one base model. A release is a merged model.
+- visit: a local evaluation of a release, which uploads metrics and feature statistics (sums of backbone features).
+- cohort: hospitals whose vectors enter a model together, so that comparing two releases reveals no single vector.
+- guest: a hospital that does not train, and only answers differentially private (DP) queries.
+- finding: one label of a multi-label model.
+- manifest: a table that lists the images with their labels. Its column `reader` names who labelled an image.
+- offline bundle: a file of requests or replies, carried between an air-gapped hospital and the aggregator.
 """
 
 from __future__ import annotations
@@ -25,13 +36,14 @@ PREFIX = "DATAVECTOR_AGENT_"
 # Placeholders for required settings, in commands that do not connect to the aggregator.
 PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
 
+# Empty, or HH:MM-HH:MM.
 _HOURS = r"^$|^([01][0-9]|2[0-3]):[0-5][0-9]-([01][0-9]|2[0-3]):[0-5][0-9]$"
 _DNS_LABEL = "[A-Za-z0-9_-]{1,63}"
-_PORT = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
+_PORT = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"  # 1 to 65535
 
 
 def _parse_json(value: Any, empty: str = "{}") -> Any:
-    """Parse a mapping or list that an environment variable or `--set` gives as JSON text."""
+    """Parse a mapping or list that an environment variable or `--set` gives as JSON text; "" stands for `empty`."""
     try:
         return json.loads(value or empty) if isinstance(value, str) else value
     except ValueError:

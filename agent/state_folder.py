@@ -1,19 +1,19 @@
 """The layout of an agent's state folder.
 
 ledger.jsonl            disclosure ledger: everything that was sent, and the hospital's decisions
-vector.safetensors      the data vector that was trained from the base model
-vector.json             its announcement (digest, size, image counts)
-policy.json             the policy of the last start
+vector.safetensors      the data vector: this hospital's fine-tuned weights minus the base model's
+vector.json             its announcement: the metadata that is sent first (digest, size, image counts)
+policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
-test-part               empty marker file: the hospital holds out a test split to evaluate releases
+test-part               empty marker file: the hospital holds out a test split to evaluate releases (merged models)
 taught.json             training history: digests of the patients and files that were used in training
-again/<hash>/           one folder per retraining, laid out like this one, plus the starting weights
+again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
 visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
 evaluation.html         local report on the newest release
-post/                   spool for offline bundles: see agent.transport.offline_spool
+post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
 .datavector-agent       marks the folder as an agent's
 """
@@ -71,7 +71,7 @@ class StateFolder:
 
 
 def read_stored(path: Path, message: Stored) -> Stored | None:
-    """Parse a JSON file into `message`. Return None if the file is missing, damaged or from a newer version."""
+    """Parse a JSON file into `message`. Return None if the file is missing, damaged or from a newer DataVector."""
     try:
         return Parse(path.read_text(encoding="utf-8"), message)
     except FileNotFoundError:

@@ -1,4 +1,8 @@
-"""The commands `uses`, `withdraw` and `rejoin`: a hospital's control over its contributions."""
+"""The commands `uses`, `withdraw` and `rejoin`: a hospital's control over its contributions.
+
+The contributions are its vectors: weight deltas from fine-tuning. Withdrawing them revokes every merged model that
+contains one. The ledger is the agent's append-only log of everything that it has sent, and of the hospital's decisions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from datavector.errors import DataVectorError, Interrupted, UsageError, rebuild_
 from datavector.utils.console import print_line
 from datavector.utils.fs import claim_folder
 
-WITHDRAW_RETRY_SECONDS = 300  # retry time: outlasts an aggregator restart, but a person is waiting
+WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
 
 
 def withdraw(
@@ -49,7 +53,7 @@ def withdraw(
         ) from error
     print_line(f"withdrawn: {', '.join(reply.vectors) or 'nothing was there'}")
     none_revoked = "no model contained it"
-    if PrivacyBudget.from_ledger(state.ledger.entries()):  # a guest
+    if PrivacyBudget.from_ledger(state.ledger.entries()):  # the hospital sends only differentially private statistics
         none_revoked += (
             "; an aggregator that was rolled back to before 0.9.0 cannot tell, and revokes after its upgrade"
         )
@@ -85,6 +89,9 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
 
 def rejoin(state: StateFolder, *, base_digest: str) -> None:
     """Allow the agent to send again after a withdrawal. Withdrawn vectors stay withdrawn.
+
+    For a guest, a hospital that sent only differentially private statistics, this also lifts the ban on sending
+    vectors.
 
     Args:
         base_digest: rejoin only for this base model; empty for all.

@@ -1,4 +1,4 @@
-"""Download and caching of the base model."""
+"""Download and caching of the base model: the pretrained classifier that all hospitals fine-tune."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo
 def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
     """Load a policy's base model from the state folder, downloading it if needed. Its digest is always verified.
 
+    Args:
+        policy: the aggregator's description of a merge policy, which lists the base model's digest and files.
+
     Returns:
         The base model, and its source for the log, such as "cached" or "fetched".
     """
     digest = policy.base_digest
-    if not DIGEST_PATTERN.fullmatch(digest):  # it becomes a path here
+    if not DIGEST_PATTERN.fullmatch(digest):  # the digest becomes a folder name below
         raise ProtocolError(
             f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregator's team"
         )
@@ -38,6 +41,7 @@ def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -
         partial = folder.with_suffix(".partial")
         for file in policy.base_files:
             client.fetch(file, partial / file.name, base_digest=digest)
+        # Verify the download before it replaces the cached folder.
         BaseModel.load(partial, digest=digest)
         shutil.rmtree(folder, ignore_errors=True)
         partial.rename(folder)

@@ -1,4 +1,10 @@
-"""`datavector release fetch`: downloads the served release once, or keeps a folder up to date with `--watch`."""
+"""`datavector release fetch`: downloads the served release once, or keeps a folder up to date with `--watch`.
+
+A release is a merged model as the aggregator publishes it: a folder with ONNX model, reports and signature. Its name is
+called its version. Each merge policy serves one release: the newest that its quality gate does not hold back. A release
+is revoked when a hospital withdraws data that went into it. The BeginVisit call, which agents use to poll for a release
+to evaluate, also reports revocations.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +50,9 @@ from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
 
 logger = logging.getLogger(__name__)
 
-FETCH_RETRY_SECONDS = 120  # retry time; partial downloads are kept, so giving up loses nothing
+FETCH_RETRY_SECONDS = 120  # how long to retry; partial downloads are kept, so giving up loses nothing
 POLL_SECONDS = 3.0  # between polls for a newer release and for revocations
-CONFIRMATION_INTERVAL_SECONDS = 60
+CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file that records the last successful poll
 MAX_DOWNLOAD_ATTEMPTS = 5
 SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
 MODELS = "models"  # Triton's model repository in a watched folder
@@ -61,6 +67,9 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
 
     The folder must contain nothing else. The download fails if the aggregator is unreachable for FETCH_RETRY_SECONDS.
 
+    Also register `output` in the agent's state folder, so that the agent reports a later revocation, and write this
+    hospital's class counts beside the release (setting `export_frequencies`).
+
     Args:
         newest: take the newest Ready release, even if the policy's gate holds it back.
     """
@@ -68,7 +77,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
         if fetched := _folders_by_version([output]):
-            with suppress(NotFound):  # from an old aggregator, whose BeginVisit has another meaning
+            with suppress(NotFound):  # raised by old aggregators, whose BeginVisit reports no revocations
                 log_revoked(agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked, fetched)
         version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
@@ -99,10 +108,11 @@ def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
 def _describe(agent: Agent, fetched: Iterable[str], *, newest: bool = False) -> DescribeReleaseReply:
     """Describe the served, or the newest, release of the configured policy.
 
-    If no policy is configured and the aggregator has several, use that of a fetched release, or else the agent's.
+    If no policy is configured and the aggregator has several, use the policy of a fetched release, or else the one that
+    the agent used at its last start.
 
     Args:
-        fetched: local versions, each named POLICY-SUFFIX.
+        fetched: versions of the local releases. Each begins with its policy's name, as in lesions-0123456789.
     """
     try:
         return agent.client.describe_release(agent.settings.policy or "", newest=newest)
@@ -215,7 +225,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
             _download(agent, release, safe_join(output, release.version), verify)
     except Interrupted:
         raise
-    except DataVectorError as error:  # may be a race: a release's reports are rewritten after each evaluation visit
+    except DataVectorError as error:  # may be a race: the reports change whenever a hospital evaluates the release
         raise TryAgain(f"{release.version} is not taken: {error.message}", remedy=error.remedy) from error
     replace_symlink(current, release.version)
     _delete_releases_except(output, release.version)
@@ -224,14 +234,15 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
 
 
 def _export_frequencies(settings: AgentSettings, release: Path) -> None:
-    """Put this hospital's class counts beside a release of the same base model, for `datavector predict` and `serve`.
+    """Write this hospital's class counts beside a release, so that predictions can be adjusted to its prevalence.
 
-    Every prediction reveals the counts, so small ones are suppressed. A hand-written file is left alone.
+    The counts can be computed from any adjusted prediction, so small ones are suppressed. The file is deleted if the
+    export is disabled or there are no counts for the release's base model. A hand-written file is left alone.
     """
     target = Prevalence.path_beside(release)
     with suppress(OSError, KeyError, DataVectorError):  # for example, no agent runs here; the fetch still succeeds
         previous = Prevalence.read(target) if target.is_file() else None
-        if previous and not previous.base:
+        if previous and not previous.base:  # only a hand-written file names no base model
             return
         counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_frequencies else None
         if counts is None or counts.base != read_description(release)["base"]["digest"]:
@@ -249,6 +260,7 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
 def _record_confirmation(agent: Agent, output: Path) -> None:
     """Record a successful poll for revocations: in a metric, and periodically in a file for `datavector serve`."""
     agent.metrics.last_poll.set_to_current_time()
+    # This is the marker file that `claim_folder` created, so it exists, and is empty until the first confirmation.
     path = output / CONFIRMATION_FILE
     stat = path.stat()
     if not stat.st_size or abs(time.time() - stat.st_mtime) > CONFIRMATION_INTERVAL_SECONDS:
@@ -286,7 +298,7 @@ def _polling_revocations(agent: Agent, current: Path, triton: Triton | None) -> 
 
 
 def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton | None) -> None:
-    """Delete `current` and its release if that is revoked, and reconcile Triton."""
+    """Delete the symlink `current` and its target if that release is revoked, and bring Triton up to date."""
     try:
         installed = _linked_version(current)
         versions = {installed, *(triton.releases if triton else ())} - {""}
@@ -324,8 +336,8 @@ def _staging_folder(output: Path) -> Path:
 def _download_served(agent: Agent, fetched: Iterable[str], output: Path, verify: Verify, *, newest: bool) -> str:
     """Download the served, or the newest, release and return its version.
 
-    A release's reports are rewritten after each evaluation visit, and signed a moment later. So a download that fails
-    its checksums or verification is retried if the release has changed meanwhile.
+    A release's reports are rewritten whenever a hospital has evaluated it, and signed a moment later. So a download
+    that fails its checksums or verification is retried if the release has changed meanwhile.
     """
     release = _describe(agent, fetched, newest=newest)
     for attempt in range(1, MAX_DOWNLOAD_ATTEMPTS + 1):

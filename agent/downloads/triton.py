@@ -1,8 +1,10 @@
 """Manages a Triton Inference Server, so that it serves the current release and never a revoked one.
 
+A release is a merged model as the aggregator publishes it. It is revoked if a hospital withdraws its data.
+
 Triton runs with `--model-control-mode=explicit`, so it loads and unloads models on request. Its model repository:
 
-    NAME/config.pbtxt, labels.txt    NAME is the policy's name
+    NAME/config.pbtxt, labels.txt    NAME is the name of the merge policy that produced the release
     NAME/N/model.onnx                N increases, so that Triton loads a new release beside the old one
     NAME/N/release.json              identifies the release, and marks the version as managed by DataVector
 
@@ -49,6 +51,7 @@ CALL_SECONDS = 3.0  # HTTP timeout; Triton continues a load or unload that takes
 UNLOAD_WAIT_SECONDS = 1.0  # a slower unload is noticed by the next poll
 MAX_REASON_CHARACTERS = 300  # Triton may send a traceback
 MAX_RESPONSE_BYTES = 1 << 24
+# Declares the out-of-distribution (OOD) score in config.pbtxt. Braces are escaped twice: f-string, then `format`.
 OOD_OUTPUT_CONFIG = f'output {{{{ name: "{OOD_SCORE}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
 ADDRESS_REMEDY = "check that it runs, and that this is its HTTP port, which is 8000 by default"
 
@@ -95,6 +98,7 @@ class TritonCopy:
                 target.write_bytes(content)
 
     def erase(self) -> None:
+        """Delete this copy, and the model's folder if no other version is left in it."""
         self.model_file.unlink(missing_ok=True)  # before release.json, which marks the folder as managed
         shutil.rmtree(self.folder)
         if not _version_numbers(self.folder.parent):
@@ -134,7 +138,7 @@ class Triton:
         return [copy.release for copy in self._copies()]
 
     def reconcile(self, release: Path | None) -> None:
-        """Make Triton serve `release` and nothing else of ours. Problems go to `on_status` instead of being raised.
+        """Make Triton serve `release` and no other release. Problems go to `on_status` instead of being raised.
 
         Args:
             release: folder of the release to serve; None to serve none.
@@ -195,6 +199,7 @@ class Triton:
         state, reason = self._state(copy)
         was_loading = copy == self._loading
         self._loading = None
+        # If an earlier call left this copy loading and it is unavailable now, then that load has failed.
         refusal = reason if was_loading and state == UNAVAILABLE else ""
         is_served = state == READY and copy == self._served
         if not refusal and state != LOADING and not is_served:
@@ -205,7 +210,9 @@ class Triton:
                 refusal = error.message
             state, _ = self._state(copy)
         if refusal:
-            if state != READY:  # if READY, Triton rejects all requests, and would keep serving the erased files
+            # If the copy is READY, the model is fine and Triton is refusing all our API calls. It would go on serving
+            # the model after its files were erased.
+            if state != READY:
                 self._roll_back(copy)
             raise TryAgain(f"{copy.release} cannot be served: {refusal}", remedy=self._remedy)
         if state != READY:
@@ -228,7 +235,7 @@ class Triton:
         return [copy for _, copy in sorted(copies.items())]
 
     def _add_to_repository(self, release: Path) -> TritonCopy:
-        """Copy a release in as its model's next version, with the OOD score as an extra output if it has one."""
+        """Copy a release in as its model's next version, with its out-of-distribution score as an extra output."""
         model = self._models / release.name.rpartition("-")[0]
         managed_folders = {copy.folder for copy in self._copies()}
         if any(path.parent not in managed_folders for path in model.glob("[0-9]*/[!.]*")):
@@ -239,11 +246,13 @@ class Triton:
         for name in (TRITON_CONFIG_FILE, LABELS_FILE):
             shutil.copyfile(release / name, copy.folder / name)
         description = json.loads((release / DESCRIPTION_FILE).read_bytes())
-        if description.get("unfamiliar"):
-            dims = "-1, 1" if "pictures" in description else "1"  # Triton adds a batch axis, except for case models
+        if description.get("unfamiliar"):  # the release has an out-of-distribution detector
+            # "pictures" marks a model that classifies a set of images. For other models, Triton adds the batch axis.
+            dims = "-1, 1" if "pictures" in description else "1"
             with (copy.folder / TRITON_CONFIG_FILE).open("a", encoding="utf-8") as config:
                 config.write(OOD_OUTPUT_CONFIG.format(dims=dims))
             with atomic_write(copy.model_file) as file:
+                # Concatenating serialised protobuf messages merges them, so this adds an output to the ONNX graph.
                 file.write((release / MODEL_FILE).read_bytes() + OOD_OUTPUT_DECLARATION)
             return copy
         try:
@@ -276,6 +285,7 @@ class Triton:
             self._post(f"models/{quote(name)}/{action}")
 
     def _is_loading(self, name: str) -> bool:
+        """Whether Triton is loading any version of this model; False if its index cannot be listed."""
         with suppress(TryAgain):  # a single broken symlink in the repository makes the index fail
             return any(entry.get("state") == LOADING for entry in self._index() if entry.get("name") == name)
         return False

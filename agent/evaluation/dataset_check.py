@@ -1,6 +1,8 @@
 """`datavector check`: opens every image of a hospital, reports all problems, and estimates the cost of training.
 
 It needs no certificate and no network, so a hospital can start with it. The checks are in `datavector.data.checks`.
+
+A case is a set of images with one label, such as the slices of a scan. A finding is one label of a multi-label model.
 """
 
 from __future__ import annotations
@@ -64,16 +66,18 @@ def run_check(
     """
     if table:
         require_writable_report_path(table)
-    model = BaseModel.load(base) if base else None
-    names = read_classes(classes) if classes else ()
+    base_model = BaseModel.load(base) if base else None
+    class_names = read_classes(classes) if classes else ()
     listed_classes = (
-        multilabel_classes(names, pictures=pictures) if is_multilabel else Classes(names, pictures=pictures)
+        multilabel_classes(class_names, pictures=pictures) if is_multilabel else Classes(class_names, pictures=pictures)
     )
-    labels = model.classes if model else listed_classes
-    input_spec = model.input if model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
+    effective_classes = base_model.classes if base_model else listed_classes
+    input_spec = (
+        base_model.input if base_model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
+    )
     result = check_dataset(
         data.path,
-        data.manifest_options(labels),
+        data.manifest_options(effective_classes),
         input_spec,
         validation=data.validation,
         seed=training.seed,
@@ -82,20 +86,20 @@ def run_check(
     print_results(result)
     if result.summary and result.decode_report and result.verdict != "not fit":
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
-        result = replace(result, costs=estimate_training_cost(readable, model, training, **preprocessing))
+        result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
         print(f"training here takes {result.costs}")
     if page:
         write_html_report(page, result, input_spec)
         print(f"{page}: shows images of patients, and is for this hospital alone")
     if table and (result.records or data.path.is_dir()):
-        write_csv_report(table, result, data.path, labels)
+        write_csv_report(table, result, data.path, effective_classes)
         print(f"{table}: names files, and is for this hospital alone")
     print(result.verdict)
     return result
 
 
 def print_results(result: CheckResult) -> None:
-    """Print the dataset summary and the problems, the most severe first."""
+    """Print the dataset summary and the problems, the most severe first. A "fault" prevents training."""
     if result.summary:
         print(result.summary)
         if result.summary.classes.is_multilabel:
@@ -134,8 +138,10 @@ def estimate_training_cost(
         )
         min_steps = training.min_steps(model.recipe)
         training = training.with_recipe_defaults(model.recipe)
+        # Two batches, so that the time between two steps can be measured.
         records = _sample_records(train_set.records, 2 * max(training.batch_size, INFERENCE_BATCH_SIZES[device.type]))
         if model.classes.is_multilabel:
+            # Treat the outputs as one softmax, so that one label per image is enough for the timing run.
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))
         # Labels do not affect the step time. Alternating two classes gives both enough images to be trained.
         records = [replace(record, labels=(model.classes[index % 2],)) for index, record in enumerate(records)]
@@ -148,7 +154,9 @@ def estimate_training_cost(
     schedule = BatchSchedule(len(train_set), training, min_steps)
     passes = schedule.total_steps / schedule.steps_per_pass
     seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
+    # The first steps are forward-only batches, so the gap between two of them is the time of one such batch.
     seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
+    # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     disk = estimate_state_bytes(
         model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
@@ -161,7 +169,11 @@ def estimate_training_cost(
 
 
 def _count_forward_batches(base: BaseModel, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the forward-only batches that add noticeable time to a training. `on_step` reports such batches first."""
+    """Count the forward-only batches that add noticeable time to a training.
+
+    These fill the cache of frozen-layer outputs, or, if the recipe fits the head locally (`refits_head`), compute the
+    features for that fit and for each validation.
+    """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
     if not base.recipe.refits_head:
@@ -171,7 +183,10 @@ def _count_forward_batches(base: BaseModel, images: ImageDataset, epochs: int, d
 
 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
-    """Pick records with about `image_count` images. Of cases, pick at least two, the largest for peak memory."""
+    """Pick records with about `image_count` images. If they are cases, pick the largest, and at least two.
+
+    The largest cases determine the peak memory.
+    """
     if not any(record.extra_images for record in records):
         return records[:image_count]
     largest_first = sorted(records, key=lambda record: -len(record.extra_images))

@@ -1,4 +1,9 @@
-"""`datavector evaluate`: evaluates a release on the hospital's images, without contacting the aggregator."""
+"""`datavector evaluate`: evaluates a release on the hospital's images, without contacting the aggregator.
+
+A release is a merged model as the aggregator publishes it. It is compared with the base model, which all hospitals
+fine-tune, and with the local model: the base model plus this hospital's own weight delta (its "vector"). A case is a
+set of images with one label, such as the slices of a scan.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def evaluate(
         settings: provide the data, and the state folder with the hospital's vector and base model, if any.
         by: manifest columns that define subgroups; empty for sex, age and device.
         use_all: evaluate on all images instead of the held-out ones.
+        page: the HTML report to write.
         ca: the CA that must have issued the release's signing certificate; None skips that check.
     """
     data = settings.require_data()
@@ -84,6 +90,7 @@ def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder) 
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
     vector = None
     training_counts = []
+    # The announcement is the metadata that was uploaded with the vector, including its class counts.
     announcement = read_stored(state.announcement, VectorInfo())
     if announcement and announcement.base_digest == base.digest:
         vector = state.vector
@@ -98,7 +105,7 @@ def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder) 
 
 def _select_images(images: ImageDataset, settings: AgentSettings, *, use_all: bool) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
-    if settings.visits.as_guest:
+    if settings.visits.as_guest:  # a guest has no splits: it sends differentially private statistics of all images
         return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
     with_splits = assign_splits(images, settings)
     unit = images.classes.unit
@@ -108,7 +115,7 @@ def _select_images(images: ImageDataset, settings: AgentSettings, *, use_all: bo
         return images, caveats
     if test := with_splits.subset("test"):
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
-        if TrainingHistory.read(StateFolder(settings.state)).whole:
+        if TrainingHistory.read(StateFolder(settings.state)).whole:  # every earlier training is recorded
             return test, []
         return test, ["Some of them may have been used to train an older vector of this hospital."]
     validation = with_splits.subset("val")
@@ -140,10 +147,11 @@ def _run_release(
             outputs.append(output)
             on_progress(number, len(images))
     probabilities = np.array([output["probabilities"][0] for output in outputs], dtype=np.float32)
-    if model.is_multilabel:  # each finding becomes two classes: absent, present
+    if model.is_multilabel:  # each label ("finding") becomes two classes: absent, present
         probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(probabilities), -1)
-    logits: FloatArray = np.log(np.maximum(probabilities, np.float32(1e-30)))
+    logits: FloatArray = np.log(np.maximum(probabilities, np.float32(1e-30)))  # the floor avoids log(0)
     is_ood = np.array([model.is_ood(output) for output in outputs]) if OOD_SCORE in model.outputs else None
+    # For a multi-label model, the absent and the present class of a finding have the same key image.
     key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images
 

@@ -1,6 +1,11 @@
-"""Comparison of a release with the local model and the base model, on the hospital's patients. It stays local.
+"""Comparison of a release with the local model and the base model, on the hospital's patients. Nothing is uploaded.
 
-`datavector evaluate` writes the HTML page, and so does the agent after each visit. The template is `comparison.html`.
+A release is a merged model as the aggregator publishes it. The base model is the one that all hospitals fine-tune, and
+the local model is this hospital's fine-tuned copy. A case is a set of images with one label, such as the slices of a
+scan. A finding is one label of a multi-label model, which has two classes for it: absent and present.
+
+`datavector evaluate` writes the HTML page, and so does the agent whenever it has evaluated a release. The template is
+`comparison.html`.
 """
 
 from __future__ import annotations
@@ -66,7 +71,7 @@ class ClassResult(NamedTuple):
         true_positives: positive patients for whom this is the most probable class.
         adjusted_true_positives: the same after adjusting to the hospital's prevalence.
         false_positives: negative patients for whom this is the most probable class.
-        expected: the sum of the predicted probabilities, which a calibrated model makes equal to the positives.
+        expected: the sum of the predicted probabilities, which for a calibrated model is the number of positives.
         aurocs: the AUROC of each of `Comparison.compared_models`.
     """
 
@@ -109,9 +114,9 @@ class Comparison:
         logits: by model name, the release first; shape (images, classes).
         prevalence: class counts of all the hospital's patients, including the evaluated ones.
         note: a warning about why the results may be optimistic.
-        training_counts: the local model's training images per class, as announced, so 0 for a suppressed class.
-            Empty, or all 0, if unknown.
-        points: the release's operating points by class.
+        training_counts: the local model's training images per class, as reported to the aggregator: 0 for a class
+            with too few patients to disclose. Empty, or all 0, if unknown.
+        points: the release's operating points (decision thresholds) by class.
         is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
             with only such images gets no prediction.
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
@@ -200,13 +205,14 @@ class Comparison:
 
     def by_class(self) -> list[ClassResult]:
         """Compute the results for each class or finding, in the model's output order."""
-        # A minimum of 0 also keeps findings that all patients have.
+        # With min_patients=1, a finding that all patients have would be dropped for lack of negatives.
         counts = {name: self._count(name, min_patients=0) for name in self.compared_models}
-        outputs = self.classes.output_slice
+        # Selects the classes to report: all of them, or for a multi-label model the "present" class of each finding.
+        reported_classes = self.classes.output_slice
         confusion = counts[RELEASE].confusion
-        true_positives = np.diag(confusion)[outputs]
-        false_positives = confusion.sum(axis=0)[outputs] - true_positives
-        adjusted_true_positives = self.adjusted.true_positives()[outputs]
+        true_positives = np.diag(confusion)[reported_classes]
+        false_positives = confusion.sum(axis=0)[reported_classes] - true_positives
+        adjusted_true_positives = self.adjusted.true_positives()[reported_classes]
         abstentions = counts[RELEASE].ood_patients
         untrained = self.untrained_classes()
         results = []
@@ -216,8 +222,8 @@ class Comparison:
                 if model_counts.scores is None or (name == LOCAL and label in untrained):
                     aurocs.append(None)
                 else:
-                    aurocs.append(auroc(*model_counts.scores[outputs][index]))
-            abstained = 0 if abstentions is None else int(abstentions[outputs][index])
+                    aurocs.append(auroc(*model_counts.scores[reported_classes][index]))
+            abstained = 0 if abstentions is None else int(abstentions[reported_classes][index])
             results.append(
                 ClassResult(
                     label=label,
@@ -257,6 +263,7 @@ class Comparison:
                 rows.append((LOCAL, restricted._count(LOCAL)))
             else:
                 rows.append((name, self._count(name)))
+        # The aggregator's own scoring function is reused; it returns its metrics under the key "site".
         scores = [(title, evaluate_reference_set(counts)["site"]) for title, counts in rows]
         return [(title, score) for title, score in scores if score]
 
@@ -297,13 +304,13 @@ class Comparison:
 
         is_present = patients.reportable_classes(len(self.classes), 1)
         if is_present.sum() < 2:  # a single class, or no finding with both positive and negative patients
-            return 0.0, 1.0
+            return 0.0, 1.0  # no difference, with the widest possible margin
         differences = is_correct(RELEASE).astype(float) - is_correct(LOCAL)
         included = is_present[patients.labels]
         return paired_difference(differences[included], patients.labels[included], softmax_size)
 
     def verdicts(self) -> list[tuple[str, str, str]]:
-        """Return the page's two headline questions, each with the style of its box and its answer."""
+        """Return the page's two headline questions, each as (question, CSS class of its box, answer)."""
         accuracy_answer = self.adjusted.describe()
         abstentions = self._count(RELEASE, min_patients=0).ood_patients
         abstained = 0 if abstentions is None else count_images(abstentions, self.classes.softmax_size)
@@ -385,6 +392,8 @@ class Comparison:
         patients = PatientIndex.from_labels(self._labels, self.patients)
         probabilities = patients.mean(softmax(self.logits[RELEASE], softmax_size))
         for index in range(len(self.classes))[self.classes.output_slice]:
+            # Keep the labels in this class's softmax group: all labels, or for a multi-label model those of this
+            # finding.
             is_labelled = patients.labels // softmax_size == index // softmax_size
             yield self.classes[index], patients.labels[is_labelled] == index, probabilities[is_labelled, index]
 
@@ -419,8 +428,8 @@ def run_baselines(
     """Compute the logits of the local model and of the base model, by model name.
 
     Args:
-        vector: file of the hospital's data vector; None if it has not trained.
-        inputs: images, or their cached activations.
+        vector: file of the hospital's weight delta from the base model; None if it has not trained.
+        inputs: images, or the outputs of the frozen layers for them.
         sizes: the number of images in each case; empty unless the labels are case-level.
         folder: temporary location for the local model's weights.
     """

@@ -1,6 +1,11 @@
 """Prevalence-adjusted accuracy on the hospital's patients, and paired comparisons of the release with the local model.
 
-The models assume a uniform class prior. Adding the log prevalence to their logits adjusts them to the hospital.
+The models assume a uniform class prior. Adding half the log of the hospital's class counts to their logits adjusts them
+to the hospital; `Prevalence.weights` explains why only half.
+
+A release is a merged model as the aggregator publishes it. The local model is this hospital's fine-tuned copy of the
+base model. A finding is one label of a multi-label model, which has two classes for it: absent and present. A softmax
+group is a set of mutually exclusive classes: all classes of a single-label model, or the two of a finding.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ Gain = tuple[float, float]
 class AdjustedAccuracy:
     """Which patient-level predictions are correct, without and with prevalence adjustment.
 
-    A sample is a patient, or for multi-label models a known finding of a patient. Abstentions are left out.
+    A sample is a patient, or for multi-label models one labelled finding of a patient. Patients for whom the release
+    abstains, because their images are out of distribution, are left out.
 
     Attributes:
         labels: the class of each sample.
@@ -64,7 +70,9 @@ class AdjustedAccuracy:
             is_trained: per class, whether the local model was trained on it.
         """
         patients = PatientIndex.from_labels(labels, patient_ids)
+        # Leave-one-out: an image's own label is not counted in its prior, since it would leak into its prediction.
         log_prior = np.log(prevalence.weights(classes, leave_out=labels))
+        # For a single-label model, every sample is compared.
         is_compared = (is_trained | (not classes.is_multilabel))[patients.labels]
 
         def score(image_logits: FloatArray) -> NDArray[np.bool_]:
@@ -88,7 +96,7 @@ class AdjustedAccuracy:
         if LOCAL not in self.is_correct:
             return None
         if not self.is_compared.any():
-            return 0.0, 1.0
+            return 0.0, 1.0  # no difference, with the widest possible margin
         release = self.is_correct[RELEASE][1, self.is_compared]
         local = self.is_correct[LOCAL][1, self.is_compared]
         findings = self.labels[self.is_compared] // self.classes.softmax_size  # all 0 for a single-label model
@@ -122,8 +130,11 @@ def paired_difference(differences: NDArray[np.float64], strata: NDArray[np.int64
     Args:
         differences: per sample, the difference between two models.
         strata: per sample, its class or finding. All strata have the same weight.
-        block_size: this many consecutive strata have disjoint patients, so their variances add. Different blocks may
-            share patients, so their standard errors add.
+        block_size: the number of consecutive strata that form a block. Within a block, strata share no patients, so
+            their variances add. Blocks may share patients, so their standard errors add, which is the worst case.
+
+    Returns:
+        The mean difference, and the half-width of its confidence interval.
     """
     by_stratum = [differences[strata == stratum] for stratum in np.unique(strata)]
     # The added 1 / (n + 1) keeps a small stratum from having zero variance.
@@ -135,7 +146,7 @@ def paired_difference(differences: NDArray[np.float64], strata: NDArray[np.int64
 
 
 def box_style(gain: Gain | None) -> str:
-    """Choose a verdict's CSS class: good (better or equal), bad (worse), warn (inconclusive) or plain (no gain)."""
+    """Choose a verdict's CSS class: good (better or equal), bad (worse), warn (inconclusive) or plain (for None)."""
     if gain is None:
         return "plain"
     difference, margin = gain

@@ -1,4 +1,8 @@
-"""The split of a hospital's images into training, validation (epoch selection) and test (evaluation of releases)."""
+"""The split of a hospital's images into training, validation (epoch selection) and test (evaluation of releases).
+
+A release is a merged model as the aggregator publishes it. A vector is the weight delta from this hospital's
+fine-tuning.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ def is_evaluation_only(settings: AgentSettings) -> bool:
 def assign_splits(images: ImageDataset, settings: AgentSettings) -> ImageDataset:
     """Assign every image to a split. For an evaluation-only hospital, all images are in the test split.
 
-    A hospital that first trained with a version without test splits gets none, since that would force it to retrain.
+    If the hospital first trained with an older DataVector that held out no test split, none is held out now either:
+    that would change the training set, and force a retraining.
     """
     data = settings.require_data()
     state = StateFolder(settings.state)

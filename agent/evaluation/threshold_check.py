@@ -1,4 +1,8 @@
-"""Checks the release's decision thresholds on the hospital's patients against the performance that it states."""
+"""Checks a release's decision thresholds on the hospital's patients against the performance that the release states.
+
+A release is a merged model as the aggregator publishes it. An operating point is a named threshold on a class's
+probability.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from datavector.evaluation.roc import (
 )
 from datavector.release.formatting import without_aliases
 
-# The rates that a threshold was chosen for, by its name.
+# The rate that a threshold was chosen to reach, by operating point. "screening" and "confirming" are older names.
 TARGET_TRUE_POSITIVE_RATE = {"sensitivity95": TARGET_SENSITIVITY, "screening": TARGET_SENSITIVITY}
 TARGET_FALSE_POSITIVE_RATE = {
     "specificity90": 1 - TARGET_SPECIFICITY,
@@ -94,14 +98,12 @@ class ThresholdResult(NamedTuple):
     def shortfalls(self) -> Iterator[str]:
         """Describe each rate that is worse than stated, if the two confidence intervals do not overlap."""
         prefix = f"{self.label}, {self.name}"
-        hits = self.true_positives
-        if hits.rate and hits.stated and hits.rate.high < hits.stated.low:
-            yield f"{prefix}: finds {format_percent_interval(hits.rate)} instead of {hits.format_stated()}."
-        alarms = self.false_positives
-        if alarms.rate and alarms.stated and alarms.rate.low > alarms.stated.high:
-            yield (
-                f"{prefix}: {format_percent_interval(alarms.rate)} false positives instead of {alarms.format_stated()}."
-            )
+        tpr = self.true_positives
+        if tpr.rate and tpr.stated and tpr.rate.high < tpr.stated.low:
+            yield f"{prefix}: finds {format_percent_interval(tpr.rate)} instead of {tpr.format_stated()}."
+        fpr = self.false_positives
+        if fpr.rate and fpr.stated and fpr.rate.low > fpr.stated.high:
+            yield f"{prefix}: {format_percent_interval(fpr.rate)} false positives instead of {fpr.format_stated()}."
 
 
 def evaluate_thresholds(

@@ -1,4 +1,8 @@
-"""The record of which patients and files were used in training, which keeps them out of the test split."""
+"""The record of which patients and files were used in training, which keeps them out of the test split.
+
+A vector (data vector) is the weight delta from fine-tuning: the fine-tuned minus the starting weights. A hospital can
+withdraw its vectors, which removes them from all merged models. In an `ImageRecord`, `group` is the patient ID.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,18 @@ SEPARATOR = "="  # between a file's name digest and its fingerprint
 
 
 class TrainingHistory(BaseModel):
-    """The history of the trainings from base models. The attribute names are the keys of `taught.json`.
+    """The history of this hospital's trainings. The attribute names are the keys of the stored file, `taught.json`.
 
     Attributes:
         images: digests of the patients, file names and file contents that were used for training or validation.
         unrevoked: the files used since the last complete withdrawal, each as NAME_DIGEST=FINGERPRINT; None if an
-            older version wrote the history.
-        whole: whether the history is complete; False if an agent version without it has trained a vector.
+            older DataVector wrote the history.
+        whole: whether the history is complete; False if the file was damaged, or if an older DataVector that kept no
+            history has trained a vector.
         trained: SHA-256 of the newest vector.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
-        seed: offset to `training.seed`, increased whenever the aggregator rejects a vector as replaced.
+        seed: offset to `training.seed`, increased whenever the aggregator rejects a vector because it already has a
+            newer one from this hospital.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -49,7 +55,10 @@ class TrainingHistory(BaseModel):
 
     @classmethod
     def read(cls, state: StateFolder) -> TrainingHistory:
-        """Read the history from a state folder; an empty one if there is none yet."""
+        """Read the history from a state folder; an empty one if there is none yet.
+
+        A damaged file is logged, and gives an empty history that is marked as incomplete.
+        """
         try:
             return cls.model_validate_json(state.training_history.read_bytes())
         except FileNotFoundError:
@@ -78,7 +87,7 @@ class TrainingHistory(BaseModel):
         return not self.images.isdisjoint(chain(_identity_digests(record, folder), _fingerprints(record)))
 
     def has_removed_images(self, records: Iterable[ImageRecord], folder: Path) -> bool:
-        """Whether any image behind a vector that was not withdrawn is missing from `records`."""
+        """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
         records = list(records)
         if self.unrevoked is None:
             return not self.images <= {digest for record in records for digest in _identity_digests(record, folder)}
@@ -90,6 +99,7 @@ class TrainingHistory(BaseModel):
                 unmatched.add(fingerprint)
         if not unmatched:
             return False
+        # A file without a fingerprint cannot be recognised under a new name, so it counts as removed.
         return "" in unmatched or not unmatched <= set(chain.from_iterable(map(_fingerprints, records)))
 
     def after_training(self, records: Iterable[ImageRecord], folder: Path, sha256: str) -> TrainingHistory:
@@ -138,7 +148,7 @@ def _name_digest(path: Path, folder: Path) -> str:
 
 
 def _identity_digests(record: ImageRecord, folder: Path) -> Iterator[str]:
-    """Yield digests of the record's frames and patient ID, so that the history stores no names."""
+    """Yield digests of the record's frames and patient ID. They are unsalted, so a guessed name can be confirmed."""
     for path, frame in record.image_refs:
         yield _digest(f"file\0{os.path.relpath(path, folder)}\0{frame}")
     if record.group:

@@ -1,7 +1,18 @@
-"""An evaluation visit: federated evaluation of the newest release on the hospital's data, by forward passes only.
+"""Federated evaluation: the agent downloads the newest release (merged model) and runs it on the hospital's images.
 
-The aggregator chooses the weights and the projection that run on patient images, so local settings limit both. Only a
-few kilobytes are uploaded: evaluation results on held-out patients, and feature statistics of the training images.
+The protocol calls this a "visit", as the model visits the data; it has nothing to do with a patient's visit. The
+`offer` is the aggregator's reply to a poll, which names the release. Only a few kilobytes are uploaded:
+
+- Evaluation results on held-out patients.
+- Feature statistics of the training images, from which the aggregator refits the head: per-class sums and the second
+  moment of the backbone's features, after a projection (a matrix that reduces the features to fewer dimensions).
+
+The aggregator chooses both the weights and the projection, and could craft them to leak images. So the hospital's
+settings bound the weights' distance from the base model, and the number of projection dimensions.
+
+The hospital's vector is its weight delta from fine-tuning. The announcement is the metadata that was uploaded with the
+vector; in it, a class with too few patients is suppressed (reported as 0). A case is a set of images with one label,
+such as the slices of a scan. In an `ImageRecord`, `group` is the patient ID.
 """
 
 from __future__ import annotations
@@ -60,17 +71,22 @@ class VisitDeclined(UsageError):
 
 @dataclass(frozen=True)
 class Visitor:
-    """Evaluates releases for a regular (not DP-only) hospital.
+    """Evaluates releases and uploads the results. Hospitals that require differential privacy use `GuestVisitor`.
 
     Attributes:
-        vector: the file of the hospital's data vector; None for an evaluation-only hospital.
-        announced: the announced number of training images per class; 0 for a suppressed class.
+        settings: the hospital's limits. `a_day` is the maximum number of visits in 24 hours, `smallest_class` the
+            minimum number of patients in a reported class, `largest_distance` the `max_ratio` of `require_near_base`,
+            and `images_per_direction` the minimum number of training images per projection dimension.
+        ledger: the log of everything that the hospital has sent.
+        vector: the file of the hospital's vector; None for an evaluation-only hospital.
+        announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
         load_images: returns the decoded images of a split.
-        held_out: the split to evaluate on: "test", or "val" if there is no test split.
+        held_out: name of the split to evaluate on: "test", or "val" if there is no test split.
         page: path of the local HTML report, which compares the release with the local model.
         records: all images of the hospital, with their splits.
-        has_complete_history: False if held-out patients may have been in an older, unrecorded training.
-        about: the dataset description, by field.
+        has_complete_history: False if held-out patients may have been trained on before the agent began to record its
+            training patients.
+        about: the hospital's description of its dataset, by model card field.
     """
 
     IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
@@ -91,6 +107,7 @@ class Visitor:
 
     def skip_reason(self, offer: BeginVisitReply) -> str:
         """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
+        # Each report has exactly one ledger entry in the state "sending", and only that entry holds the payload.
         reports = (entry for entry in self.ledger.recent(EntryKind.VISIT) if entry.state == "sending")
         visits_today = sum("refusal" not in (entry.payload or {}) for entry in reports)
         if visits_today < self.settings.a_day:
@@ -113,7 +130,7 @@ class Visitor:
             reply = send_report(self.client, VisitReport(version=offer.version, refusal=str(refusal)), self.base)
             return f"not evaluated: {refusal}; told the aggregator so ({reply})"
         reply = send_report(self.client, report, self.base)
-        if report.HasField("validation"):
+        if report.HasField("validation"):  # the held-out results, whether from the test or the validation split
             return reply
         minimum = self.settings.smallest_class
         if self.base.classes.is_multilabel:
@@ -122,33 +139,39 @@ class Visitor:
             shortage = f"no class has {minimum} held-out patients"
         return f"{reply}; no evaluation results are sent, as {shortage}"
 
-    def _build_report(self, offer: BeginVisitReply, weights: Path) -> VisitReport:
+    def _build_report(self, offer: BeginVisitReply, weights_file: Path) -> VisitReport:
+        """Download the release to `weights_file`, run it, write the local HTML page, and build the report."""
         projection = read_projection(offer, self.base)
         ood_detector = read_ood_detector(offer, self.base)
-        fetch_weights(self.client, offer, weights)
+        fetch_weights(self.client, offer, weights_file)
         network = build_model(self.base)
         try:
-            if self.vector:  # a hospital without a vector sends no feature statistics
-                require_near_base(self.base, self.vector, weights, self.settings.largest_distance)
-            load_weights(network, self.base, weights)
+            if self.vector:  # without a vector there is nothing to compare with, but no feature statistics are sent
+                require_near_base(self.base, self.vector, weights_file, self.settings.largest_distance)
+            load_weights(network, self.base, weights_file)
         finally:
-            weights.unlink()
+            weights_file.unlink()
         report = VisitReport(version=offer.version)
-        held_out = self.load_images(self.held_out)
-        if len(held_out):
-            inputs = compute_shared_activations(self.base, held_out.images, weights.parent, self.device)
-            outputs = run_inference(network, self.base, inputs, case_sizes=held_out.case_sizes, device=self.device)
-            is_ood = self._detect_ood(outputs, held_out, ood_detector) if ood_detector else None
-            if evaluation := self._evaluate(held_out, outputs.logits.numpy(), is_ood):
+        held_out_images = self.load_images(self.held_out)
+        if len(held_out_images):
+            # The outputs of the frozen layers are computed once, for the release and for the two baseline models.
+            inputs = compute_shared_activations(self.base, held_out_images.images, weights_file.parent, self.device)
+            outputs = run_inference(
+                network, self.base, inputs, case_sizes=held_out_images.case_sizes, device=self.device
+            )
+            is_ood = self._detect_ood(outputs, held_out_images, ood_detector) if ood_detector else None
+            if evaluation := self._evaluate(held_out_images, outputs.logits.numpy(), is_ood):
                 write_evaluation(report, evaluation)
-            baselines = run_baselines(self.base, self.vector, inputs, held_out.case_sizes, weights.parent, self.device)
-            self._write_local_report(offer.version, held_out, outputs, baselines, is_ood)
+            baselines = run_baselines(
+                self.base, self.vector, inputs, held_out_images.case_sizes, weights_file.parent, self.device
+            )
+            self._write_local_report(offer.version, held_out_images, outputs, baselines, is_ood)
         if len(projection) and self.vector:
-            training = self.load_images("train")
-            outputs = run_inference(network, self.base, training.images, device=self.device)
-            statistics = self._feature_statistics(outputs, training, projection)
+            training_images = self.load_images("train")
+            outputs = run_inference(network, self.base, training_images.images, device=self.device)
+            statistics = self._feature_statistics(outputs, training_images, projection)
             if statistics is not None:
-                report.sums.CopyFrom(to_statistics_message(statistics))
+                report.sums.CopyFrom(to_statistics_message(statistics))  # `sums`: the feature statistics
         return report
 
     def _write_local_report(
@@ -161,7 +184,7 @@ class Visitor:
     ) -> None:
         """Write the HTML page that compares the release's `outputs` with the logits of the `baselines`."""
         classes = self.base.classes
-        key_images = None
+        key_images = None  # per case and class, the image that influences the prediction most
         if classes.is_case_level:
             key_images = find_decisive_images(
                 outputs.image_logits.numpy(), images.case_sizes, is_multilabel=classes.is_multilabel
@@ -179,7 +202,7 @@ class Visitor:
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
-        is_far = detector.distances(outputs.features.numpy()) >= 1
+        is_far = detector.distances(outputs.features.numpy()) >= 1  # distances are scaled so that 1 is the threshold
         image_logits = outputs.image_logits.numpy()
         return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
 
@@ -193,25 +216,26 @@ class Visitor:
         """
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
-        counts = evaluate_logits(labels, logits, patients, min_patients=self.settings.smallest_class, is_ood=is_ood)
-        if not (counts.confusion.any() or (counts.ood_patients is not None and counts.ood_patients.any())):
+        results = evaluate_logits(labels, logits, patients, min_patients=self.settings.smallest_class, is_ood=is_ood)
+        if not (results.confusion.any() or (results.ood_patients is not None and results.ood_patients.any())):
             return None
         attributes = [record.subgroups for record in images.records]
-        predicted_labels = labels if is_ood is None else mask_ood_labels(labels, is_ood)
-        subgroups = evaluate_subgroups(predicted_labels, logits, patients, attributes, self.settings.smallest_class)
-        largest = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MAX_SUBGROUPS]
-        reported = {name: subgroups[name] for name in largest}
-        flow = self._patient_flow(counts, labels, patients)
-        is_untouched = self.held_out == "test" and self.has_complete_history
-        return PatientEvaluation(counts, reported, self.about, untouched=is_untouched, flow=flow)
+        non_abstained_labels = labels if is_ood is None else mask_ood_labels(labels, is_ood)
+        subgroups = evaluate_subgroups(non_abstained_labels, logits, patients, attributes, self.settings.smallest_class)
+        largest_subgroups = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MAX_SUBGROUPS]
+        reported = {name: subgroups[name] for name in largest_subgroups}
+        flow = self._patient_flow(results, labels, patients)
+        is_independent_test_set = self.held_out == "test" and self.has_complete_history
+        return PatientEvaluation(results, reported, self.about, untouched=is_independent_test_set, flow=flow)
 
-    def _patient_flow(self, counts: EvaluationResults, labels: Labels, patients: Sequence[str]) -> PatientFlow:
-        """Count the patients in training, held out, and held out but not reported.
+    def _patient_flow(self, results: EvaluationResults, labels: Labels, patients: Sequence[str]) -> PatientFlow:
+        """Count the patients for a CONSORT-style flow diagram: not held out, held out, and held out but in no result.
 
-        Unreported numbers are rounded up to multiples of `smallest_class`; exact ones could reveal a rare class.
+        The first count includes patients who only served to select the epoch. The first and the last count are rounded
+        up to multiples of `smallest_class`, because exact ones could reveal a rare class.
 
         Args:
-            labels, patients: of the images from which `counts` was computed.
+            labels, patients: of the images from which `results` was computed.
         """
 
         def count(records: Sequence[ImageRecord]) -> int:
@@ -219,18 +243,19 @@ class Visitor:
             return count_patients(encoded, [record.group for record in records])
 
         min_patients = self.settings.smallest_class
-        in_training = count([record for record in self.records if record.split != self.held_out])
-        held_out = count([record for record in self.records if record.split == self.held_out])
-        abstentions = 0 if counts.ood_patients is None else count_images(counts.ood_patients, counts.softmax_size)
-        reported = counts.patients + abstentions
-        if counts.is_multilabel:
+        training_count = count([record for record in self.records if record.split != self.held_out])
+        held_out_count = count([record for record in self.records if record.split == self.held_out])
+        # `count_images` totals per-class counts, which here are patients. It allows for several labels per patient.
+        abstentions = 0 if results.ood_patients is None else count_images(results.ood_patients, results.softmax_size)
+        reported = results.patients + abstentions
+        if results.is_multilabel:
             reportable = PatientIndex.from_labels(labels, patients).reportable_classes(
                 len(self.base.classes), min_patients
             )
             has_label, reported_labels = drop_labels(labels, reportable)
             reported = count_patients(reported_labels, list(compress(patients, has_label)))
-        unreported = _round_up(held_out - reported, min_patients)
-        return PatientFlow(_round_up(in_training, min_patients), reported + unreported, unreported)
+        unreported = _round_up(held_out_count - reported, min_patients)
+        return PatientFlow(_round_up(training_count, min_patients), reported + unreported, unreported)
 
     def _feature_statistics(
         self, outputs: ModelOutputs, images: DecodedImages, projection: FloatArray
@@ -258,7 +283,7 @@ def _round_up(number: int, step: int) -> int:
 
 def send_report(client: Client, report: VisitReport, base: BaseModel) -> str:
     """Upload a report, and return the text of the aggregator's reply."""
-    return client.complete_visit(report, base).said  # a released name
+    return client.complete_visit(report, base).said  # the protobuf field with the reply's text
 
 
 def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:
@@ -269,6 +294,7 @@ def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:
     """
     if offer.base_digest != base.digest:
         raise VisitDeclined("it is of another base model", remedy="start the agent again")
+    # `offer.directions` is the projection matrix as bytes, and `base.features` the number of features.
     row_bytes = FLOAT.itemsize * base.features
     if offer.directions and (not row_bytes or len(offer.directions) % row_bytes):
         raise VisitDeclined(
@@ -278,7 +304,7 @@ def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:
 
 
 def read_ood_detector(offer: BeginVisitReply, base: BaseModel) -> OodDetector | None:
-    """Decode the release's out-of-distribution detector; None if it has none.
+    """Decode the release's out-of-distribution detector, which `offer.familiar` holds; None if it has none.
 
     Raises:
         VisitDeclined: the detector does not match the base model's features.
@@ -316,9 +342,12 @@ def compute_disclosable_statistics(
     """
     labels = images.labels.numpy()
     patients = [record.group for record in images.records]
+    # For single-label models of cases, the head is fitted as one binary problem per class.
     if is_one_vs_rest(classes):
         labels = one_vs_rest_labels(keep_classes(labels, is_announced), classes)
         is_announced = np.repeat(is_announced, 2)  # a negative and a positive class for each
+    # Drop the labels of classes that were not announced or have too few patients, and those that would let a patient's
+    # features be recovered from the sums.
     sample_mask, labels = drop_revealing_labels(labels, patients, is_announced, min_patients)
     image_mask = sample_mask
     case_sizes = images.case_sizes
@@ -327,15 +356,16 @@ def compute_disclosable_statistics(
         case_sizes = np.array(case_sizes)[sample_mask].tolist()
     features = outputs.features.numpy()[image_mask] @ projection.T
     logits = outputs.image_logits.numpy()[image_mask]
-    rows, row_labels = features_by_label(features, labels, case_sizes, logits, classes)
-    return int(sample_mask.sum()), compute_row_statistics(rows, row_labels, len(is_announced))
+    # One row of features for each known label: the inputs of the regression that fits the head.
+    design_matrix, row_labels = features_by_label(features, labels, case_sizes, logits, classes)
+    return int(sample_mask.sum()), compute_row_statistics(design_matrix, row_labels, len(is_announced))
 
 
 def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: float) -> None:
     """Check that `weights` are not much farther (L2) from the base model than the hospital's own fine-tuned weights.
 
-    Weights that are crafted to leak images lie far from any that training produces. BatchNorm statistics and other
-    weights are compared separately. The head is ignored.
+    This is a heuristic: known attacks that leak images need weights far from those that training produces. BatchNorm
+    statistics and other weights are compared separately. The head is ignored.
 
     Args:
         vector: file of the hospital's data vector.
@@ -344,19 +374,19 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
     Raises:
         VisitDeclined: the weights are too far away.
     """
-    local_squares = dict.fromkeys(("weights", "BatchNorm statistics"), 0.0)
-    release_squares = dict(local_squares)
+    local_squared_norms = dict.fromkeys(("weights", "BatchNorm statistics"), 0.0)
+    release_squared_norms = dict(local_squared_norms)
     with base.open() as pretrained, open_vector(vector, base) as local_delta, base.open_weights(weights) as release:
         for spec in release.layout.tensors:
             if spec.name.startswith(f"{base.head}."):  # refitted by the aggregator, and does not affect the features
                 continue
             group = "BatchNorm statistics" if is_batchnorm_statistic(spec.name) else "weights"
             release_delta = release.read(spec.name) - pretrained.read(spec.name)
-            local_squares[group] += float(np.square(local_delta.read(spec.name), dtype=np.float64).sum())
-            release_squares[group] += float(np.square(release_delta, dtype=np.float64).sum())
-    for group, local_square in local_squares.items():
-        if not release_squares[group] <= max_ratio**2 * local_square:  # `not <=` is also true for NaN
-            ratio = np.sqrt(release_squares[group] / local_square) if local_square else np.inf
+            local_squared_norms[group] += float(np.square(local_delta.read(spec.name), dtype=np.float64).sum())
+            release_squared_norms[group] += float(np.square(release_delta, dtype=np.float64).sum())
+    for group, local_squared_norm in local_squared_norms.items():
+        if not release_squared_norms[group] <= max_ratio**2 * local_squared_norm:  # `not <=` is also true for NaN
+            ratio = np.sqrt(release_squared_norms[group] / local_squared_norm) if local_squared_norm else np.inf
             raise VisitDeclined(
                 f"its {group} are {ratio:.3g} times as far from the base model as this hospital's own, and "
                 f"visits.largest_distance allows {max_ratio:g}",

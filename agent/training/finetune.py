@@ -1,4 +1,10 @@
-"""Fine-tuning at a hospital, from the images to the uploaded data vector."""
+"""Fine-tuning at a hospital, from the images to the uploaded data vector.
+
+A vector (data vector) is the weight delta from fine-tuning: the fine-tuned minus the starting weights. Its announcement
+(`VectorInfo`) is the metadata that is sent first: digest, image counts, and a sequence number by which a hospital's
+newer vector replaces its older ones. The ledger is the agent's append-only log of everything that it has sent, and of
+the hospital's decisions. The parameter `ready` is always the `TrainingInputs`.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +43,7 @@ MINUTE = 60.0
 
 @dataclass(frozen=True)
 class TrainingInputs:
-    """The results of the preflight checks: the policy, its base model, and the images with their splits."""
+    """The results of the preflight checks: the merge policy, its base model, and the images with their splits."""
 
     policy: PolicyInfo
     base: BaseModel
@@ -45,10 +51,10 @@ class TrainingInputs:
 
 
 def contribute(agent: Agent, ready: TrainingInputs) -> VectorInfo:
-    """Fine-tune from the base model and upload the vector.
+    """Fine-tune from the base model, upload the vector, and return its announcement.
 
-    The aggregator rejects a vector that a newer one has replaced. That happens when the hospital returns to earlier
-    images or settings, as after a drive was unmounted; training with the next seed then gives a new vector.
+    If the hospital returns to earlier images or settings, training reproduces an earlier vector. The aggregator rejects
+    that vector, since a newer one has replaced it. The agent then trains once more, with the next seed.
     """
     state = agent.state
     info = train_vector(agent, ready)
@@ -68,7 +74,8 @@ def contribute(agent: Agent, ready: TrainingInputs) -> VectorInfo:
 def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
 
-    Writes the data vector and its announcement to the state folder, and returns the announcement.
+    Write the vector, its announcement and the training history to the state folder, and return the announcement.
+    Training pauses outside `training.hours`.
     """
     state = agent.state
     base = ready.base
@@ -81,12 +88,13 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
         except Interrupted:
             if agent.stop.is_set():
                 raise
+            # Not a stop signal, so the training hours have ended.
             _wait_for_training_hours(agent, base.digest)
-    # A vector keeps its sequence number. If that is lost, the aggregator still recognises the vector by its digest.
+    # An unchanged vector keeps its sequence number. If that is lost, the aggregator still recognises the digest.
     previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
     is_unchanged = (previous.sha256, previous.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(training, base, agent.settings.visits.smallest_class)
-    if is_unchanged:  # the aggregator keeps the first announcement, so what that suppressed stays suppressed
+    if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
         previous_counts = previous.class_counts or [0] * len(class_counts)  # older agents sent no class counts
         class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
     last_sequence = max(ready.policy.last_sequence, previous.sequence, state.ledger.last_sequence(base.digest))
@@ -98,8 +106,9 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
         sample_count=sample_count,
         class_counts=class_counts,
     )
-    if previous.sha256 and previous.sha256 != history.trained:  # trained by an agent version without this history
+    if previous.sha256 and previous.sha256 != history.trained:  # trained by an older agent that kept no history
         announcements = state.ledger.announcements(base.digest)
+        # If every earlier vector had as many images as this one, assume the same images: the history stays complete.
         has_same_size = all(int(earlier.get("sampleCount", 0)) == sample_count for earlier in announcements)
         history = history.model_copy(update={"delivered": previous.sha256, "whole": history.whole and has_same_size})
     if not state.ledger.active_vectors():
@@ -143,8 +152,8 @@ def fine_tune(
     settings = agent.settings.training
     base = ready.base
     metrics = agent.metrics
-    training, validation = load_images(agent, ready, ("train", "val"))
-    _log_dataset_problems(agent, base, [training, validation])
+    training_images, validation_images = load_images(agent, ready, ("train", "val"))
+    _log_dataset_problems(agent, base, [training_images, validation_images])
     has_trained = False
 
     def on_epoch(report: EpochReport) -> None:
@@ -168,8 +177,8 @@ def fine_tune(
     with progress("training") as on_step:
         result = train(
             base,
-            training,
-            validation,
+            training_images,
+            validation_images,
             settings.model_copy(update={"seed": seed}),
             folder,
             on_epoch=on_epoch,
@@ -183,7 +192,7 @@ def fine_tune(
         logger.info("trained on %s, kept epoch %d; vector of %s", samples, result.epoch, size)
     else:
         logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
-    return training, sha256
+    return training_images, sha256
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:

@@ -1,4 +1,12 @@
-"""Preflight checks before training. Each check yields one line: `ok` with details, or `FAIL` with a remedy."""
+"""Preflight checks before training. Each check yields one line: `ok` with details, or `FAIL` with a remedy.
+
+A vector (data vector) is the weight delta from fine-tuning: the fine-tuned minus the starting weights. A policy is the
+aggregator's set of rules for merging the vectors of one base model. A generation is an asynchronous training round:
+generation 0 starts from the base model, and later ones from a merged model. A guest is a hospital that does not train,
+and only answers differentially private (DP) queries for noisy feature statistics. Its privacy budget is the setting
+`visits.guarantee`: the highest AUROC that a membership inference attack may reach. The ledger is the agent's
+append-only log of everything that it has sent, and of the hospital's decisions.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +56,7 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 logger = logging.getLogger(__name__)
 
 RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
-MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images
+MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
 
 SETTINGS_BY_CHECK = {  # the settings that each check concerns, and the chart's values where their names differ
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
@@ -79,7 +87,7 @@ def log_check(line: str, passed: bool) -> None:
 
 
 class Preflight:
-    """Runs checks, reports a line for each, and keeps the first error, extended by the settings that it concerns."""
+    """Runs checks, reports a line for each, and keeps the first error. Remedies get the relevant settings appended."""
 
     def __init__(self, report: CheckReporter) -> None:
         self._report = report
@@ -179,7 +187,7 @@ def check_state(settings: AgentSettings) -> str:
 
 
 def check_consent(ledger: Ledger, base_digest: str) -> str:
-    """Check that no withdrawal is in force, and list the generations of the vectors sent so far."""
+    """Check that the hospital has not withdrawn its data, and list the generations of its current vectors."""
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
     if not generations:
@@ -188,14 +196,22 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
 
 
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
-    """Whether the hospital was a guest, according to its ledger or, if that has no decision, to the aggregator."""
+    """Whether the hospital has been a guest, and has not ended that with `datavector rejoin`.
+
+    If the ledger has no such decision, for example because it was lost, the aggregator's list of this hospital's DP
+    queries (`policy.looks`) decides.
+    """
     if any(entry.what in (EntryKind.GUARANTEE, EntryKind.REJOIN) for entry in ledger.entries()):
         return PrivacyBudget.from_ledger(ledger.entries()) is not None
     return bool(policy.looks)
 
 
 def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo) -> str:
-    """Check that the privacy budget covers everything sent so far, and state how many DP queries are left."""
+    """Check that the privacy budget covers everything sent so far, and state how many DP queries are left.
+
+    First add to the ledger any DP queries that only the aggregator remembers. The check also fails if a former guest
+    has unset `visits.guarantee`, or if the aggregator has a vector from this hospital, since vectors have no noise.
+    """
     ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
         raise UsageError(
@@ -212,7 +228,7 @@ def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo)
     entries = ledger.entries()
     budget = PrivacyBudget(settings.guarantee, settings.most_looks)
     spent_auroc = auroc_from_mu(spent_mu(entries))
-    if spent_auroc > budget.auroc + 1e-6:
+    if spent_auroc > budget.auroc + 1e-6:  # tolerates rounding error
         raise UsageError(
             f"visits.guarantee is {budget.auroc:g}, but earlier DP queries already allow an AUROC of {spent_auroc:.3f}",
             remedy="a spent privacy budget cannot be recovered: set visits.guarantee higher, or stop the agent",
@@ -225,10 +241,10 @@ def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo)
 
 def check_about(settings: AgentSettings) -> str:
     """Check that the dataset description (setting `about`) is readable, and name its missing fields."""
-    stated = read_about(settings.about).stated() if settings.about else {}
-    if not stated:
+    filled_fields = read_about(settings.about).stated() if settings.about else {}
+    if not filled_fields:
         return "no dataset description"
-    missing = [name for name in HOSPITAL_FIELDS if name not in stated]
+    missing = [name for name in HOSPITAL_FIELDS if name not in filled_fields]
     return f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
 
 
@@ -249,7 +265,8 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
         AmbiguousPolicy: the settings do not select exactly one of the aggregator's policies.
     """
     reply = client.describe()
-    client.server_identity()  # uses a separate connection, which every upload and withdrawal will need
+    # Uploads and withdrawals verify the server over a separate TLS connection. Check now that this works.
+    client.server_identity()
     if reply.hospital != client.hospital:
         raise WrongHospital(certificate=reply.hospital, claimed=client.hospital)
     if not reply.policies:
@@ -290,6 +307,8 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
 
 def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, str]:
     """Check that the images can be indexed, match the base model, and fit into the state folder once decoded.
+
+    Before a hospital's first training, also create the marker file that makes it hold out a test split.
 
     Returns:
         The images with their splits, and a summary of them.
@@ -343,16 +362,18 @@ def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDatase
 
 
 def _require_no_data_loss(state: StateFolder, base: BaseModel, images: ImageDataset) -> None:
-    """Raise DataError if a class, or a fifth of the images, is gone since the last vector, unless that was withdrawn.
+    """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
-    A vector from the remaining images would replace a better one, which the aggregator then erases permanently.
+    A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There
+    is no check if the last vector was withdrawn.
     """
     last = read_stored(state.announcement, VectorInfo())
     if last is None or last.base_digest != base.digest:
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # After a rollback, an older agent may have trained the last vector, and on the test split as well.
+    # After a software downgrade, an older agent may have trained the last vector. It held out no test split, so its
+    # image counts are compared with all images.
     is_in_history = TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts

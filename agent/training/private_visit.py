@@ -1,6 +1,11 @@
-"""A guest's visit: a DP query on the newest release, answered with noisy feature statistics and nothing else.
+"""Differentially private (DP) feature statistics: all that a guest, a hospital that does not train, ever uploads.
 
-The guarantee holds for any weights and projection that the aggregator sends, so the weights need no distance check.
+In a DP query, or "visit", the aggregator sends an `offer`: the newest release (merged model), a projection matrix that
+reduces its features, and a `frame`, which is the centre and L2 radius for clipping them. The guest replies with noisy
+per-class patient counts and feature sums, which help to refit the head.
+
+The privacy guarantee holds for any weights and projection, so unlike in `evaluation_visit` the weights may be at any
+distance from the base model. A case is a set of images with one label, such as the slices of a scan.
 """
 
 from __future__ import annotations
@@ -43,7 +48,9 @@ class GuestVisitor:
 
     Attributes:
         load_images: returns all images of the hospital.
-        advance: called with a progress callback, the amount done and the total; raises Interrupted on a stop signal.
+        ledger: the log of everything that the hospital has sent, from which the spent budget is computed.
+        report_progress: called with a progress callback, the amount done and the total; raises Interrupted on a stop
+            signal.
     """
 
     IDLE_MESSAGE: ClassVar = (
@@ -75,6 +82,7 @@ class GuestVisitor:
                 f"{offer.version} is not evaluated, and nothing leaves: the privacy budget is spent "
                 f"(visits.guarantee = {self.budget.auroc:g}, for {queries})"
             )
+        # Whether any DP query was answered within the last 24 hours.
         if noise_scales([*self.ledger.recent(EntryKind.VISIT), *self.ledger.recent(EntryKind.RECOVERED_QUERY)]):
             return f"{offer.version} is evaluated later: a guest answers one DP query a day"
         return ""
@@ -134,7 +142,8 @@ class GuestVisitor:
     ) -> tuple[FloatArray, FloatArray]:
         """Return the projected features and the logits of all images.
 
-        Every image, or case, is a batch of its own, so that other patients cannot even affect its rounding.
+        Every image, or case, is a batch of its own, so that other patients cannot affect even its floating-point
+        rounding.
         """
         batch_sizes = images.case_sizes or [1] * len(images)
         batches = torch.split(images.images, list(batch_sizes))
@@ -167,7 +176,9 @@ def compute_private_statistics(
     """
     classes = one_vs_rest_classes(base.classes)
     labels = one_vs_rest_labels(images.labels.numpy(), base.classes)
-    rows, row_labels = features_by_label(features, labels, images.case_sizes, logits, base.classes)
+    design_matrix, row_labels = features_by_label(features, labels, images.case_sizes, logits, base.classes)
     record_indices, _ = known_labels(labels)
-    patients = [images.records[index].group for index in record_indices]
-    return compute_noisy_statistics(rows, row_labels, patients, normalisation, len(classes), classes.softmax_size, mu)
+    patients = [images.records[index].group for index in record_indices]  # `group` is the patient ID
+    return compute_noisy_statistics(
+        design_matrix, row_labels, patients, normalisation, len(classes), classes.softmax_size, mu
+    )

@@ -1,6 +1,8 @@
 """Retraining at the aggregator's request, within the limits of the hospital's settings.
 
-A retraining normally starts from a merged model. If none may be used, the aggregator asks for one from the base model.
+A retraining produces another vector (weight delta). It normally starts from a merged model, and so belongs to the next
+generation (asynchronous round). If no merged model may be used, the aggregator asks for a retraining from the base
+model with another seed. `Network` is the protocol's message for either request; its `version` names the merged model.
 """
 
 from __future__ import annotations
@@ -36,11 +38,13 @@ TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # 
 def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announced: VectorInfo) -> str:
     """Retrain from the weights that the aggregator names and upload the vector, if the settings allow it now.
 
-    Files of earlier retrainings are deleted, since their starting weights may have been revoked.
+    Files of earlier retrainings are deleted, since their starting weights may have been revoked by another hospital's
+    withdrawal.
 
     Args:
+        ready: the policy, base model and images that passed the preflight checks.
         start: a merged model, or the base model if its version is empty; None if no retraining is requested.
-        announced: the announcement of the hospital's first vector, whose image counts the new one repeats.
+        announced: the metadata of the hospital's first vector, whose image counts the new one repeats.
     Returns:
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
@@ -57,6 +61,7 @@ def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announce
     delete_retraining_files(agent, keep=folder)
     settings = agent.settings.training
     origin = _describe_start(start)
+    # A retraining from the base model has generation 0, but max_generation = 0 must forbid it as well.
     if max(start.generation, 1) > settings.max_generation:
         return (
             f"not retrained {origin}, which would be generation {start.generation}: "
@@ -84,19 +89,20 @@ def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announce
     return ""
 
 
-def _train(agent: Agent, ready: TrainingInputs, start: Network, announced: VectorInfo, folder: Path) -> None:
+def _train(agent: Agent, inputs: TrainingInputs, start: Network, announced: VectorInfo, folder: Path) -> None:
+    """Fetch and check the starting weights, if any, then fine-tune in `folder` and upload the vector."""
     from agent.training.evaluation_visit import require_near_base
 
     files = StateFolder(folder)
     if start.version:
         weights = folder / "start.safetensors"
         agent.client.fetch(start.weights, weights, visit=start.version)
-        require_near_base(ready.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
-        ready = replace(ready, base=ready.base.starting_from(weights))
+        require_near_base(inputs.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
+        inputs = replace(inputs, base=inputs.base.starting_from(weights))
     seed = retraining_seed(agent.settings.training.seed, _retraining_name(start))
-    _, sha256 = fine_tune(agent, ready, files.training, files.vector, seed=seed)
+    _, sha256 = fine_tune(agent, inputs, files.training, files.vector, seed=seed)
     info = VectorInfo(
-        base_digest=ready.base.digest,
+        base_digest=inputs.base.digest,
         sha256=sha256,
         size=files.vector.stat().st_size,
         sequence=1 + start.last_sequence,
@@ -122,15 +128,19 @@ def _retraining_name(start: Network) -> str:
 
 
 def retraining_seed(seed: int, version: str) -> int:
-    """Derive the seed for retraining from a version.
+    """Derive a retraining's seed from the hospital's seed and the name of the merged model that it starts from.
 
-    Two policies may have identical merged weights, and the aggregator accepts no vector twice, so their seeds differ.
+    Two merged models may have identical weights. The same seed would then give the same vector, which the aggregator
+    does not accept twice.
     """
     return seed ^ int(hashlib.sha256(version.encode()).hexdigest()[:7], 16)
 
 
 def _is_repeat(agent: Agent, start: Network) -> bool:
-    """Whether a vector from this merged model was sent before, which a restored aggregator may have lost."""
+    """Whether a vector trained from this merged model was sent before.
+
+    An aggregator that was restored from a backup may ask for it again. That is exempt from the daily limit.
+    """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(
         entry.what == EntryKind.VECTOR and entry.version == start.version for entry in entries

@@ -48,7 +48,10 @@ def unknown_zone() -> str:
 
 
 class StopOrWindowEnd(threading.Event):
-    """An event that counts as set once `stop` is set, or outside the training hours."""
+    """An event that counts as set once `stop` is set, or outside the training hours.
+
+    `wait` wakes early only for `stop`; it checks the hours when the timeout ends.
+    """
 
     def __init__(self, stop: threading.Event, hours: str) -> None:
         super().__init__()

@@ -1,1 +1,1 @@
-"""Communication with the aggregator: gRPC client, uploads, offline bundles, and the ledger of everything sent."""
+"""Communication with the aggregator, by gRPC or through files for air-gapped hospitals, and the log of all uploads."""

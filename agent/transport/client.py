@@ -1,7 +1,12 @@
 """The agent's gRPC client.
 
 Everything that leaves the hospital goes through this module. A vector, report or withdrawal is sent only after the
-server has proved that it is the aggregator, and after the ledger has recorded it.
+server has proved that it is the aggregator, and after the ledger (the agent's audit log) has recorded it.
+
+A vector (data vector) is the weight delta from fine-tuning: the fine-tuned minus the starting weights. A policy is the
+aggregator's set of rules for merging the vectors of one base model. A release is a merged model as the aggregator
+publishes it, and its version is its name. A visit is a local evaluation of a release. A withdrawal permanently removes
+the hospital's vectors, and revokes the releases that contain them.
 """
 
 from __future__ import annotations
@@ -86,8 +91,8 @@ class Client(Connection):
 
         Args:
             policy: empty for the only policy.
-            held: versions that this hospital has fetched. The reply names the revoked ones.
-            as_guest: ask for a DP query instead of an evaluation visit.
+            held: versions of the releases that this hospital has downloaded. The reply names the revoked ones.
+            as_guest: this hospital only answers differentially private queries, so ask for one of those.
             trains: whether this hospital accepts requests to retrain.
         """
         request = BeginVisitRequest(policy=policy, held=held, guest=as_guest, only_looks=not trains)
@@ -98,7 +103,7 @@ class Client(Connection):
 
         Args:
             policy: empty for the only policy.
-            newest: describe the newest Ready release, even if the policy's gate holds it back.
+            newest: describe the newest Ready release, even if the policy's quality gate keeps it from being served.
         Raises:
             NotReady: there is no such release.
             NotFound: `policy` is empty, but there is not exactly one policy.
@@ -116,9 +121,15 @@ class Client(Connection):
         release: str | None = None,
         on_progress: ProgressCallback | None = None,
     ) -> Path:
-        """Download one file of a base model, a visit or a release, resuming a partial download.
+        """Download one file to `target`, resuming a partial download, and return `target`.
+
+        Exactly one of `base_digest`, `visit` and `release` names the source.
 
         Args:
+            info: the file's name, size and checksum, as the aggregator announced them.
+            base_digest: digest of a base model.
+            visit: version of a merged model, for its safetensors weights.
+            release: version of a merged model, for a file of its release folder.
             on_progress: called with the bytes done and the total.
         Raises:
             ArtifactError: the checksum differs from the announced one. The next attempt starts from scratch.
@@ -130,6 +141,7 @@ class Client(Connection):
         request = FetchRequest(base_digest=base_digest, visit=visit, release=release, file=info.name)
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".{target.name}.{info.sha256[:16]}.part")
+        # If a resumed download has the wrong checksum, try once more from the start.
         for is_resumed in (partial.is_file(), False):
             with translate_disk_full(target, needed=info.size):
                 self.with_retries(lambda: self._fetch_remainder(request, info, partial, on_progress))
@@ -170,7 +182,10 @@ class Client(Connection):
             os.fsync(file.fileno())
 
     def relay(self, bundle: Path, reply: Path, on_progress: ProgressCallback) -> None:
-        """Upload a hospital's offline bundle, and write the reply. Both are encrypted end to end."""
+        """Upload the file of requests from an air-gapped hospital (its offline bundle), and write the reply.
+
+        Both files are encrypted end to end.
+        """
         size = bundle.stat().st_size
         logger.debug("RPC Post: %d bytes", size)
 
@@ -208,7 +223,7 @@ class Client(Connection):
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
     def replay_withdrawals(self) -> bool:
-        """Replay earlier withdrawals, which an aggregator may have lost together with its store.
+        """Send earlier withdrawals again, which an aggregator loses if it is restored from an older backup.
 
         Returns:
             Whether there were any.
@@ -229,8 +244,8 @@ class Client(Connection):
         No aggregator may mistake a preview or a replay for a new withdrawal:
 
         - A current aggregator has a separate RPC for each.
-        - Its predecessor lacks these RPCs, but honours `preview` and `only_sent` in Withdraw.
-        - Older aggregators ignore these fields and would withdraw everything, so the call is not made.
+        - A somewhat older aggregator lacks these RPCs, but honours `preview` and `only_sent` in Withdraw.
+        - Still older aggregators ignore these fields and would withdraw everything, so the call is not made.
         """
 
         def attempt() -> WithdrawReply:
@@ -246,8 +261,8 @@ class Client(Connection):
     def _require_withdraw_flags(self) -> None:
         """Raise OtherVersion unless the aggregator honours `preview` and `only_sent` in Withdraw.
 
-        An aggregator that does so sets `poll_seconds` in its reply to BeginVisit. Older ones have a BeginVisit with
-        another meaning, which finds no task.
+        An aggregator that does so sets `poll_seconds` in its reply to BeginVisit. In older ones, BeginVisit looks up
+        a task, and finds none for an empty request.
         """
         with suppress(NotFound):
             if self.unary("BeginVisit", BeginVisitRequest(), BeginVisitReply).poll_seconds:
@@ -263,7 +278,7 @@ class Client(Connection):
             return self.with_retries(lambda: self.unary("CompleteVisit", report, VisitReply), sending)
 
     def begin_upload(self, info: VectorInfo) -> BeginUploadReply:
-        """Announce a vector, and get the durable offset at which `send_upload` resumes. Does not retry."""
+        """Announce a vector, and get the offset at which `send_upload` resumes. Does not retry."""
         return self.unary("BeginUpload", info, BeginUploadReply)
 
     def send_upload(self, messages: Iterator[bytes]) -> UploadReply:
@@ -292,11 +307,11 @@ class Client(Connection):
         raise self._unreachable_error("it takes no more bytes")
 
     def announcing(self, info: VectorInfo) -> AbstractContextManager[Disclosure]:
-        """Record a vector's announcement, which discloses its digest and image counts, in the ledger."""
+        """Return a context that records a vector's announcement (its digest and image counts) in the ledger."""
         return self._sending(EntryKind.ANNOUNCEMENT, info, base=info.base_digest, version=info.start)
 
     def sending_vector(self, info: VectorInfo) -> AbstractContextManager[Disclosure]:
-        """Record a vector's upload in the ledger."""
+        """Return a context that records a vector's upload in the ledger."""
         return self._sending(
             EntryKind.VECTOR, bytes=info.size, sha256=info.sha256, base=info.base_digest, version=info.start
         )

@@ -50,9 +50,9 @@ from datavector.wire.v1.exchange_pb2_grpc import ExchangeStub
 logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY_SECONDS = 0.5
-MAX_RETRY_DELAY_SECONDS = 2.5  # with 4, some uploads finished only 5 s after the link was back
-CALL_SECONDS = 60.0
-CONNECT_SECONDS = 5
+MAX_RETRY_DELAY_SECONDS = 2.5  # with 4 s, some uploads finished only 5 s after the link was back
+CALL_SECONDS = 60.0  # timeout of a unary call
+CONNECT_SECONDS = 5  # timeout of a connection attempt
 NAME_MISMATCH_CODES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 VALIDITY_PERIOD_CODES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
@@ -65,10 +65,11 @@ _OPTIONS = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
-    # A fixed flow-control window, like the receiver's. BDP probing uses pings, which on a slow link queue behind the
-    # data until they time out.
+    # A fixed flow-control window, like the aggregator's. gRPC would otherwise size it by probing the bandwidth-delay
+    # product (BDP) with pings, which on a slow link queue behind the data until they time out.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 4 << 20),
+    # Despite its name, gRPC uses this option as the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", CONNECT_SECONDS * 1000),
     ("grpc.initial_reconnect_backoff_ms", int(MIN_RETRY_DELAY_SECONDS * 1000)),
     ("grpc.max_reconnect_backoff_ms", int(MAX_RETRY_DELAY_SECONDS * 1000)),
@@ -112,9 +113,9 @@ class Connection:
         on_reconnect: called with a message when the aggregator is reachable again.
         patience_seconds: how long to retry after the last sign of life; None is forever, 0 a single attempt.
         proxy: URL of the HTTP proxy, from `find_proxy`. None connects directly, regardless of the environment.
-        keepalive_seconds: idle time before a keepalive ping. The link is dropped after half as long again if no packet
-            gets through, and after three times as long if a proxy acknowledges the packets, because on a slow link
-            the reply may merely be queued behind data.
+        keepalive_seconds: idle time before a keepalive ping. With the default of 10 s, the link is dropped 5 s after
+            the ping if no TCP packet is acknowledged. If a proxy acknowledges the packets, the link is dropped only
+            after 30 s without a reply, because on a slow link the reply may merely be queued behind data.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class Connection:
             *_OPTIONS,
             ("grpc.http_proxy", proxy) if proxy else ("grpc.enable_http_proxy", 0),
             ("grpc.keepalive_time_ms", int(keepalive_seconds * 1000)),
-            ("grpc.keepalive_timeout_ms", int(keepalive_seconds * 500)),
+            ("grpc.keepalive_timeout_ms", int(keepalive_seconds * 500)),  # half of keepalive_seconds, in ms
             ("grpc.http2.ping_timeout_ms", int(self._stall_seconds * 1000)),
         ]
         self._channel: grpc.Channel | None = None
@@ -172,7 +173,7 @@ class Connection:
     # --- One call
 
     def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
-        """Make a unary call, without retrying."""
+        """Make a unary call, without retrying. `_reply_type` only tells the type checker what it returns."""
         logger.debug("RPC %s", method)
         return self.result(getattr(self._stub(), method).future(request, timeout=CALL_SECONDS), _reply_type)
 
@@ -198,6 +199,7 @@ class Connection:
             call.cancel()
 
     def _translate(self, call: Any) -> DataVectorError:
+        """Convert a failed call to a DataVectorError. Raise CertificateError if a TLS probe finds the precise cause."""
         if self._stopping.is_set():
             return Interrupted("stopped", remedy="start it again to go on")
         details = call.details() or ""
@@ -229,7 +231,8 @@ class Connection:
         """Call `attempt` until it succeeds, retrying transient errors with exponential backoff and jitter.
 
         Args:
-            sending: the disclosure that each attempt makes. If given, consent is checked before every attempt.
+            sending: the ledger's record of the data that `attempt` sends. If given, every attempt first checks that the
+                hospital has not withdrawn its consent.
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn since `sending` began.
             Unreachable, TryAgain: `patience_seconds` have passed.
@@ -249,7 +252,7 @@ class Connection:
                 if self._has_responded:  # the link worked in between, so this is a new outage
                     outage_start = datetime.now(UTC)
                     delay = MIN_RETRY_DELAY_SECONDS
-                    if isinstance(error, Unreachable):
+                    if isinstance(error, Unreachable):  # an aggregator that keeps replying TryAgain gets no more time
                         started = time.monotonic()
                 else:
                     try:
@@ -273,7 +276,7 @@ class Connection:
     # --- The connection
 
     def server_identity(self) -> str:
-        """Return the server's SPIFFE ID, after checking that it is this collaboration's aggregator."""
+        """Return the SPIFFE ID (URI) in the server's certificate, after checking that it is the aggregator's."""
         self._renew()
         if not self._server_identity:
             names = self.with_retries(self._handshake)
@@ -379,7 +382,7 @@ class Connection:
             raise self._unreachable_error(tls_reason or error.strerror or str(error)) from error
 
     def _require_current_server(self) -> None:
-        """Raise CertificateError with the validity dates, which `ssl` omits, if the server's certificate is expired."""
+        """Raise CertificateError if the server's certificate is not valid now. Unlike `ssl`, give its dates."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False

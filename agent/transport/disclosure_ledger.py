@@ -4,6 +4,15 @@ A "sending" entry is on disk before the first byte goes out, and a "sent" entry 
 confirmed receipt. If the agent dies in between, the first entry remains.
 
 The ledger also holds consent: after a withdrawal, nothing but withdrawals may be sent until a rejoin.
+
+Terms:
+
+- vector: the weight delta from fine-tuning. Its announcement is the metadata that is sent first: digest, image counts.
+- visit: a local evaluation of a merged model, whose report is uploaded.
+- guest: a hospital that only answers differentially private (DP) queries. A DP report is such an answer.
+- withdrawal: the permanent removal of the hospital's vectors and DP reports. Those not withdrawn are "active".
+- offline bundle: a file of requests that is carried from an air-gapped hospital to the aggregator.
+- `base`: the digest of a base model. In a decision, "" stands for all base models.
 """
 
 from __future__ import annotations
@@ -28,7 +37,7 @@ EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
 
 
 class EntryKind(StrEnum):
-    """The kinds of entries. The values are stored in the ledger."""
+    """The kinds of entries. The values are stored in the ledger; in them, "the site" is the aggregator."""
 
     WITHDRAWAL = "withdrawal"
     REJOIN = "rejoin"
@@ -54,13 +63,13 @@ class Entry:
         state: "sending" before the first byte, "sent" once confirmed, "unconfirmed" if the call failed (some or all
             bytes may have left), "decided" for a local decision that sends nothing. "written" means written to an
             offline bundle; "sent" or "unconfirmed" follows with the aggregator's reply.
-        what: an `EntryKind`; newer versions may write other values.
+        what: an `EntryKind`; a newer DataVector may write other values.
         bytes: in a "sending" entry the size of the content; in the closing entry the bytes actually sent. For a vector
             that is less after a resumed upload, and more if chunks were sent twice.
         sha256: digest of the content.
         to: address and identity of the aggregator.
         base: digest of the base model, if the entry concerns one.
-        version: the merged version, if the entry concerns one.
+        version: name of the merged model, if the entry concerns one.
         payload: in a "sending" entry the complete protobuf message as JSON, or None for a vector. In a "decided" entry
             the parameters of the decision, if it has any.
     """
@@ -83,7 +92,7 @@ class Entry:
 
     @classmethod
     def from_json(cls, line: builtins.bytes) -> Entry | None:
-        """Parse a stored line, ignoring keys of newer versions. Return None if the line is damaged."""
+        """Parse a stored line, ignoring unknown keys. Return None if the line is damaged."""
         try:
             stored = json.loads(line)
             values = {name: value for name, value in stored.items() if name in _PLAIN_KEYS}
@@ -145,7 +154,7 @@ class Ledger:
             self.append(replace(last, time=_now(), state="sent" if accepted else "unconfirmed"))
 
     def may_send(self, sha256: str) -> bool:
-        """Whether a spooled message may still go into a bundle: not if the hospital has withdrawn since writing it."""
+        """Whether a queued message may still go into an offline bundle: not if the hospital has withdrawn since."""
         entries = self.entries()
         position = max((index for index, entry in enumerate(entries) if entry.sha256 == sha256), default=None)
         if position is None or entries[position].what in WITHDRAWALS:
@@ -175,20 +184,21 @@ class Ledger:
     def active_withdrawal(self, base: str) -> Entry | None:
         """Return the withdrawal in force for a base model, if any. Cheap while the file is unchanged.
 
-        A withdrawal by the aggregator is in force only while the hospital has no other active vector for that base.
+        The aggregator's team may also withdraw a vector. That blocks sending only while the hospital has no other
+        active vector for the base model.
         """
-        active = None
+        in_force = None
         for entry in self.decisions():
             if entry.base in ("", base):
                 if entry.what == EntryKind.REJOIN:
-                    active = None
-                elif active is None or active.what != entry.what:  # a repeated withdrawal keeps its first date
-                    active = entry
-        if active and active.what == EntryKind.AGGREGATOR_WITHDRAWAL:
+                    in_force = None
+                elif in_force is None or in_force.what != entry.what:  # a repeated withdrawal keeps its first date
+                    in_force = entry
+        if in_force and in_force.what == EntryKind.AGGREGATOR_WITHDRAWAL:
             bases_with_vectors = {vector_base for vector_base, _ in self.active_vectors()}
-            if active.base in bases_with_vectors:
+            if in_force.base in bases_with_vectors:
                 return None
-        return active
+        return in_force
 
     def active_vectors(self) -> set[tuple[str, str]]:
         """Return base digest and SHA-256 of every vector and DP report that was sent and not withdrawn."""

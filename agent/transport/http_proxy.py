@@ -28,11 +28,15 @@ def find_proxy(address: str) -> str | None:
 
     Returns:
         http://[user:password@]host:port
+
+    Raises:
+        UsageError: the proxy that applies is not an http:// URL with a host.
     """
     host, _ = split_address(address)
     proxies = getproxies_environment()
     proxy = proxies.get("grpc") or proxies.get("https") or proxies.get("http")
     exclusions = re.split(r"[\s,;]+", proxies.get("no", ""))
+    # urllib writes "*.example.org" as ".example.org".
     urllib_exclusions = {"no": ",".join(entry.replace("*.", ".") for entry in exclusions)}
     if not proxy or _is_loopback(host):
         return None
@@ -99,6 +103,7 @@ def _authorization_header(proxy: SplitResult) -> str:
 def _login_error(address: str, proxy: SplitResult, challenges: str) -> Unreachable:
     """Build the error for a 407 response with these challenges, such as `Digest realm="out", nonce="1"`."""
     first_words = (item.partition(" ")[0] for item in parse_http_list(challenges))
+    # An item that begins with KEY=VALUE is a parameter of the preceding scheme.
     schemes = [word for word in first_words if "=" not in word]
     if "basic" in map(str.lower, schemes):
         problem = f"{'refuses this' if proxy.username else 'wants a'} user and password"

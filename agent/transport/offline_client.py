@@ -1,4 +1,10 @@
-"""The client of an air-gapped hospital, which makes the same calls through offline bundles (`*.letter`)."""
+"""The client of an air-gapped hospital, which makes the same calls through offline bundles (`*.letter`).
+
+An offline bundle is a signed, encrypted file of requests or replies, carried between an air-gapped hospital and the
+aggregator. The spool is the local folder of pending requests and stored replies. A call whose reply has not arrived yet
+raises NotReady, or returns an empty reply if it only uploads data: a vector (weight delta), or the report of a visit
+(local evaluation of a merged model).
+"""
 
 from __future__ import annotations
 
@@ -47,7 +53,7 @@ class OfflineClient(Client):
     Args:
         medium: the folder through which bundles are exchanged, such as a USB drive.
         state: the agent's state folder.
-        poll_request: the BeginVisit request that every bundle repeats.
+        poll_request: the request for a model to evaluate, which every bundle repeats.
         options: passed on to `Connection`; only `hospital` and `reading` have an effect.
     """
 
@@ -65,7 +71,7 @@ class OfflineClient(Client):
         ledger: Ledger,
         **options: Unpack[ConnectionOptions],
     ) -> None:
-        super().__init__("a letter", files, ledger=ledger, **options)  # this address is stored in the ledger
+        super().__init__("a letter", files, ledger=ledger, **options)  # the ledger shows this text as the address
         if not self.hospital:
             raise UsageError(f"{files.certificate} is a reader's", remedy="only hospitals write offline bundles")
         self._spool = OfflineSpool(state, medium, poll_request, self.report.identity, files, ledger)
@@ -92,26 +98,29 @@ class OfflineClient(Client):
             logger.warning("%s", failure)
 
     def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
+        """Return the stored reply to a read-only query. Spool any other call, and return a provisional reply."""
         logger.debug("offline call %s", method)
         if method in QUERIES:
             if getattr(request, "newest", False):
                 raise UsageError("offline bundles bring the model that is served", remedy="leave --newest out")
-            fetched_versions = {*getattr(request, "held", ())}
+            fetched_versions = {*getattr(request, "held", ())}  # the releases that the caller has downloaded
             stored_reply = self._spool.query(method, request)
             if stored_reply is None:
                 raise NotReady("the aggregator has not answered that yet", remedy=CARRY_REMEDY)
             reply: Any = _reply_type.FromString(stored_reply)  # type: ignore[attr-defined]
             if method == "BeginVisit":
+                # The stored reply may also cover releases that other commands asked about.
                 reply.revoked[:] = fetched_versions.intersection(reply.revoked)
             return reply  # type: ignore[no-any-return]
         content = request.SerializeToString(deterministic=True)
         self._spool.enqueue(method, hashlib.sha256(content).hexdigest(), [content])
         if method == "BeginUpload" and (stored_reply := self._spool.reply(method, request_digest(request))):
             reply = BeginUploadReply.FromString(stored_reply)
+            # A bundle always holds the whole vector, so the offset of a partial upload is ignored.
             return reply if reply.committed else BeginUploadReply()  # type: ignore[return-value]
         if method == "CompleteVisit":
-            self._spool.mark_handled("version")
-            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # a released name
+            self._spool.mark_handled("version")  # do not evaluate this release again
+            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # `said` is the reply's text
             return acknowledgement  # type: ignore[no-any-return]
         return _reply_type()
 
@@ -131,6 +140,7 @@ class OfflineClient(Client):
         return super().announcing(info)
 
     def send_upload(self, messages: Iterator[bytes]) -> UploadReply:
+        """Spool the upload, and return an empty reply. Raise TryAgain if a withdrawal cut the stream short."""
         first = next(messages)
         last = first
         info = parse_upload_message(first).open.vector  # type: ignore[union-attr]
@@ -147,10 +157,11 @@ class OfflineClient(Client):
         if isinstance(last_request, memoryview) or not last_request.HasField("final"):
             self._spool.discard("Upload")
             raise TryAgain("the vector is not in the bundle, as this hospital withdrew", remedy="run it again")
-        self._spool.mark_handled("network", "anew")
+        self._spool.mark_handled("network", "anew")  # the two kinds of request to retrain
         return UploadReply()
 
     def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
+        """Make a single attempt: no reply can arrive before the next bundle."""
         if sending is not None:
             sending.require_consent()
         return attempt()
@@ -161,6 +172,7 @@ class OfflineClient(Client):
         return Identity(self.report.identity.trust_domain, AGGREGATOR).uri
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
+        """Return the stored reply to a withdrawal. If there is none yet, spool the request and raise NotReady."""
         is_replay = method == "RepeatWithdrawal"  # goes into every bundle, since the aggregator may have lost it
         stored_reply = self._spool.reply(method, request_digest(request), consume=what == EntryKind.WITHDRAWAL)
         if stored_reply is None or is_replay:

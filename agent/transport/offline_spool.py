@@ -1,5 +1,8 @@
 """The spool of an air-gapped hospital: pending calls, and the aggregator's last replies.
 
+An offline bundle is a signed, encrypted file of requests or replies, carried between an air-gapped hospital and the
+aggregator.
+
 A call stays in the spool, and is repeated in every outgoing bundle, until the aggregator has answered it. A lost bundle
 therefore only costs time.
 
@@ -9,6 +12,9 @@ therefore only costs time.
     files/SHA256            the files that these replies refer to
     key.pem                 private key that decrypts the aggregator's bundles
     post.json               the aggregator's public key, and the sequence numbers of the last bundles
+
+SUBJECT is the digest of a request. The calls upload a vector (weight delta), its announcement (digest and image
+counts) or an evaluation report, or withdraw earlier vectors. BeginVisit polls for a merged model to evaluate.
 """
 
 from __future__ import annotations
@@ -83,7 +89,7 @@ CALLS = {  # the other methods, with their descriptions, in the order in which t
     "PreviewWithdrawal": "a question",
 }
 MAX_QUERIES = 8  # older ones are dropped
-MAX_CARRIED_VERSIONS = 100  # fetched versions that a poll takes over from earlier commands
+MAX_CARRIED_VERSIONS = 100  # limit on the downloaded releases that a poll copies from the previous poll
 REQUESTS: dict[str, type[Any]] = {  # request types of the calls whose reply is stored
     "BeginUpload": VectorInfo,
     "Withdraw": WithdrawRequest,
@@ -141,7 +147,11 @@ class OfflineSpool:
     # --- Calls and replies
 
     def enqueue(self, method: str, sha256: str, messages: Iterable[bytes]) -> None:
-        """Spool a call atomically. It is repeated in every bundle until it is answered."""
+        """Spool a call atomically. It is repeated in every bundle until it is answered.
+
+        Args:
+            sha256: identifies the call: the digest of its message, or for an upload that of the vector.
+        """
         folder = self._root / "calls" / f"{method}-{sha256}"
         staging = self._root / "half"
         with locked(self._root / "lock"), translate_disk_full(staging):
@@ -164,6 +174,7 @@ class OfflineSpool:
         subject = self._subject(request)
         path = self._root / "asked" / f"{method}-{subject}"
         if isinstance(request, BeginVisitRequest) and path.is_file():  # other commands may have fetched other versions
+            # `held` lists the downloaded releases, of which the reply names the revoked ones.
             earlier_versions = BeginVisitRequest.FromString(path.read_bytes()).held
             request.held.extend(sorted({*earlier_versions} - {*request.held})[-MAX_CARRIED_VERSIONS:])
         _write(path, request)
@@ -176,7 +187,7 @@ class OfflineSpool:
             subject: the key that identifies the request, from `request_digest`.
             consume: delete the stored reply.
         Raises:
-            DataVectorError: the aggregator refused the request.
+            DataVectorError: the aggregator refused the request. Except for a query, the stored refusal is then deleted.
         """
         path = self._root / "replies" / f"{method}-{subject}"
         if not path.is_file():
@@ -224,6 +235,7 @@ class OfflineSpool:
             raise UsageError(f"{self._medium} is no folder", remedy="plug in the removable medium, or make the folder")
         with locked(self._root / "lock"):
             self._import_newest()
+        # Sequence numbers are Unix times.
         if timestamp := self._read_state().taken:
             logger.info("the aggregator wrote last on %s", format_utc_minute(datetime.fromtimestamp(timestamp, UTC)))
 
@@ -252,11 +264,12 @@ class OfflineSpool:
                 logger.warning("%s is not taken: %s", bundle.path.name, error)
 
     def _import_file(self, path: Path) -> None:
-        arrived = self._root / "arrived"
+        """Verify and decrypt a bundle, store its replies and files, and delete files that no reply refers to."""
+        local_copy = self._root / "arrived"
         staging = self._root / "coming"
         state = self._read_state()
-        copy_from_medium(path, arrived)
-        bundle = read_bundle(arrived, self._files.ca)
+        copy_from_medium(path, local_copy)
+        bundle = read_bundle(local_copy, self._files.ca)
         if bundle.sender != Identity(self._hospital.trust_domain, AGGREGATOR):
             raise CertificateError(f"it is by {bundle.sender}", remedy="do not trust it: ask the aggregator's team")
         if bundle.sequence < state.taken:
@@ -277,20 +290,19 @@ class OfflineSpool:
                 ):
                     staged_file.write(part.message)  # an empty part starts the file
         for file in staging.iterdir():
-            if sha256_file(file) == file.name:  # a file ends early if its version is revoked meanwhile
+            if sha256_file(file) == file.name:  # the aggregator cuts a file short if its model is revoked meanwhile
                 file.replace(self._root / "files" / file.name)
         state.site = encode_public_key(bundle.reply_to)
         state.taken = bundle.sequence
-        state.written = max(
-            state.written, bundle.acknowledged
-        )  # the state folder may have been lost, or the clock reset
+        # Never reuse a number that the aggregator has seen, even if the state folder was lost or the clock reset.
+        state.written = max(state.written, bundle.acknowledged)
         self._write_state(state)
         referenced = self._referenced_files()
         for file in (self._root / "files").iterdir():
             if file.name not in referenced:
                 file.unlink()
         shutil.rmtree(staging)
-        arrived.unlink()
+        local_copy.unlink()
 
     def _keys(self) -> tuple[ec.EllipticCurvePrivateKey, ...]:
         return load_or_create_key(self._key), load_key(self._files.key)
@@ -362,16 +374,16 @@ class OfflineSpool:
                     acknowledged=state.taken,
                     recipient_key=aggregator_key,
                     reply_to=load_or_create_key(self._key).public_key(),
-                ) as seal,
+                ) as add_part,
             ):
                 if aggregator_key:
-                    seal(Part(held=self._unneeded_files()).SerializeToString())
+                    add_part(Part(held=self._unneeded_files()).SerializeToString())
                     for call in calls:
                         method, _, sha256 = call.name.partition("-")
                         for message in sorted(call.iterdir()):
-                            seal(Part(method=method, call=sha256, message=message.read_bytes()).SerializeToString())
+                            add_part(Part(method=method, call=sha256, message=message.read_bytes()).SerializeToString())
                     for part in queries:
-                        seal(part.SerializeToString())
+                        add_part(part.SerializeToString())
             try:
                 copy_to_medium(outgoing, path)
             finally:
@@ -388,7 +400,8 @@ class OfflineSpool:
         order = [*CALLS]
         for call in sorted((self._root / "calls").iterdir(), key=lambda folder: order.index(_method_of(folder))):
             method, _, sha256 = call.name.partition("-")
-            # A truncated withdrawal would withdraw more than the complete one.
+            # A truncated withdrawal could lose its base digest, and would then apply to all base models.
+            # File 000000 is a call's first message. Uploads are verified by the aggregator.
             is_intact = method == "Upload" or sha256_file(call / f"{0:06}") == sha256
             if is_intact and self._ledger.may_send(sha256):
                 yield call
@@ -453,7 +466,7 @@ def _describe_reply(part: Part) -> str:
     if part.method == "Upload":
         return f"it has {UploadReply.FromString(part.message).vector}"
     if part.method == "CompleteVisit":
-        return VisitReply.FromString(part.message).said  # a released name
+        return VisitReply.FromString(part.message).said  # the protobuf field with the reply's text
     reply = WithdrawReply.FromString(part.message)
     vectors = format_list(reply.vectors) or "nothing"
     versions = format_list(reply.revoked_versions) or "nothing"

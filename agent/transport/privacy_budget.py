@@ -1,6 +1,10 @@
 """A guest's privacy budget, accounted in Gaussian differential privacy (mu-GDP), where squared mu values add up.
 
-The ledger holds both the budget, as a person's decision, and the noise scale of every DP query that was answered.
+A guest is a hospital that does not train, and only answers differentially private (DP) queries for noisy feature
+statistics.
+
+The ledger (the agent's audit log) holds both the budget and the noise scale of every query that was answered. A stored
+budget has the kind GUARANTEE, and its key "looks" is `max_queries`.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ class PrivacyBudget:
 
     @classmethod
     def from_ledger(cls, entries: Sequence[Entry]) -> PrivacyBudget | None:
-        """Return the budget in force, or None if the hospital is not a guest. A rejoin ends a budget."""
+        """Return the budget in force, or None if the hospital is not a guest. `datavector rejoin` ends it."""
         for entry in reversed(entries):
             if entry.what in (EntryKind.GUARANTEE, EntryKind.REJOIN):
                 return cls(entry.payload["auroc"], entry.payload["looks"]) if entry.payload else None
@@ -47,6 +51,7 @@ class PrivacyBudget:
     def remaining_queries(self, entries: Sequence[Entry]) -> int:
         """Count the queries that the budget still allows after those in `entries`."""
         remaining_mu_squared = mu_from_auroc(self.auroc) ** 2 - spent_mu(entries) ** 2
+        # The 1e-6 keeps rounding error from losing a whole query.
         return max(math.floor(remaining_mu_squared / self.mu_per_query**2 + 1e-6), 0)
 
     def format_remaining(self, entries: Sequence[Entry]) -> str:
@@ -56,4 +61,5 @@ class PrivacyBudget:
 
 def spent_mu(entries: Sequence[Entry]) -> float:
     """Return the composed mu of all DP queries in `entries`. Resending an identical report costs nothing."""
+    # The mu of one query is sensitivity / noise. In fixed point, one patient contributes at most FIXED_POINT_SCALE.
     return math.sqrt(sum((FIXED_POINT_SCALE / noise) ** 2 for noise in noise_scales(entries).values()))

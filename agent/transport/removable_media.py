@@ -1,5 +1,8 @@
 """Offline bundles (`*.letter`) on removable media.
 
+An offline bundle is a signed, encrypted file of requests or replies, carried between an air-gapped hospital and the
+aggregator.
+
 File managers and gateways rename files, and keep earlier copies beside new ones. So a file's content says what it is;
 its name only decides whether an unreadable file is worth reporting.
 """
@@ -20,6 +23,7 @@ from datavector.pki.certificate import HOSPITAL_NAME_PATTERN, parse_identity
 from datavector.pki.sealed_bundle import BundleHeader, read_bundle_header, try_load_certificates
 from datavector.utils.fs import atomic_write, translate_disk_full
 
+# from-HOSPITAL or to-HOSPITAL, at the start of a word, anywhere before ".letter".
 _BUNDLE_NAME = re.compile(rf"(?<![a-z0-9])(?:from|to)-{HOSPITAL_NAME_PATTERN.pattern}(?=.*\.letter)")
 
 
@@ -29,7 +33,8 @@ class MediumContents:
 
     Attributes:
         bundles: newest first.
-        certificates: by hospital, the chain of its most recently issued certificate.
+        certificates: by hospital, the chain of its most recently issued certificate, which may stand in for its
+            first bundle.
         unreadable: files that are named like a bundle, but do not begin like one.
     """
 
@@ -111,6 +116,7 @@ def _add_certificate(contents: MediumContents, chain: list[x509.Certificate]) ->
 
 @contextmanager
 def _reading(path: Path) -> Iterator[None]:
+    """Translate an OSError in the block into an ArtifactError about `path`."""
     try:
         yield
     except OSError as error:

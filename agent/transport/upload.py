@@ -1,4 +1,8 @@
-"""Resumable upload of a data vector, retried until the aggregator has committed it."""
+"""Resumable upload of a data vector (weight delta), retried until the aggregator has committed it.
+
+The announcement is the metadata that is sent first: digest, size and image counts. The durable offset is the number of
+bytes that the aggregator has safely stored. The ledger is the agent's audit log of everything sent.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class Delivery:
     """The result of an upload.
 
     Attributes:
-        vector: the vector's name at the aggregator; "" if it was written to an offline bundle.
+        vector: the vector's name at the aggregator; "" if it was written to a file for transport (an offline bundle).
         sent: the number of bytes sent; 0 if the aggregator had the vector already.
     """
 
@@ -52,7 +56,7 @@ def upload(client: Client, path: Path, info: VectorInfo, *, on_progress: Progres
         on_progress: called with the bytes done and the total.
     Raises:
         ArtifactError: the aggregator found the vector altered, of another model, or not finite.
-        AlreadyWithdrawn: the hospital withdrew. Nothing more is sent.
+        AlreadyWithdrawn: the hospital withdrew its consent. Nothing more is sent.
         Replaced, QuotaExceeded, DiskFull: the aggregator does not accept the vector.
         Unreachable: the client has stopped retrying.
         Interrupted: the client was interrupted. The next call resumes at the durable offset.

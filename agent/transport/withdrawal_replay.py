@@ -1,4 +1,7 @@
-"""Replay of earlier withdrawals, which an aggregator loses if it is restored from an older backup."""
+"""Replay of earlier withdrawals, which an aggregator loses if it is restored from an older backup.
+
+A withdrawal is a hospital's request to remove its contributions permanently. To replay it is to send it again.
+"""
 
 from __future__ import annotations
 
