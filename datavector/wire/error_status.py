@@ -58,7 +58,7 @@ def error_trailers(error: DataVectorError) -> tuple[tuple[str, str | bytes], ...
 
 
 def refusal_from_trailers(metadata: Iterable[tuple[str, str | bytes]]) -> Refusal:
-    """Convert an error's trailers to a `Refusal` message, for an offline bundle."""
+    """Convert an error's trailers to a `Refusal`, the message that carries an error to an air-gapped hospital."""
     values = {name: _printable_text(value) for name, value in metadata}
     return Refusal(kind=values[KIND_TRAILER], message=values[MESSAGE_TRAILER], remedy=values[REMEDY_TRAILER])
 
@@ -76,6 +76,7 @@ def error_from_status(
     values = dict(metadata or ())
     message = _printable_text(values.get(MESSAGE_TRAILER, ""))
     remedy = _printable_text(values.get(REMEDY_TRAILER, ""))
+    # The trailer names a class in datavector.errors. It is untrusted, so anything but an error class is ignored.
     error_class = getattr(errors, _printable_text(values.get(KIND_TRAILER, "")), None)
     if not (isinstance(error_class, type) and issubclass(error_class, DataVectorError)):
         error_class = _ERROR_BY_STATUS_CODE.get(code, Refused)

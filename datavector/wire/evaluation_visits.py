@@ -1,6 +1,22 @@
-"""Protobuf conversion of a hospital's evaluation results and feature statistics.
+"""Protobuf conversion of the report of a "visit": a hospital's local evaluation of a merged model.
 
-Incoming messages are untrusted: they must be internally consistent and match the base model's classes.
+A report holds evaluation results on held-out patients, and feature statistics of the training images: per-class sums
+and the second moment of the backbone's features, projected to fewer dimensions. Incoming messages are untrusted: they
+must be internally consistent and match the base model's classes.
+
+The protobuf field names cannot change. They mean:
+
+- `validation`: the evaluation results. `touched`: these patients may have influenced training.
+- `images`, `bin_images`: numbers of patients. `bin_recognised`: correct predictions.
+- `refused`: patients without a prediction, because their images are out of distribution (OOD).
+- `rest`: pooled results of the rare classes, which have too few patients to be reported separately ("suppressed"). Its
+  `answers` are predictions per class.
+- `groups`: subgroups of patients, such as `trait` "sex" with `value` "female".
+- `patients`: numbers of patients in training (`taught`), `held_out`, and held out but in no result (`left_out`).
+- `about`: the hospital's description of its dataset, for the model card.
+
+A softmax group is a set of mutually exclusive classes: all classes of a single-label model, or "absent" and "present"
+for one label of a multi-label model.
 """
 
 from __future__ import annotations
@@ -37,22 +53,24 @@ MAX_STATISTIC_MAGNITUDE = 1e30  # far above what real features give, yet small e
 
 def write_evaluation(report: VisitReport, evaluation: PatientEvaluation) -> None:
     """Write a hospital's evaluation results into a report."""
-    counts = remove_rare_classes(evaluation.counts)
-    labels, predictions = np.nonzero(counts.confusion)
+    results = remove_rare_classes(evaluation.counts)
+    labels, predictions = np.nonzero(results.confusion)
     report.validation.MergeFrom(
         exchange_pb2.Counts(
             labels=labels.tolist(),
             predictions=predictions.tolist(),
-            images=counts.confusion[labels, predictions].tolist(),
-            scores=_flatten_scores(counts.scores),
-            refused=[] if counts.ood_patients is None else counts.ood_patients.tolist(),
-            **_reliability_fields(counts.bins),
+            images=results.confusion[labels, predictions].tolist(),
+            scores=_flatten_scores(results.scores),
+            refused=[] if results.ood_patients is None else results.ood_patients.tolist(),
+            **_reliability_fields(results.bins),
         )
     )
-    if rest := evaluation.counts.rare_classes:
+    if rare_class_results := evaluation.counts.rare_classes:
         report.validation.rest.MergeFrom(
             exchange_pb2.Rest(
-                answers=rest.answers.tolist(), scores=_flatten_scores(rest.scores), **_reliability_fields(rest.bins)
+                answers=rare_class_results.answers.tolist(),
+                scores=_flatten_scores(rare_class_results.scores),
+                **_reliability_fields(rare_class_results.bins),
             )
         )
     if evaluation.flow:
@@ -69,8 +87,8 @@ def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation
     Raises:
         ProtocolError: the results cover no patient, or their numbers contradict each other.
     """
-    counts = _parse_counts(report.validation, classes)
-    class_patients = counts.confusion.sum(axis=1)
+    results = _parse_counts(report.validation, classes)
+    class_patients = results.confusion.sum(axis=1)
 
     subgroups = {}
     for group in report.groups[:MAX_SUBGROUPS]:
@@ -79,21 +97,26 @@ def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation
             group.scores, class_patients, exact=False, softmax_size=classes.softmax_size
         )
 
-    card = {
+    dataset_description = {
         name: text[: card_fields.MAX_STATEMENT_CHARS]
         for name, text in report.about.items()
         if name in card_fields.CardFields.model_fields
     }
     if report.validation.HasField("rest"):
-        _require_consistent(not classes.is_multilabel and counts.scores is not None)
-        counts = add_rare_classes(counts, _parse_suppressed_classes(report.validation.rest, class_patients))
+        _require_consistent(not classes.is_multilabel and results.scores is not None)
+        results = add_rare_classes(results, _parse_suppressed_classes(report.validation.rest, class_patients))
 
     flow = None
     if report.HasField("patients"):
         flow = PatientFlow(report.patients.taught, report.patients.held_out, report.patients.left_out)
         _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out <= flow.held_out)
+    # Results without score histograms come from older agents, and always count as touched.
     return PatientEvaluation(
-        counts, subgroups, card, untouched=not report.touched and counts.scores is not None, flow=flow
+        results,
+        subgroups,
+        dataset_description,
+        untouched=not report.touched and results.scores is not None,
+        flow=flow,
     )
 
 
@@ -178,6 +201,7 @@ def _parse_score_histograms(
     histograms = np.array(values, dtype=np.int64).reshape(len(class_patients), 2, roc.SCORE_BINS)
     negatives, positives = histograms.sum(axis=2).T
     _require_consistent((positives == class_patients).all() if exact else (positives <= class_patients).all())
+    # Each patient of a softmax group is either a positive or a negative for each class of that group.
     group_totals = np.repeat(positives.reshape(-1, softmax_size).sum(axis=1), softmax_size)
     _require_consistent((negatives + positives == group_totals).all())
     return histograms
@@ -206,7 +230,8 @@ def from_statistics_message(
 
     Args:
         dimensions: the number of projection dimensions that was requested.
-        announced_counts: training images per class, as announced with the hospital's vector; an upper bound.
+        announced_counts: training images per class, as the hospital reported them with its weight delta. The statistics
+            may not cover more.
 
     Raises:
         ProtocolError: the shapes are wrong, or no set of images could have these statistics.
@@ -230,6 +255,7 @@ def from_statistics_message(
 
 def _is_realizable(counts: NDArray[np.float64], sums: NDArray[np.float64], second_moment: NDArray[np.float64]) -> bool:
     """Return whether the second moment is symmetric, and the implied within-class scatter positive semidefinite."""
+    # Relative to the largest entry, to allow for rounding error.
     tolerance = 1e-6 * max(float(np.abs(second_moment).max(initial=0)), 1e-30)
     if not np.allclose(second_moment, second_moment.T, rtol=0, atol=tolerance):
         return False

@@ -1,4 +1,8 @@
-"""Conventions that both ends of an offline bundle share: matching replies to requests, and which files to attach."""
+"""Conventions for offline bundles: how replies are matched to requests, and which files are attached.
+
+An offline bundle is a signed, encrypted file of requests or replies, carried between an air-gapped hospital and the
+aggregator. Both sides use this module.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
 )
 
-# Request fields that may change between bundles without making it a different request.
+# Request fields that may change between bundles without making it a different request:
+#   held        the releases (merged models) that the hospital has already downloaded
+#   only_looks  whether the hospital only evaluates releases, and never retrains
+#   reason      the free text that explains a withdrawal of the hospital's data
 VOLATILE_FIELDS = ("held", "only_looks", "reason")
 
 
@@ -32,14 +39,16 @@ def request_digest(request: Message) -> str:
 def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
     """Yield each file that a reply refers to, with the request that fetches it."""
     match reply:
-        case DescribeReply():
+        case DescribeReply():  # the aggregator's merge policies, each with the files of its base model
             for policy in reply.policies:
                 for file in policy.base_files:
                     yield FetchRequest(base_digest=policy.base_digest, file=file.name), file
         case BeginVisitReply():
+            # Up to two merged models: the one to evaluate, and the one to retrain from (`network`). A `version` is a
+            # model's name, and `FetchRequest.visit` requests that model's weights.
             for version, weights in ((reply.version, reply.weights), (reply.network.version, reply.network.weights)):
                 if version:
                     yield FetchRequest(visit=version, file=weights.name), weights
-        case DescribeReleaseReply():
+        case DescribeReleaseReply():  # the files of a release folder: ONNX model, reports and signature
             for file in reply.files:
                 yield FetchRequest(release=reply.version, file=file.name), file

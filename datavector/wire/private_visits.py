@@ -1,4 +1,9 @@
-"""Protobuf conversion of a DP query: the normalisation sent to a guest, and the noisy statistics that it returns."""
+"""Protobuf conversion of a differentially private (DP) query and its answer.
+
+A guest is a hospital that sends only DP statistics. The aggregator sends it a frame: the centre and the L2 radius
+(`length`) for clipping its features, after their projection to fewer dimensions. The guest returns noisy per-class
+counts and feature sums, as fixed-point integers.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +15,8 @@ from datavector.head.private_statistics import ClippingFrame, NoisyStatistics
 from datavector.wire.evaluation_visits import MAX_IMAGES
 from datavector.wire.v1 import exchange_pb2
 
-MAX_MAGNITUDE = (
-    MAX_IMAGES * FIXED_POINT_SCALE
-)  # in fixed-point units; bounds every value and the noise's standard deviation
+# In fixed-point units; bounds every value and the noise's standard deviation.
+MAX_MAGNITUDE = MAX_IMAGES * FIXED_POINT_SCALE
 
 
 def to_frame_message(frame: ClippingFrame) -> exchange_pb2.Frame:
@@ -20,7 +24,7 @@ def to_frame_message(frame: ClippingFrame) -> exchange_pb2.Frame:
 
 
 def from_frame_message(message: exchange_pb2.Frame, dimensions: int) -> ClippingFrame:
-    """Parse and validate the feature centre and clipping length for a projection with this many dimensions."""
+    """Parse and validate the feature centre and clipping radius for a projection with this many dimensions."""
     values = np.array([message.length, *message.centre])
     if not (0 < len(message.centre) == dimensions and np.isfinite(values).all() and message.length > 0):
         raise ProtocolError(

@@ -1,6 +1,8 @@
 """Serialisation of upload messages, with a fast path that bypasses protobuf objects for full-size chunks.
 
 Protobuf would copy each chunk four more times, which adds about 10% to an upload's CPU time.
+
+An upload streams a hospital's weight delta as `UploadRequest` messages: one `open`, the chunks, and one `final`.
 """
 
 from __future__ import annotations
