@@ -1,4 +1,9 @@
-"""A minimal certificate authority (CA) for tests, demos and small collaborations. In production, use your own CA."""
+"""A minimal certificate authority (CA) for tests, demos and small collaborations. In production, use your own CA.
+
+A certificate identifies its holder by a SPIFFE ID, such as `spiffe://datavector.local/hospital/north`, whose host is
+the trust domain. The roles are hospital, reader (a client that may only download models), aggregator, and releases (the
+key that signs published models).
+"""
 
 from __future__ import annotations
 
@@ -66,7 +71,7 @@ def init_authority(folder: Path, *, trust_domain: str = DEFAULT_TRUST_DOMAIN) ->
 
 
 def issue_hospital(folder: Path, hospital: str, *, days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
-    """Issue `<hospital>.crt` and `<hospital>.key` (mode 0600). For tests and demos: real hospitals send a request.
+    """Issue `<hospital>.crt` and `<hospital>.key` (mode 0600). For tests and demos: real hospitals use `sign_request`.
 
     Args:
         folder: the CA's folder, which also receives the files.
@@ -140,6 +145,8 @@ def issue(
 ) -> Path:
     """Issue a certificate from the CA in `folder`, write it there, and return its path.
 
+    An existing certificate of the same name and role is overwritten, and so is its key unless `public_key` is given.
+
     Args:
         role: HOSPITAL, READER, AGGREGATOR or RELEASES.
         name: name of the hospital or reader; empty for the other roles.
@@ -205,6 +212,7 @@ def _certificate_builder(
 ) -> x509.CertificateBuilder:
     """Start a CA or leaf certificate with its validity period, basic constraints and key usage."""
     now = datetime.now(UTC)
+    # With negative `days`, the validity must still begin before it ends.
     not_before = min(now, now + timedelta(days=days)) - _BACKDATE
     usage = x509.KeyUsage(
         digital_signature=not ca,

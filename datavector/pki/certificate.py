@@ -1,8 +1,10 @@
-"""Loading and validation of certificates. Each has exactly one URI SAN, a SPIFFE ID, which is its identity:
+"""Loading and validation of certificates.
+
+A certificate's identity is a SPIFFE ID: the only URI among its subject alternative names (SANs). It is one of:
 
 - `spiffe://<trust-domain>/hospital/<name>`: a hospital. This is a client certificate without a DNS name, so a hospital
   cannot impersonate the aggregator.
-- `spiffe://<trust-domain>/reader/<name>`: a read-only client, which may only fetch releases.
+- `spiffe://<trust-domain>/reader/<name>`: a read-only client, which may only fetch releases (published models).
 - `spiffe://<trust-domain>/aggregator`: the aggregator. The certificate also has the DNS names and IP addresses that
   agents connect to.
 - `spiffe://<trust-domain>/releases`: the key that signs releases.
@@ -83,7 +85,8 @@ class CertificateReport:
     """Identity, validity period and identifiers of a certificate.
 
     Attributes:
-        serial: serial number, hexadecimal. The CA signs it, so unlike a fingerprint the holder cannot change it.
+        serial: serial number, hexadecimal. The CA signs it, so the holder cannot change it. A fingerprint can be
+            changed, by re-encoding the signature.
         fingerprint: SHA-256 of the whole certificate, 64 hexadecimal digits.
         thumbprint: SHA-1 of the whole certificate, 40 hexadecimal digits, as browsers and Windows show it.
     """
@@ -193,6 +196,7 @@ def expiry_timestamp(certificate: Path) -> float:
 def _require_usable(
     leaf: x509.Certificate, certificate: Path, private_key: ec.EllipticCurvePrivateKey, key: Path, now: datetime
 ) -> None:
+    """Raise CertificateError unless `leaf` is valid at `now` and matches the key. The paths are for the message."""
     require_valid_at(leaf, certificate, now, renewal="replace it with a new certificate from the aggregator's team")
     if private_key.public_key() != leaf.public_key():
         raise CertificateError(f"{key} is not the key of {certificate}", remedy="use the matching private key")
@@ -222,6 +226,7 @@ def require_valid_at(leaf: x509.Certificate, name: Path | str, now: datetime, *,
 
 
 def days_until(time: datetime) -> int:
+    """Return the whole days until `time`, rounded down; negative for a past time."""
     return (time - datetime.now(UTC)).days
 
 
@@ -271,6 +276,7 @@ def parse_identity(leaf: x509.Certificate) -> Identity:
 
 
 def san_uris(certificate: x509.Certificate) -> list[str]:
+    """Return the URIs among the subject alternative names; empty if the extension is missing or malformed."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):
@@ -290,10 +296,12 @@ def _is_directly_issued_by(leaf: x509.Certificate, authority: x509.Certificate) 
 
 
 def load_certificates(path: Path) -> list[x509.Certificate]:
+    """Load all certificates in a PEM or DER file. Raise CertificateError if it is unreadable or has none."""
     return _parse_certificates(_read_pem(path), path)
 
 
 def load_key(path: Path) -> ec.EllipticCurvePrivateKey:
+    """Load an unencrypted PEM private key. Raise CertificateError if the file is unreadable or has none."""
     return _parse_key(_read_pem(path), path)
 
 

@@ -15,6 +15,8 @@ def is_issued_by(chain: Sequence[x509.Certificate], authority: x509.Certificate,
     Args:
         chain: the leaf certificate, followed by untrusted candidates for intermediates.
     """
+    # The default policy demands the extensions of the Web PKI, which private CAs often omit. Only require that issuers
+    # are CAs.
     any_extensions = ExtensionPolicy.permit_all()
     ca_policy = any_extensions.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, _require_ca)
     policy = PolicyBuilder().store(Store([authority])).time(time)

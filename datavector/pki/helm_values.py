@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from datavector.errors import UsageError
 
 LOOPBACK_NAMES = ("localhost", "127.0.0.1")
-SERVICE_NAME = "site-receiver.datavector.svc"  # of the release `site` in the namespace `datavector`
+# The aggregator's gRPC Service, if its Helm release is named `site` and is in the namespace `datavector`.
+SERVICE_NAME = "site-receiver.datavector.svc"
 PORT = 8443
 
 _ADDRESS = re.compile(r"([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}")
@@ -29,6 +30,7 @@ class AgentValues:
     Attributes:
         address: the aggregator's host:port.
         image: the agent's image, as REPOSITORY[:TAG][@DIGEST].
+        policy: name of the aggregator's merge policy in which the hospital takes part.
 
     Raises:
         UsageError: the chart would reject a value.
@@ -61,7 +63,7 @@ class AgentValues:
             "hospital": self.hospital,
             "tls": {"secret": f"{self.hospital}-tls"},
             "policy": self.policy,
-            "image": image and image.groupdict(default=""),  # an empty digest replaces that of a published chart
+            "image": image and image.groupdict(default=""),  # an empty digest overrides the chart's default digest
         }
         lines = [f"{name}: {json.dumps(value)}\n" for name, value in values.items() if value]
         return "# Values of the chart datavector-agent, written by `datavector certs sign`.\n" + "".join(lines)

@@ -22,9 +22,15 @@ def tls_secret(
     Args:
         folder: contains certificate, key and CA, named as `datavector certs` names them.
         role: the role that the certificate must have, such as "hospital" or "aggregator".
-        subject: the hospital or reader that it must identify, such as "north"; empty for the other roles.
+        subject: the hospital or read-only client that the certificate must identify, such as "north"; empty for the
+            other roles.
         name: name of the Secret; by default `<subject>-tls`, or `<role>-tls` without a subject.
         namespace: namespace of the Secret; omitted by default.
+
+    Raises:
+        UsageError: a file is missing.
+        CertificateError: the files are invalid, or do not belong together.
+        WrongHospital: the certificate has another role or subject.
     """
     stem = subject or role
     certificate = folder / f"{stem}.crt"

@@ -1,6 +1,7 @@
 """The file format of offline bundles (`*.letter`): signed by the sender and encrypted for the recipient.
 
-A relay that carries a bundle can neither read nor modify its parts. The layout is:
+A bundle carries requests or replies between an air-gapped hospital and the aggregator. Each part is one serialised
+message. Whoever carries the file can neither read nor modify the parts. The layout is:
 
     header       one line of JSON: sender's certificate, sequence number, recipient's key digest, key for the reply
     parts        each a 4-byte big-endian length, then the part encrypted with HPKE (RFC 9180)
@@ -47,7 +48,7 @@ MAX_HEADER_BYTES = 1 << 16
 MAX_PART_BYTES = 2 << 20
 MAX_SIGNATURE_BYTES = 1 << 12
 MAX_PARTS = 10_000
-MAX_CERTIFICATE_FILE_BYTES = 1 << 18  # enough for a chain with its text dump
+MAX_CERTIFICATE_FILE_BYTES = 1 << 18  # enough for a chain with the output of `openssl x509 -text`
 DAMAGED_MESSAGE = "the bundle was modified or truncated in transit"
 RECOPY_REMEDY = "copy it again from where it was written"
 
@@ -149,7 +150,7 @@ def write_bundle(
     }
     write(json.dumps(header).encode() + b"\n")
     yield add_part
-    write(bytes(LENGTH_PREFIX_BYTES))
+    write(bytes(LENGTH_PREFIX_BYTES))  # the terminator
     file.write(private_key.sign(digest.digest(), *_signature_arguments(private_key.public_key())))
 
 
@@ -163,6 +164,7 @@ def read_bundle(path: Path, ca: Path) -> Bundle:
         ArtifactError: the bundle was modified or truncated.
         CertificateError: the sender's certificate is not valid now, or not from a trusted CA.
     """
+    # In the header, "number" is `Bundle.sequence`, "answers" is `acknowledged`, and "from" is the certificate chain.
     header, parts_offset = _read_header(path)
     digest = hashlib.sha256()
     try:
@@ -232,7 +234,7 @@ def try_load_certificates(path: Path) -> list[x509.Certificate]:
 
 
 def next_sequence_number(last: int) -> int:
-    """Return the next sequence number: the Unix time, so that it still increases after state is lost, or `last + 1`."""
+    """Return the Unix time, or `last + 1` if that is greater. Using the time keeps numbers rising if `last` is lost."""
     return max(last + 1, int(time.time()))
 
 
@@ -255,6 +257,7 @@ def encode_public_key(key: ec.EllipticCurvePublicKey) -> str:
 
 
 def decode_public_key(text: str) -> ec.EllipticCurvePublicKey:
+    """Decode the result of `encode_public_key`. Raise ValueError unless it is a P-256 key."""
     key = serialization.load_der_public_key(b64decode(text))
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ValueError("not a P-256 key")

@@ -48,7 +48,7 @@ def create_request(folder: Path, hospital: str) -> Path:
 
 
 def require_fingerprint(path: Path, fingerprint: str) -> None:
-    """Raise CertificateError unless a request file has this SHA-256. Case, spaces and colons are ignored."""
+    """Raise CertificateError unless a request file has this SHA-256, ignoring letter case, spaces and colons."""
     expected = "".join(fingerprint.lower().replace(":", " ").split())
     if sha256_file(path) != expected:
         raise CertificateError(
