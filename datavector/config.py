@@ -56,7 +56,8 @@ def load_settings(
 ) -> Settings:
     """Load and validate settings from a file, the environment and flags.
 
-    Relative paths in the file are resolved against the file's folder.
+    Relative paths in the file are resolved against the file's folder. Warnings about deprecated settings and suspicious
+    values are printed to stderr.
 
     Args:
         kind: the settings class.
@@ -120,6 +121,7 @@ def _warn_about_suspicious_values(
             continue
         if not value and schema.model_fields[key].annotation in _PATH_TYPES:
             problem = 'is empty, which means the same as "."; give a path, or remove the setting'
+        # JSON values, which begin with a bracket, may contain line breaks.
         elif value != value.strip(" ") or not (value.isprintable() or value.startswith(("{", "["))):
             problem = f"has an invisible character, which is part of the value: {value!r}"
         else:
@@ -161,20 +163,20 @@ def _describe_problem(
         env_prefix: prefix with which to name the environment variables as well; empty to omit them.
     """
     names = [str(name) for name in path]
-    where = _display_name(names, env_prefix)
-    last = names[-1]
+    setting = _display_name(names, env_prefix)
+    field_name = names[-1]
     for name in names[:-1]:
         schema = _section_type(schema, name) or schema
-    if error_type == "missing" and (group := _section_type(schema, last)):
+    if error_type == "missing" and (section := _section_type(schema, field_name)):
         required = [
             _display_name([*names, name], env_prefix)
-            for name, field in group.model_fields.items()
+            for name, field in section.model_fields.items()
             if field.is_required()
         ]
         return f"{', '.join(required)}: fields required"
-    if error_type == "string_pattern_mismatch" and (description := schema.model_fields[last].description):
-        return f"{where} has a wrong form; expected: {description.partition('. ')[0].removesuffix('.')}"
-    return f"{where}: {message[0].lower()}{message[1:]}"
+    if error_type == "string_pattern_mismatch" and (description := schema.model_fields[field_name].description):
+        return f"{setting} has a wrong form; expected: {description.partition('. ')[0].removesuffix('.')}"
+    return f"{setting}: {message[0].lower()}{message[1:]}"
 
 
 def _display_name(names: list[str], env_prefix: str) -> str:
@@ -194,12 +196,14 @@ def _suggest_name(key: str, schema: type[Section]) -> str:
 
 
 def _nest(keys: list[str], value: Any) -> dict[str, Any]:
+    """Turn (["a", "b"], 1) into {"a": {"b": 1}}."""
     for key in reversed(keys):
         value = {key: value}
     return value  # type: ignore[no-any-return]
 
 
 def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, schema: type[Section]) -> None:
+    """Merge `override` into `target` in place. Raise ConfigError, naming `source`, for a key that `schema` lacks."""
     for key, value in override.items():
         if key not in schema.model_fields:
             raise ConfigError(f"{source}: unknown setting {key!r}", remedy=_suggest_name(key, schema))

@@ -1,4 +1,7 @@
-"""Protection against module shadowing: `python -m` puts the working directory, with a user's scripts, on `sys.path`."""
+"""Keeps a user's scripts from shadowing imports.
+
+`python -m` puts the working directory on `sys.path`, so a `random.py` there would replace the standard module.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ _ROOT = Path(__file__).parents[2]  # the folder that holds DataVector's packages
 
 def python_module(module: str) -> tuple[str, ...]:
     """Return the command that runs a DataVector module in a child process, from the same code as this process."""
+    # -P keeps the working directory off `sys.path`. It is omitted if DataVector itself is imported from there.
     is_checkout = _imports_from_working_directory() and _ROOT.samefile(".")
     return (sys.executable, "-m", module) if is_checkout else (sys.executable, "-P", "-m", module)
 

@@ -8,5 +8,5 @@ DAY = timedelta(days=1)
 
 
 def is_within_last_day(time: datetime) -> bool:
-    """Return whether `time` is within the last 24 hours. A future time is not: a wrong clock wrote it."""
+    """Return whether `time` is within the last 24 hours. A future time, from a wrong clock, gives False."""
     return timedelta() <= datetime.now(UTC) - time < DAY

@@ -14,7 +14,7 @@ from datavector.utils.log import FORMATTER, printable
 if TYPE_CHECKING:
     from rich.console import Console
 
-# Without a terminal:
+# When progress and status lines are printed if the output is not a terminal.
 FIRST_PROGRESS_DELAY_SECONDS = 5.0
 PROGRESS_INTERVAL_SECONDS = 10.0
 STATUS_INTERVAL_SECONDS = 30.0
@@ -39,7 +39,7 @@ def wide_console() -> Console:
 
 
 def format_list(names: Sequence[str], limit: int = 5) -> str:
-    """Join at most `limit` names and count the rest: "north, south and 3 more"."""
+    """Join at most `limit` names and count the rest: "north, south and 3 more" for a limit of 2."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
@@ -49,7 +49,7 @@ def format_count(number: int, singular: str, plural: str = "") -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a rounded duration, such as "about 5 min"."""
+    """Format a rounded duration, such as "about 5 min": in seconds below 90 s, and in minutes below 90 min."""
     if seconds < 90:
         return f"about {max(seconds, 1):.0f} s"
     return f"about {seconds / 60:.0f} min" if seconds < 5400 else f"about {seconds / 3600:.1f} h"

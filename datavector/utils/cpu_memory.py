@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
-MAX_THREADS = 4
+MAX_THREADS = 4  # in the pool of `thread_map`
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -47,7 +47,7 @@ def cpu_quotas(membership: str, root: Path) -> Iterator[float]:
     for group, is_v1 in _cgroup_folders("cpu", membership, root):
         with suppress(OSError, ValueError):  # groups without a quota have no such file, or "max" in it
             quota, period = _read_cpu_quota(group, is_v1=is_v1)
-            if quota > 0:
+            if quota > 0:  # cgroup v1 writes -1 for no quota
                 yield quota / period
 
 

@@ -23,18 +23,17 @@ SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108  RAM-backed; often small in c
 MAX_TEXT_BYTES = 16_000_000  # for hand-written files
 
 TEMPORARY_SUFFIX = ".tmp"
-_TEMPORARY_FILE_PATTERN = re.compile(
-    rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY_SUFFIX)}"
-)  # the temporary files of `atomic_write`
+# The temporary files of `atomic_write`: .NAME.XXXXXXXX.tmp
+_TEMPORARY_FILE_PATTERN = re.compile(rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY_SUFFIX)}")
 _EMPTY_VOLUME_ENTRIES = {"lost+found"}
-NEWEST_FOLDER_FORMATS = {"aggregator": 2}  # by owner; other owners have format 1
+NEWEST_FOLDER_FORMATS = {"aggregator": 2}  # by the `owner` of `claim_folder`; other owners have format 1
 
 
 @contextmanager
 def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `path` when the block ends. After an error, `path` is unchanged.
 
-    The file is synced to disk before the rename, and its folder after it.
+    Missing parent folders are created. The file is synced to disk before the rename, and its folder after it.
 
     Args:
         size: bytes that will be written, if known; only used in the error message.
@@ -66,10 +65,11 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
 def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
     """Mark an empty folder as belonging to `owner`, or accept a folder that already has the marker file.
 
+    A program claims a folder before it deletes files there, so that a mistyped path cannot destroy other data.
     Empty subfolders are ignored: Kubernetes creates one when a Pod mounts a subPath that does not exist yet.
 
     Args:
-        owner: a single word, such as "agent", which becomes part of the marker's file name.
+        owner: the kind of program, such as "agent", which becomes part of the marker's file name.
         allowed: name of a file or folder that may already exist.
 
     Raises:
@@ -104,14 +104,14 @@ def is_readable_file(path: Path) -> bool:
 
 
 def require_supported_format(folder: Path, owner: str) -> None:
-    """Raise UsageError if a folder's marker names a format that is newer than this version supports.
+    """Raise UsageError if a folder's marker (see `claim_folder`) is damaged, or names a format that is too new.
 
     An empty marker means the format datavector-<owner>/1. Later formats are named in the marker, as JSON.
     """
     marker = folder / f".datavector-{owner}"
     with suppress(FileNotFoundError):
         try:
-            content = json.loads(marker.read_bytes().strip(b"\0") or "{}")  # a power failure may leave zero bytes
+            content = json.loads(marker.read_bytes().strip(b"\0") or "{}")  # a power failure may leave NUL bytes
         except ValueError as error:
             raise UsageError(f"{marker} is damaged ({error})", remedy="restore it from a backup") from error
         reject_newer_format(folder, content, f"datavector-{owner}/{NEWEST_FOLDER_FORMATS.get(owner, 1)}", UsageError)
@@ -136,7 +136,7 @@ def locked(path: Path, busy_error: Exception | None = None) -> Iterator[None]:
 def remove_temporary_files(folder: Path, *, recursive: bool = True) -> None:
     """Remove the temporary files that a killed process's `atomic_write` left under a folder.
 
-    No process may be writing there. Symbolic links are not followed.
+    The caller must ensure that no process is writing there. Symbolic links are not followed.
     """
     for parent, folders, names in os.walk(folder):
         if not recursive:

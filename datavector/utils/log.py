@@ -2,6 +2,8 @@
 
 Modules log through `logging.getLogger(__name__)`. The settings `log_format` and `log_level` reach them through
 `configure_logging`. A command's result is not logged but printed, so no log level hides it.
+
+The JSON keys are those of kopf, the Kubernetes operator framework, so that all lines of a log look alike.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class LogFormatter(logging.Formatter):
         if self.log_format == "text":
             return super().format(record)
         timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
-        fields: dict[str, Any] = {"timestamp": timestamp, "severity": record.levelname.lower()}  # kopf's names
+        fields: dict[str, Any] = {"timestamp": timestamp, "severity": record.levelname.lower()}
         fields |= record.msg if isinstance(record.msg, LogFields) else {"message": record.getMessage()}
         if record.exc_info:
             fields["exc_info"] = self.formatException(record.exc_info)
@@ -76,7 +78,7 @@ class _StdoutHandler(logging.Handler):
 
 
 def log_to_stdout() -> None:
-    """Send the log of this process to standard output, unless it has a handler already."""
+    """Send the log of this process to standard output, unless the root logger has a handler already."""
     handler = _StdoutHandler()
     handler.setFormatter(FORMATTER)
     logging.basicConfig(handlers=[handler])

@@ -14,15 +14,14 @@ from difflib import SequenceMatcher
 from pathlib import Path
 from unicodedata import normalize
 
-MISSING_VALUES = (  # spellings of an empty cell, and spreadsheet error values
+MISSING_VALUES = (  # spellings of an empty cell, and error values of English and German spreadsheets
     "nan", "na", "n/a", "<na>", "null", "none", "-", "?",
     "#n/a", "#nv", "#ref!", "#name?", "#value!", "#div/0!", "#num!", "#null!", "#bezug!", "#wert!", "#zahl!",
 )  # fmt: skip
 
 _MASK_SUFFIXES = "mask|seg|segmentation|gt"  # suffixes that mark a segmentation mask
-MASK_FILE_PATTERN = re.compile(
-    rf"(.+?)[ _-]?(?:{_MASK_SUFFIXES})(?:_?\d+)?", re.IGNORECASE
-)  # group 1 is the stem of the masked image
+# Matches the stem of a mask, such as scan7_mask_2. Group 1 is the stem of the image that it belongs to: scan7.
+MASK_FILE_PATTERN = re.compile(rf"(.+?)[ _-]?(?:{_MASK_SUFFIXES})(?:_?\d+)?", re.IGNORECASE)
 MASK_VOLUME_PATTERN = re.compile(  # matches a stem that is, or ends in, a word for a mask
     rf"(?:.*[ _.-])?(?:{_MASK_SUFFIXES}|masks|msk|dseg|labels?|labelmap|rois?|annotations?)(?:[ _-]?\d+)?",
     re.IGNORECASE,
@@ -50,7 +49,10 @@ def normalize_name(name: str, separators: str = r"\s_-") -> str:
 
 
 def normalize_patient_id(patient_id: str) -> str:
-    """Normalise a patient ID or name: drop case, punctuation, thousands separators, leading zeros and ".0"."""
+    """Normalise a patient ID or name: " 001,234.0" becomes "1234".
+
+    Letter case, spaces, thousands separators, leading zeros, a final ".0" and punctuation other than dots are dropped.
+    """
     text = re.sub(r"(?<=\d)[., '](?=\d{3}(\D|$))", "", fold_case(patient_id))  # thousands separators
     text = re.sub(r"[^\w.]|_", "", text)
     return re.sub(r"\.0+$", "", text).lstrip("0")
@@ -80,7 +82,10 @@ def may_show_label(label: str, classes: Iterable[str]) -> bool:
 
 
 def resembles(label: str, name: str) -> bool:
-    """Return whether `label` is a variant of a class name: respelt (naevus), abbreviated (MEL) or extended."""
+    """Return whether `label` is a variant of a class name: respelt, abbreviated or extended.
+
+    For example, "naevus" resembles "nevus", and both "MEL" and "melanoma in situ" resemble "melanoma".
+    """
     label = normalize_name(label)
     name = normalize_name(name)
     remaining_letters = iter(name)  # `in` consumes the iterator, which makes this a subsequence test
@@ -88,7 +93,7 @@ def resembles(label: str, name: str) -> bool:
     if is_abbreviation or name in label:
         return True
     matcher = SequenceMatcher(None, label, name)
-    # `real_quick_ratio` compares only lengths, which cheaply rules out a label that is a whole report.
+    # `real_quick_ratio` compares only lengths, which cheaply rules out a long free-text label.
     return matcher.real_quick_ratio() > SIMILARITY_THRESHOLD and matcher.ratio() > SIMILARITY_THRESHOLD
 
 
@@ -98,5 +103,5 @@ def display_name(path: Path) -> str:
 
 
 def short_id(path: Path) -> str:
-    """Return a stable pseudonym for a path, such as "image 3f2a9c1b"."""
+    """Return a short, unsalted hash of the absolute path, such as "image 3f2a9c1b"."""
     return f"image {hashlib.sha256(os.fsencode(path.absolute())).hexdigest()[:8]}"

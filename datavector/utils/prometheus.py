@@ -33,6 +33,7 @@ def serve_metrics(registry: CollectorRegistry, port: int, *, is_ready: Callable[
         raise UsageError(
             f"metrics cannot be served on port {port} ({error.strerror})", remedy="set metrics_port to a free port"
         ) from error
+    # Replace prometheus_client's own application with the one that also answers /ready.
     server.set_app(application)
 
 
