@@ -1,4 +1,8 @@
-"""The aggregator's commands. Each imports its dependencies when it runs, so that `--help` starts quickly."""
+"""The aggregator's commands. Each imports its dependencies when it runs, so that `--help` starts quickly.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. The *store* is the folder that the aggregator's processes share.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.log import LogFormatName, LogLevelName
 
-# Flags of older versions, and the settings that they set.
+# Flags of older DataVector releases, and the settings that they set.
 COMMON_FLAGS = {
     "--store": "store",
     "--listen": "listen",

@@ -1,7 +1,8 @@
 """The aggregator's settings, from aggregator.toml, DATAVECTOR_AGGREGATOR_* environment variables and flags.
 
-In a cluster, the receiver reads DATAVECTOR_RECEIVER_* and the operator DATAVECTOR_OPERATOR_*. `make values` copies the
-descriptions below to docs/aggregator.md and to the chart's values.
+In Kubernetes the aggregator is two processes. The receiver (the gRPC server that hospitals call) reads
+DATAVECTOR_RECEIVER_*, and the operator (the control loop) reads DATAVECTOR_OPERATOR_*. `make values` copies the
+descriptions below to docs/aggregator.md and to the Helm chart's values.
 """
 
 from __future__ import annotations

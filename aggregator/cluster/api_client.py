@@ -78,7 +78,7 @@ class KubernetesClient:
     def __init__(self, namespace: str | None = None) -> None:
         configuration = _load_configuration()
         configuration.retries = False
-        configuration.connection_pool_maxsize = 2 * MAX_CONCURRENT_REQUESTS + 5  # each watch holds a connection
+        configuration.connection_pool_maxsize = 2 * MAX_CONCURRENT_REQUESTS + 5  # plus spares: a watch holds one
         self.namespace = namespace or _current_namespace()
         self.server = configuration.host
         self.request_count = 0

@@ -1,4 +1,10 @@
-"""Syncs the deny list from a ConfigMap to the store, for the receiver. A mounted ConfigMap can lag by 90 seconds."""
+"""Copies the deny list (the clients that may not connect) from a ConfigMap to the store, where the receiver reads it.
+
+The ConfigMap is watched through the API, because a mounted one can lag by 90 seconds.
+
+The *store* is the folder that the aggregator's processes share. The *receiver* is the aggregator's gRPC server, which
+hospitals call.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,7 @@ class DenyListSync:
         on_change: called when `conditions` has changed.
 
     Attributes:
-        conditions: the `Guarded` condition, which goes into the status of every policy.
+        conditions: the `Guarded` condition (whether the deny list is valid), for the status of every policy.
     """
 
     def __init__(self, api: KubernetesClient, store: Store, name: str, on_change: Callable[[], None]) -> None:
@@ -102,7 +108,7 @@ class DenyListSync:
         Args:
             problem: what is wrong with the list; empty if nothing is.
             denied: all denied entries.
-            delisted: those that were removed from the list but not yet admitted.
+            delisted: entries that were removed from the list, but stay denied until `datavector admit` is run.
         """
         conditions = build_deny_list_condition(problem, denied, delisted, hospitals=self._store.hospitals())
         if conditions != self.conditions:

@@ -1,4 +1,8 @@
-"""Pure functions that build the Kubernetes manifests of merge Jobs."""
+"""Pure functions that build the Kubernetes manifests of merge Jobs.
+
+A merge Job runs `aggregator.job` to build one version (a merged model). The *store* is the folder that the aggregator's
+processes share. A *policy* (MergePolicy) holds the rules and settings for merging.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ NO_LINKERD_ANNOTATIONS = {"linkerd.io/inject": "disabled"}
 CONTAINER_NAME = "job"
 STORE_MOUNT_PATH = "/store"
 TERMINATION_LOG = "/dev/termination-log"
-USER_ID = 10001
+USER_ID = 10001  # not root
 
 MAX_JOB_NAME_LENGTH = 63  # a Job's name becomes a label value of its Pods
 
@@ -52,14 +56,14 @@ def job_name(version: str) -> str:
     if len(version) <= MAX_JOB_NAME_LENGTH:
         return version
     digest = hashlib.sha256(version.encode()).hexdigest()[:10]
-    return f"{version[: MAX_JOB_NAME_LENGTH - 11].rstrip('.-')}-{digest}"
+    return f"{version[: MAX_JOB_NAME_LENGTH - 11].rstrip('.-')}-{digest}"  # 11: the hyphen and the digest
 
 
 def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefaults, weight_bytes: int = 0) -> Object:
     """Build the Job that creates a model version, owned by that version, with restricted security and no API token.
 
     Exit codes 1 and 2 mean bad input and fail the Job immediately. A disrupted Pod, such as one lost with its node, is
-    replaced without penalty. Any other failure counts towards the backoff limit.
+    replaced without counting as a failure. Other failures count towards the backoff limit.
 
     Args:
         weight_bytes: size of the base model's weights, which determines the default memory; 0 if unknown.

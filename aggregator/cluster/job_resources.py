@@ -1,4 +1,7 @@
-"""Requests and limits of a merge Job's container: the policy's, with defaults that fit the base model."""
+"""CPU, memory and disk of the Kubernetes Job that merges hospitals' weight updates into a model.
+
+The MergePolicy may set requests and limits. The default memory grows with the size of the base (pretrained) model.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The job runner for Kubernetes: one Job builds each model version, and watches keep its state current."""
+"""The job runner for Kubernetes: one Job builds each model version, and watches keep its state current.
+
+A model version is one merged model (a ModelVersion resource). `aggregator.control.job_runner.JobRunner` documents the
+methods without a docstring. The *store* is the folder that the aggregator's processes share. A *policy* (MergePolicy)
+holds the rules and settings for merging.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +88,7 @@ class ClusterJobs:
         return versions | self._versions_with_orphaned_pods()
 
     def start(self, version: ModelVersion) -> None:
-        """Create a version's Job. If a failed or stuck Job has the name, delete that instead; call again later."""
+        """Create a version's Job. If an earlier Job has the name, only delete that one: the caller must call again."""
         name = job_name(version.name)
         existing = self._caches[JOBS].all().get(name)
         if existing is None:
@@ -127,15 +132,15 @@ class ClusterJobs:
         for job in self._jobs():
             if _final_condition(job) is None:
                 pods = self._pods(job)
-                deadlines.append(_transition_time(pods[-1] if pods else job) + STARTUP_GRACE)
+                deadlines.append(_grace_start(pods[-1] if pods else job) + STARTUP_GRACE)
         return min((deadline for deadline in deadlines if deadline > utc_now()), default=None)
 
     # --- Internals
 
     def _jobs(self) -> list[Object]:
-        return self._merge_objects(JOBS)
+        return self._version_objects(JOBS)
 
-    def _merge_objects(self, kind: ResourceKind) -> list[Object]:
+    def _version_objects(self, kind: ResourceKind) -> list[Object]:
         """Return the cached Jobs or Pods that belong to a model version."""
         cached = self._caches[kind].all().values()
         return [content for content in cached if VERSION_LABEL in content["metadata"].get("labels", {})]
@@ -178,7 +183,7 @@ class ClusterJobs:
     def _versions_with_orphaned_pods(self) -> frozenset[str]:
         """Return the versions that have a live Pod without a Job: kubectl deletes a Job before its Pods."""
         job_uids = {job["metadata"]["uid"] for job in self._jobs()}
-        live_pods = [pod for pod in self._merge_objects(PODS) if _phase(pod) not in ("Succeeded", "Failed")]
+        live_pods = [pod for pod in self._version_objects(PODS) if _phase(pod) not in ("Succeeded", "Failed")]
         return frozenset(_version_name(pod) for pod in live_pods if job_uids.isdisjoint(_owner_uids(pod)))
 
     def _should_replace(self, job: Object) -> bool:
@@ -274,14 +279,14 @@ def _involved_uid(event: Object) -> str:
     return str(event["involvedObject"].get("uid", ""))
 
 
-def _transition_time(content: Object) -> datetime:
-    """Return an object's deletion deadline if it is terminating, otherwise its creation time."""
+def _grace_start(content: Object) -> datetime:
+    """Return when an object's STARTUP_GRACE begins: its deletion deadline if it has one, else its creation time."""
     metadata = content["metadata"]
     return datetime.fromisoformat(metadata.get("deletionTimestamp") or metadata["creationTimestamp"])
 
 
 def _is_overdue(content: Object) -> bool:
-    return utc_now() - _transition_time(content) >= STARTUP_GRACE
+    return utc_now() - _grace_start(content) >= STARTUP_GRACE
 
 
 def _phase(pod: Object) -> str:

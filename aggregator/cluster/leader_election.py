@@ -26,8 +26,8 @@ ACQUIRE_RETRY_SECONDS = 2.0
 class Lease:
     """The leader lock of a namespace. It belongs to a Pod, so a restarted container still holds it.
 
-    The holder identity is `<name>_<uid>` of the Pod. Helm removes an operator's RBAC rights before its Pod exits, so it
-    may be unable to release the Lease. Another operator therefore takes over as soon as that Pod is gone.
+    The holder identity is `<name>_<uid>` of the Pod. Helm removes an operator's RBAC rights before its Pod exits, so
+    the operator may be unable to release the Lease. Another one therefore takes over as soon as that Pod is gone.
     """
 
     def __init__(self, api: KubernetesClient) -> None:
@@ -86,7 +86,7 @@ class Lease:
         if time.monotonic() - self._changed_at >= EXPIRY_SECONDS:
             return True
         name, _, uid = holder.partition("_")
-        if not uid:  # the holder is not a Pod, or is an older version
+        if not uid:  # the holder is not a Pod, or runs an older DataVector
             return False
         pods: list[Object] = []
         self._api.list(PODS, pods.append, name=name)

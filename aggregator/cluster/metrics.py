@@ -39,7 +39,11 @@ class OperatorMetrics(ReconcileMetrics):
     def update_object_counts(
         self, vectors: Iterable[VectorIndex], versions: Iterable[ModelVersion], policies: Iterable[MergePolicy]
     ) -> None:
-        """Set the gauges that count resources by kind and state."""
+        """Set the gauges that count resources by kind and state.
+
+        Args:
+            vectors: The DataVector resources (hospitals' weight updates), in one group per base model.
+        """
         states: collections.Counter[tuple[str, str]] = collections.Counter()
         for base_vectors in vectors:
             quarantined = {vector.name for vector in base_vectors.quarantined}

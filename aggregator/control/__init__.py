@@ -1,4 +1,4 @@
-"""The aggregator's control loop, shared by the embedded mode and the Kubernetes operator.
+"""The aggregator's control loop, shared by the embedded (single-process) mode and the Kubernetes operator.
 
 The `reconciler` takes a `snapshot`, the `planner` turns it into `actions`, and the `executor` applies them. Planning is
 a pure function of the snapshot and the time. Resource storage and job execution are injected as interfaces (`registry`,
@@ -6,6 +6,10 @@ a pure function of the snapshot and the time. Resource storage and job execution
 
 Terms used throughout the package:
 
+- *vector*: a data vector, that is, a hospital's fine-tuned weights minus the weights that it started from.
+- *version*: one merged model. Its *release* is the folder that clients download.
+- *round*: one run of the loop until nothing is left to do. Rounds of federated training are called *generations*.
+- *store*: the folder that the aggregator's processes share, including the *receiver*, which hospitals call.
 - *start model*: the weights that a version's vectors are added to, either the base model or an earlier version.
 - *body*: the digest of a merged backbone. Versions with the same body differ only in the head.
 - *visit*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.

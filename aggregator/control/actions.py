@@ -1,4 +1,9 @@
-"""The actions that a plan consists of. All are idempotent, so a plan can be repeated after a crash."""
+"""The actions that a plan consists of. All are idempotent, so a plan can be repeated after a crash.
+
+A *plan* is what the control loop has decided to do next. A *vector* (data vector) is a hospital's fine-tuned weights
+minus the weights that it started from. A *version* is one merged model. *Feature statistics* are the per-class sums and
+second moment of a merged backbone's features, which hospitals upload for refitting the head.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ class SaveStatus(Action):
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Add versions that older software released to the store's release history, which outlives their resources."""
+    """Record versions that an older DataVector released in the release history, which outlives their resources."""
 
     versions: tuple[ModelVersion, ...]
 
@@ -78,7 +83,7 @@ class EraseBlob(Action):
 
 @dataclass(frozen=True)
 class Fail(Action):
-    """Raise the error that aborted planning."""
+    """Raise the error that aborted the planning of a policy, so that it is reported like any other action's error."""
 
     error: Exception
 

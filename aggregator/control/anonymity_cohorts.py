@@ -1,9 +1,10 @@
 """Anonymity cohorts, which protect single hospitals against differencing attacks across releases.
 
-Anyone who has two releases can subtract one from the other. If only one hospital joined or left in between, the
-difference is that hospital's vector. Therefore vectors are grouped into cohorts of several hospitals, and a release
-contains either all vectors of a cohort or none. Every release is then a function of whole-cohort sums, and no
-combination of releases reveals anything about a smaller group.
+A release is a published model, merged from hospitals' vectors (their fine-tuning weight deltas). Anyone who has two
+releases can subtract one from the other. If only one hospital joined or left in between, the difference *reveals* that
+hospital's vector. Therefore vectors are grouped into *cohorts* (anonymity sets of hospitals, not groups of patients),
+and a release contains either all vectors of a cohort or none. Every release is then a function of whole-cohort sums,
+and no combination of releases isolates a smaller group.
 
 The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
 """
@@ -16,7 +17,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import numpy as np
 
 Cohort = Mapping[str, str]
-"""Vectors that are added to a model together, as hospital by vector name."""
+"""Vectors that are added to a model together, as {vector name: hospital}."""
 
 TOLERANCE = 1e-9  # relative rounding error of the SVD
 
@@ -30,9 +31,9 @@ def select_releasable(
     What they revealed cannot be undone, so their vectors are included as long as that reveals no further hospital.
 
     Args:
-        candidates: Each hospital's newest vector, oldest first. The newest are dropped first.
-        current: The vectors of the latest release that can still be merged. A replaced vector among them is kept if its
-            cohort would otherwise be too small.
+        candidates: Each hospital's newest vector, in order of arrival. The latest arrivals are left out first.
+        current: The vectors of the latest release that can still be merged. Even if its hospital has sent a newer
+            one, such a vector is kept if its cohort would otherwise be too small.
         history: The vectors that each past release added. Revoked releases count too, because copies may survive.
         min_size: The minimum number of hospitals in a cohort.
     """
@@ -91,9 +92,14 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
     membership = np.array([[vector in added for vector in hospitals] for added in history], dtype=np.float64)
     _, singular_values, right_vectors = np.linalg.svd(membership, full_matrices=False)
     row_space = right_vectors[singular_values > TOLERANCE * singular_values[0]]
-    owners = np.array([*hospitals.values()])
-    # The spectral norm of a hospital's columns is 1 exactly if a unit vector of the row space lies within them.
-    return {str(name) for name in {*owners} if np.linalg.norm(row_space[:, owners == name], 2) > 1 - TOLERANCE}
+    column_hospitals = np.array([*hospitals.values()])
+    # The rows are orthonormal, so the spectral norm of a hospital's columns is 1 if and only if some combination in
+    # the row space is zero in all other hospitals' columns.
+    return {
+        str(name)
+        for name in {*column_hospitals}
+        if np.linalg.norm(row_space[:, column_hospitals == name], 2) > 1 - TOLERANCE
+    }
 
 
 def _select_from_cohort(cohort: Cohort, members: list[str], current: Collection[str], min_size: int) -> set[str]:
@@ -108,7 +114,7 @@ def _select_from_cohort(cohort: Cohort, members: list[str], current: Collection[
         return set(included)
     if min(_count_hospitals(cohort, included), _count_hospitals(cohort, excluded)) >= min_size:
         return set(included)
-    if all(vector in current for vector in excluded):
+    if all(vector in current for vector in excluded):  # the replaced vectors can still be merged: do not split
         return set(cohort)
     while included and _count_hospitals(cohort, excluded) < min_size:
         excluded.append(included.pop())

@@ -1,4 +1,10 @@
-"""Debounces uploads: decides when a policy's next version is built."""
+"""Debounces uploads: decides when a policy's next version is built.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. *Feature statistics* are the per-class sums and second moment of a merged backbone's features, which
+hospitals upload for refitting the head. A *withdrawal* takes back a hospital's vectors. After a restore or a long
+outage the aggregator may have missed some, so hospitals get a grace period to send them again.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
 
 
 def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
+    """Return `merge_due_at` without regard to the grace period."""
     trigger = state.policy.spec.trigger
     quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
     max_wait = timedelta(seconds=trigger.max_wait_seconds)
@@ -38,8 +45,8 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         return None
 
     if arrival_count:
-        # The maximum wait starts once a cohort is complete, so that a hospital that has long been waiting for a cohort
-        # does not shorten the wait for the others.
+        # New vectors are merged only in cohorts (groups of several hospitals), for anonymity. The maximum wait starts
+        # once a cohort is complete, so that its earliest member's long wait does not shorten that of the others.
         cohort_size = min(state.min_cohort_size, arrival_count)
         wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
         if not state.start:
@@ -47,11 +54,12 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         last_arrival = _nth_time(state.arrival_times, arrival_count - 1, now)
         return min(last_arrival + quiet_period, wait_start + max_wait)
 
+    # No new vector: look for new feature statistics, of hospitals (`visits`) or of DP-only participants (`guests`).
     used_digests = {
         visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
     }
-    body = state.desired_version.spec.body
-    visits = (*state.usable_visits(body).values(), *state.usable_guests(body).values())
+    backbone = state.desired_version.spec.body
+    visits = (*state.usable_visits(backbone).values(), *state.usable_guests(backbone).values())
     times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
     if not times:
         return None

@@ -1,4 +1,9 @@
-"""Executes actions. This is the only place where a plan changes resources, files and jobs."""
+"""Executes actions. This is the only place where a plan changes resources, files and jobs.
+
+A *plan* is what the control loop has decided to do next. A *vector* (data vector) is a hospital's fine-tuned weights
+minus the weights that it started from. A *version* is one merged model. *Feature statistics* are the per-class sums and
+second moment of a merged backbone's features, which hospitals upload for refitting the head.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +110,10 @@ def _phase_suffix(registry: Registry, name: str) -> str:
 
 
 def _record_releases(versions: Iterable[ModelVersion], store: Store) -> None:
-    """Add versions to the store's release history, and warn once about the hospitals that they newly reveal."""
+    """Add versions to the store's release history, which is keyed by the digest of the backbone (`spec.body`).
+
+    Warn once about each hospital whose vector can now be computed by comparing releases.
+    """
     history = store.released_vectors()
     new_entries = {version.spec.body: version.added_vectors for version in versions if version.spec.body not in history}
     if not new_entries:
@@ -135,6 +143,7 @@ def _record_evaluations(version: ModelVersion, store: Store) -> ModelVersion:
     evaluations = store.load_evaluations(version.name)
     if not evaluations:  # the files were damaged and have been removed
         return version
+    # Feature statistics come from hospitals (`visits`) and from DP-only participants (`guests`).
     head_contributors = (visit.hospital for visit in (*version.spec.visits, *version.spec.guests))
     contributors = frozenset((*version.hospitals, *head_contributors))
     evaluation = update_evaluation(store.release(version.name), evaluations, contributors)

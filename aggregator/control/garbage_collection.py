@@ -3,6 +3,9 @@
 Orphans remain when a resource is deleted by hand, or when a process is killed between writing a file and creating its
 resource. An orphan is marked when it is first seen, and erased after a grace period. The mark is itself a file, so a
 restart does not reset the period. If the resource reappears, the mark is removed.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. The *store* is the folder that the aggregator's processes share.
 """
 
 from __future__ import annotations
@@ -19,11 +22,16 @@ from aggregator.store.files import Store
 def collect_garbage(
     store: Store, vectors: Iterable[DataVector], versions: Collection[ModelVersion], grace: timedelta, now: datetime
 ) -> list[str]:
-    """Mark orphaned files, erase those that have been marked for longer than `grace`, and return the erased marks."""
+    """Mark orphaned files, and erase those that have been marked for longer than `grace`.
+
+    Returns:
+        The marks of what was erased: "blob.<hospital>.<sha256>" for a vector's file, "version.<name>" for a version's
+        files, and "visits.<digest>" for the feature statistics that hospitals computed with a merged backbone.
+    """
     version_names = {version.name for version in versions}
-    bodies = {version.spec.body for version in versions}
+    backbones = {version.spec.body for version in versions}
     # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
-    # whose start version is gone, because it is then unknown which other hospitals' data it depends on.
+    # that was retrained from a deleted version, because it is unknown which other hospitals' data it depends on.
     vector_files = {
         vector.blob_key
         for vector in vectors
@@ -36,8 +44,8 @@ def collect_garbage(
         erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
     for name in store.versions() - version_names:
         erasers[f"version.{name}"] = partial(store.erase_version, name)
-    for body in store.visited_backbones() - bodies:
-        erasers[f"visits.{body}"] = partial(store.erase_visits, body)
+    for backbone in store.visited_backbones() - backbones:
+        erasers[f"visits.{backbone}"] = partial(store.erase_visits, backbone)
 
     overdue = store.mark_orphans(erasers, now - grace)
     for mark in overdue:

@@ -1,4 +1,7 @@
-"""The interface through which the reconciler runs merge jobs, as child processes or as Kubernetes Jobs."""
+"""The interface through which the reconciler runs merge jobs, as child processes or as Kubernetes Jobs.
+
+A merge job builds one *version* (a merged model). The reconciler is the aggregator's control loop.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ class JobFailure:
 
     Attributes:
         message: Human-readable cause.
-        is_transient: Whether the cause may go away by itself, like a full disk or a lost node. The job is always
-            retried.
+        is_transient: Whether the cause may go away by itself, like a full disk or a lost node. If so, the job is
+            retried without limit.
         at: The time of the failure.
         attempts_used: How many attempts a non-transient failure uses up. A Kubernetes Job has already retried its Pods,
             so its failure uses up all of them.

@@ -1,7 +1,12 @@
 """Plans the aggregator's next actions, as a pure function of a snapshot and the time.
 
-Actions are grouped by *scope*: a policy's name, or a label such as "the files of VERSION". Scopes are independent of
-each other, so an error stops only the remaining actions of its own scope.
+Actions are grouped by *scope*, the unit of failure: a policy's name, or a label such as "the files of VERSION". An
+error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
+revocations are planned. If a policy has failed, no job is stopped and no file is erased.
+
+A *round* is one run of the control loop, not a round of federated training. A *vector* (data vector) is a hospital's
+fine-tuned weights minus the weights that it started from. A *version* is one merged model. The *store* is the folder
+that the aggregator's processes share.
 """
 
 from __future__ import annotations
@@ -17,16 +22,16 @@ from aggregator.control.snapshot import Snapshot
 from aggregator.control.status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.resources.version import Phase
 
-# Scopes that concern no single policy or resource. The spaces keep them distinct from policy names.
-STORE_SCOPE = "the store"
+# Scopes that concern no single policy or resource. Policy names cannot contain spaces, so these never collide.
+STORE_SCOPE = "the store"  # has no actions; the reconciler fails it if the store is missing or resources are lost
 STATUS_SCOPE = "status updates"
-ORPHANS_SCOPE = "versions without a policy"
+ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files of `garbage_collection`
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
     """Return the next actions by scope, from the first of these stages that has any.
 
-    1. Revoke versions that contain a withdrawn vector. Nothing else happens until each revocation has been attempted.
+    1. Revoke versions with a vector whose hospital has withdrawn consent. All revocations are attempted first.
     2. Update the status of resources, on which the next stage depends.
     3. Erase files, then build versions. Erasing comes first because it may free the disk space that they need.
 
@@ -34,7 +39,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         failed_scopes: Scopes that have already failed in this round, and are skipped.
     """
     revocations: dict[str, list[Action]] = {}
-    for version in snapshot.revoked:
+    for version in snapshot.revoked:  # only those whose revocation is not saved yet
         scope = f"the revocation of {version.name}"
         if scope not in failed_scopes:
             revocations[scope] = [SaveStatus(version)]
@@ -50,9 +55,9 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
 
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
-    orphans = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
-    plan[ORPHANS_SCOPE] = abandon_versions(orphans, now)
-    if not snapshot.restore.on_hold:
+    policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
+    plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
+    if not snapshot.restore.on_hold:  # merging is paused for a while after a restore from a backup
         plan |= {name: _plan_policy_safely(state, now) for name, state in snapshot.policy_states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
@@ -63,20 +68,21 @@ def _plan_policy_safely(state: PolicyState, now: datetime) -> list[Action]:
         actions = plan_policy(state, now)
     except Exception as error:
         return [Fail(error)]
-    # Without the base model, for example on an empty volume, a job would fail its version permanently.
+    # Without the base model, for example on an empty volume, the job would fail and its version be Failed for good.
     return [action for action in actions if state.base or not isinstance(action, RunJob)]
 
 
 def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
-    """Complete the release history, and update the status of vectors and base models.
+    """Record releases that are missing from the release history, and update the status of vectors and base models.
 
-    Versions are handled by `plan_policy`, except that Ready versions whose files are missing are superseded here.
+    Versions are handled by `plan_policy`, except that a Ready version whose files are missing is marked Superseded
+    here, so that it is no longer served.
     """
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)
     unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
     for vector in snapshot.vectors_to_update:
-        # A withdrawal must reach the store first, because the resource can be deleted once its status records it.
+        # Write a withdrawal to the store before the vector's status shows it: the resource may then be deleted.
         if vector.name in unrecorded:
             continue
         updated_vector = with_vector_status(
@@ -88,6 +94,7 @@ def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
             is_awaiting_cohort=vector.name in snapshot.awaiting_cohort,
         )
         if updated_vector is not vector:
+            # `is_silent` suppresses the event, which would repeat the previous one.
             yield SaveStatus(updated_vector, is_silent=same_readiness(vector, updated_vector))
     for version in snapshot.versions:
         if version.status.phase is Phase.READY and version.name not in snapshot.on_disk:

@@ -2,6 +2,11 @@
 
 Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
 actions and plans again, until only `WakeAt` actions are left.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. The *served* version is the one that clients get. The *desired version* is the one that the current
+uploads define. The *gate* is the policy's optional check that a version must pass to be served. To *supersede* a
+version is to retire it, whether or not another replaces it.
 """
 
 from __future__ import annotations
@@ -33,7 +38,7 @@ def plan_policy(state: PolicyState, now: datetime) -> list[Action]:
     """Return a policy's next actions, in execution order.
 
     Job failures are recorded first, then the desired version is created, and then the existing versions advance.
-    Nothing happens during the grace period in which hospitals replay their withdrawals.
+    Nothing happens during the grace period after a restore or outage, in which hospitals resend withdrawals of consent.
     """
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
@@ -62,7 +67,7 @@ def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
 def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
     """Convert the `evaluation` entry of `release.json` to its form in a version's status."""
     scores = {
-        "site": _fill_balanced_accuracy(evaluation["site"]),
+        "site": _fill_balanced_accuracy(evaluation["site"]),  # on the aggregator's own labelled images
         "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
         "all": _fill_balanced_accuracy(evaluation["all"]),
     }
@@ -80,7 +85,7 @@ def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any
 
 
 def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
-    """Write new failures and troubles of jobs into the status of Pending versions, and clear resolved troubles."""
+    """Write into each Pending version's status why its job failed or is stuck, and clear that once it runs again."""
     updated = []
     for version in state.pending:
         recorded_message = version.status.message
@@ -115,7 +120,7 @@ def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersio
 def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
     """Create or rebuild the desired version once it is due, and supersede the other Pending versions.
 
-    A healthy build in progress is finished first, which takes seconds. Frequent uploads therefore cannot prevent a
+    A build that reports no problem may finish first, within seconds. Frequent uploads therefore cannot prevent a
     model from ever becoming Ready.
     """
     spec = state.policy.spec
@@ -164,7 +169,7 @@ def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
-    """Hold back the newest Ready version if it would be a regression, unless the gate has already decided on it."""
+    """Do not serve the newest Ready version yet if `_regression_reason` objects, unless the gate has decided on it."""
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
         return newest.with_gate_decision(reason, now=now)
@@ -182,7 +187,7 @@ def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
 
 
 def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Run a Pending version's job, or apply the job's report."""
+    """Run a Pending version's job, or apply the report that the finished job wrote."""
     if state.base and version.spec.base_model_ref != state.base.digest:
         return [supersede(version, "the policy has another base model now", now)]
     report = state.reports.get(version.name)
@@ -221,7 +226,7 @@ def _run_job_when_due(version: ModelVersion, state: PolicyState, now: datetime) 
 
 
 def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) -> list[SaveStatus]:
-    """Quarantine the `outliers` (reason by vector name), except those that were accepted manually."""
+    """Exclude the `outliers` ({vector name: reason}) from merges until reviewed, unless they were accepted manually."""
     return [
         SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
         for vector in state.vectors
@@ -267,13 +272,16 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede Ready versions beyond the history limit, except the served one, the approved one and start models."""
+    """Supersede the Ready versions beyond the policy's `historyLimit`.
+
+    The served version, the manually approved one, and those that newer versions build on (`spec.start`) are kept.
+    """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
     start_by_version = {version.name: version.spec.start for version in newest_first}
     protected = {version.spec.start for version in newest_first[:limit]}
     protected.add(state.start.name if state.start else None)
-    # Also keep earlier ancestors, within the limit: one of them may survive a withdrawal.
+    # Also keep earlier ancestors, within the limit. If a withdrawal revokes the newer versions, one may remain.
     for start in sorted(filter(None, protected)):
         ancestor = start_by_version.get(start)
         while ancestor and len(protected) <= limit:

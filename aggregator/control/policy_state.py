@@ -1,5 +1,17 @@
 """The observed state of one policy, and what follows from it: the vectors to merge and the desired version.
 
+Terms:
+
+- *vector*: a hospital's fine-tuned weights minus the weights that it started from.
+- *version*: one merged model. It *adds* vectors to its *start model* (the base model or an earlier version), and
+  *inherits* the vectors of the versions that it builds on. Specs mark inherited entries as `held`.
+- *body*: the digest of a merged backbone. Versions with the same body differ only in the head.
+- *visit*: a hospital's upload of feature statistics (class sums and second moment), from which the head is refitted.
+- *guest*: a participant that uploads only differentially private feature statistics, and no vector.
+- *cohort*: hospitals whose vectors enter and leave releases together, so that comparing releases *reveals* no single
+  hospital's vector.
+- *generation*: an asynchronous round of federated training.
+
 Version names are hashes of the dicts that are built here. Their keys, and which keys are omitted, must not change.
 """
 
@@ -37,7 +49,7 @@ MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics o
 
 
 class VectorIndex(tuple[DataVector, ...]):
-    """The vectors of one base model, with cached subsets that all policies and reconciliation rounds share."""
+    """The vectors of one base model, with cached subsets that all policies and runs of the control loop share."""
 
     @classmethod
     def wrap(cls, vectors: Iterable[DataVector]) -> VectorIndex:
@@ -99,9 +111,9 @@ class PolicyState:
         base: The policy's base model; None while it is missing from the store.
         vectors: All vectors of that base model.
         versions: The policy's versions.
-        released: The release history of all policies: the vectors that each released backbone added, by body.
-        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals replay their
-            withdrawals. No version is built earlier.
+        released: The release history of all policies, as {body: {name of an added vector: hospital}}.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
+            withdrawals of consent. No version is built earlier.
         preceding_versions: Pending versions of other policies with the same base model that take precedence in the
             cohort check. Policies are ordered by name.
         reports: The reports of finished jobs, by version.
@@ -109,7 +121,7 @@ class PolicyState:
         guests: Guests' feature statistics that are not withdrawn, by body and guest.
         evaluators: The hospitals that have evaluated each Ready version.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
-        evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a gate.
+        evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
         running: The versions with a running job.
         failures: The job failures of Pending versions, by version.
         troubles: (reason, message) for each Pending version whose job makes no progress.
@@ -157,7 +169,7 @@ class PolicyState:
 
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that are held back and are newer than the served one."""
+        """The Ready versions that clients do not get yet (see `release_gate`), and are newer than the served one."""
         held = [version for version in self.ready if not version.is_served]
         served = newest_served(self.ready)
         served_ready_at = served.status.ready_at if served else None
@@ -304,7 +316,7 @@ class PolicyState:
 
     @cached_property
     def _release_history(self) -> list[Cohort]:
-        """The vectors that each release added, including other policies' imminent releases."""
+        """The vectors that each release added, with `preceding_versions` counted as if they were released."""
         return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
 
     # --- The desired version
@@ -342,7 +354,10 @@ class PolicyState:
         return self._new_version(VersionSpec.model_validate(spec))
 
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
-        """Return the version with the same backbone and all feature statistics so far, if it can still be built."""
+        """Return a version with the same backbone and all feature statistics so far.
+
+        If one of its added vectors is no longer usable, it cannot be built, and `version` itself is returned.
+        """
         usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
         if not version.added_vectors.keys() <= usable_names:
             return version
@@ -443,7 +458,7 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
         "hospital": spec.hospital,
         "digest": spec.artifact.digest,
         "sample_count": spec.sample_count,
-        "told_count": sum(spec.class_counts),
+        "told_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
     }
     if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
         entry["generation"] = spec.generation

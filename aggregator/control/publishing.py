@@ -1,4 +1,8 @@
-"""Publishes releases in the store: signs them, and links each policy's name to its served release."""
+"""Publishes releases in the store: signs them, and links each policy's name to its served release.
+
+A *version* is one merged model. The *store* is the folder that the aggregator's processes share. The *served* version
+is the one that clients get.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,11 @@ logger = logging.getLogger(__name__)
 
 
 def sign_release(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
-    """Sign a Ready version's release, if a key is configured, and record the digest of its immutable files.
+    """Regenerate the reports in a Ready version's release, and sign the release if a key is configured.
 
-    A release is signed again after each evaluation, but only if that digest is unchanged. An attacker with write access
-    to the store therefore cannot get a different model signed.
+    The returned version records the digest of the release's immutable files. A release is signed again after each
+    evaluation, but only if that digest is unchanged; otherwise ReleaseError is raised. An attacker with write access
+    to the store therefore cannot get a different model signed. A version that is not Ready is returned unchanged.
 
     Args:
         about: The model card fields from the policy; None keeps those that the release has.
@@ -42,7 +47,8 @@ def sign_release(version: ModelVersion, store: Store, about: Mapping[str, str] |
 def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
     """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
-    Releases that were built before a signing key was configured are signed first.
+    Releases that were built before a signing key was configured are signed first. While serving is paused after a
+    restore from a backup, all symlinks are removed.
     """
     for version in versions:
         is_unsigned = (

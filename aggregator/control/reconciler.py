@@ -1,4 +1,11 @@
-"""The reconciliation loop: snapshot, plan and execute until only waiting is left, then publish the result."""
+"""The reconciliation loop: snapshot, plan and execute until only waiting is left, then publish the result.
+
+A *round* is one run of the control loop, not a round of federated training. A *vector* (data vector) is a hospital's
+fine-tuned weights minus the weights that it started from. A *version* is one merged model. The *store* is the folder
+that the aggregator's processes share. The *receiver* is the aggregator's gRPC server, which hospitals call. The *inbox*
+holds uploads that have no resource yet. The *view* is the copy of all resources that is written to the store for the
+receiver. A *scope* is a group of actions that fails as a unit, such as those of one policy: see `planner`.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +60,7 @@ class Reconciler:
     Attributes:
         on_settled: Called at the end of each round with the last snapshot and each policy's `status.waitingFor`.
         on_event: Receives the events of resources.
-        poll_interval: How often to check the store for new evaluation visits, if another process writes them.
+        poll_interval: How often to check the store for new evaluation results, if another process writes them.
         orphan_grace_period: How long orphaned files are kept.
         deletion_quiet_period: How long no further resource must have been deleted before lost resources are restored.
         deny_list_condition: Returns the policies' condition about the deny list, or no condition if there is no list.
@@ -81,7 +88,7 @@ class Reconciler:
         self._next_cleanup_at = UNIX_EPOCH
         self._error_logged_at: dict[str, datetime] = {}  # by error message
         self._exposure_warnings: set[tuple[str, str]] = set()  # (policy, warning), as logged
-        if is_heartbeat_stale(self.store.root):
+        if is_heartbeat_stale(self.store.root):  # after a long outage, hospitals get time to resend withdrawals
             self.store.mark_recovered()
 
     def wake(self) -> None:
@@ -111,13 +118,13 @@ class Reconciler:
             await asyncio.sleep(coalesce)
 
     def reconcile(self) -> datetime:
-        """Run one round: snapshot, plan and execute until settled. An error stops only its own scope.
+        """Run one round: snapshot, plan and execute until only waiting is left.
 
         Returns:
             When the next round is due if nothing changes.
         """
         with self.metrics.measure_round() as errors:
-            with _isolate_errors(errors, "an older outbox"):
+            with _isolate_errors(errors, "an older outbox"):  # the first DataVector release's form of the inbox
                 self._inbox.migrate_outbox(utc_now())
             snapshot = self._take_snapshot(errors)
             if STORE_SCOPE not in errors:
@@ -138,7 +145,7 @@ class Reconciler:
             raise RuntimeError(f"still not settled after {MAX_PASSES_PER_ROUND} passes: {plan}")
 
     def publish(self, snapshot: Snapshot | None = None) -> None:
-        """Write the receiver's view, the release symlinks and the status overview. Drop ingested inbox entries.
+        """Write the receiver's view, the release symlinks and the status overview. Drop the inbox's registered vectors.
 
         Args:
             snapshot: A current snapshot, if the caller has one.
@@ -237,7 +244,8 @@ class Reconciler:
     def _ingest_inbox(self, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
         """Create resources for uploaded vectors and record withdrawals. Return whether there was anything to do.
 
-        A withdrawal is recorded both in the resource and in the store, so that it survives the loss of the resource.
+        A hospital's withdrawal of consent is recorded both in the vector's resource and in the store, so that it
+        survives the loss of the resource.
         """
         uploaded = sorted(self._inbox.names())
         try:
@@ -296,7 +304,7 @@ class Reconciler:
         return self._next_round_time(snapshot, plan, errors)
 
     def _warn_of_exposure(self, snapshot: Snapshot) -> None:
-        """Warn of each policy whose merge method reveals single hospitals: at startup, and when the method changes."""
+        """Warn of each policy whose merge method exposes individual vectors, at startup and after a change."""
         warnings = {
             (name, exposure_warning(state)) for name, state in snapshot.policy_states.items() if state.method_exposure
         }
@@ -353,6 +361,7 @@ class Reconciler:
         """Log an error, at most about once per RETRY_DELAY. Only unexpected errors get a traceback."""
         now = utc_now()
         message = str(error)
+        # The factor 0.9 lets the error of a retry be logged even if that retry comes slightly early.
         if now - self._error_logged_at.get(message, UNIX_EPOCH) < 0.9 * RETRY_DELAY:
             return
         self._error_logged_at = {text: at for text, at in self._error_logged_at.items() if now - at < RETRY_DELAY}
@@ -364,7 +373,7 @@ class Reconciler:
 
 
 def _needs_polling(snapshot: Snapshot) -> bool:
-    """Whether progress depends on a change that may wake no round: a file, free disk space, or a manual approval."""
+    """Whether progress depends on a change that may not call `wake`: a file, free disk space, or an approval."""
     return (
         any(vector.has_consent and not vector.status.stored_at for vector in snapshot.vectors_to_update)
         or any(vectors.quarantined for vectors in snapshot.by_base.values())

@@ -1,4 +1,8 @@
-"""The interface through which the reconciler stores resources, in SQLite or in the Kubernetes API."""
+"""The interface through which the reconciler stores resources, in SQLite or in the Kubernetes API.
+
+The reconciler is the aggregator's control loop. Its resources are Kubernetes-style objects: policies (the rules for
+merging), vectors (hospitals' weight updates), versions (merged models) and base models.
+"""
 
 from __future__ import annotations
 
@@ -53,5 +57,5 @@ class Registry(ResourceReader):
         """Delete a resource."""
 
     def is_complete(self) -> bool:
-        """Whether every resource could be parsed. If not, a file that looks orphaned may belong to an unlisted one."""
+        """Whether every resource could be parsed. If not, a file that seems unused may belong to an unparsed one."""
         return True

@@ -1,5 +1,8 @@
 """The checks that hold a Ready version back from clients: the policy's release gate, and two built-in safeguards.
 
+A version is one merged model; it is Ready once it is built. Hospitals evaluate it on their own patients, and upload
+score histograms. A class's *decision thresholds* are chosen from these, and a score above one raises an alarm.
+
 Each check returns a human-readable reason, or an empty string if the version passes. `served` is always the version
 that clients currently get, or None.
 """
@@ -39,8 +42,10 @@ def missing_thresholds_reason(
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
     """Hold back a version with a provisional head if the served one has a final head.
 
-    A provisional head can miss rare classes far more often than one fitted on hospitals' feature statistics. The check
-    passes once all of the version's hospitals have sent statistics, even unusable ones: no better head will come then.
+    The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
+    has a provisional head, which can miss rare classes far more often. The check passes once all of the version's
+    hospitals have sent statistics, even unusable ones: no better head will come then. It applies only to base models
+    for which each hospital fits its own head from scratch (`recipe.refits_head`).
     """
     if not base.recipe.refits_head or served is None or served.spec.base_model_ref != version.spec.base_model_ref:
         return ""
@@ -64,7 +69,7 @@ def gate_failure_reason(
     classes: Sequence[str],
     results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
-    """Hold back a version that does not meet all criteria of the gate. `classes` are the base model's."""
+    """Hold back a version that fails one of the gate's criteria (`demands`). `classes` are the base model's."""
     if not gate.demands:
         return "it waits for manual approval"
     spec_errors = [_criterion_error(criterion, classes) for criterion in gate.demands]
@@ -96,8 +101,10 @@ def _check_criterion(
 ) -> str:
     """Return why a version's `results` do not meet a criterion, or an empty string.
 
-    Sensitivity and specificity are measured at the served version's screening threshold, which clients have configured.
-    The two versions are compared only at the hospitals that evaluated both.
+    `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
+    The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
+    at the served version's screening (high-sensitivity) threshold, which clients have configured, or if there is none,
+    at the new version's.
 
     Args:
         served_results: The served version's evaluation results; None if no version is served.

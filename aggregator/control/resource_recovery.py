@@ -1,13 +1,16 @@
 """Recovers accidentally lost resources, for example after the CRDs or the cluster were deleted, from the last view.
 
+The *view* is the copy of all resources that the control loop saves in the file `view.json`. The resources are policies
+(the rules for merging), vectors (hospitals' weight updates) and versions (merged models).
+
 The deletion of a single resource is taken to be deliberate. Only the following are restored:
 
 - everything, if neither vectors nor versions are left;
 - all vectors, or all versions of the existing policies, if there were several and none is left;
 - the served version and the manually approved version of each existing policy;
 - the status of a resource that was recreated without it;
-- the status of a resource whose files were restored from a backup, together with the view. Such a resource is newer
-  than the backup, or was reconciled against an empty volume; its status would get the restored files erased.
+- the status of a resource whose files were restored from a backup, together with the view. Its current status may
+  date from after the backup, or from a time when the volume was empty, and would get the restored files erased.
 
 Failed versions are not restored, nor are vectors that have no file and are in no model: users are asked to delete them.
 """
@@ -107,7 +110,7 @@ def _keys(resources: Iterable[Resource]) -> ResourceKeys:
 
 
 def _is_mass_deletion(previous: Sequence[Resource], current: Sequence[Resource], *, other_deletions: int = 0) -> bool:
-    """Whether all `previous` resources are gone, and, with `other_deletions`, more than one resource was deleted.
+    """Whether all `previous` resources are gone, and their number plus `other_deletions` is more than one.
 
     A recreated resource has a new uid, so it counts as gone.
     """

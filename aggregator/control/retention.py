@@ -1,4 +1,9 @@
-"""Data retention: which jobs to stop, which files to erase, and which resources have expired."""
+"""Data retention: which jobs to stop, which files to erase, and which resources have expired.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. *Feature statistics* are the per-class sums and second moment of a merged backbone's features, which
+hospitals upload for refitting the head. The *terminal phases* of a version are Superseded, Failed and Revoked.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,14 @@ def plan_erasure(
     policies: Collection[str],
     now: datetime,
 ) -> dict[str, Action]:
-    """Return independent actions, by scope, that erase the files which must not or need not be kept.
+    """Return actions that erase the files which must not or need not be kept.
+
+    Each is keyed by a scope of its own (a unit of failure, see `planner`), so one failure does not stop the others.
 
     - A version in a terminal phase: its job is stopped first, and then its files are erased.
     - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
-      is being built from it. A replaced vector stays while a policy's newest version adds it: its cohort may need it.
+      is being built from it. The file also stays while the vector is a direct input of a policy's newest Ready version,
+      because the next version may have to merge it again to keep its anonymity set (cohort) large enough.
     - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
 
     Args:
@@ -35,40 +43,40 @@ def plan_erasure(
         vectors_by_base: All vectors, grouped by base model.
         running: The versions with a running job.
         on_disk: The versions with files in the store.
-        bodies_with_statistics: The backbones for which the store has feature statistics.
+        bodies_with_statistics: The digests (`spec.body`) of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
     """
     actions: dict[str, Action] = {}
-    live_bodies: set[str] = set()
+    live_backbones: set[str] = set()
     vectors_in_use: set[str] = set()
     for version in versions:
         if version.status.phase not in TERMINAL_PHASES:
-            live_bodies.add(version.spec.body)
+            live_backbones.add(version.spec.body)
         elif version.name in running:
             actions[f"the job of {version.name}"] = StopJob(version.name)
         elif version.name in on_disk:
             actions[f"the files of {version.name}"] = EraseVersion(version.name)
         if version.status.phase is Phase.PENDING or version.name in running:
             vectors_in_use |= version.vector_names
-    for policy in policies:
-        newest = newest_ready(version for version in versions if version.spec.policy_ref == policy)
+    for policy_name in policies:
+        newest = newest_ready(version for version in versions if version.spec.policy_ref == policy_name)
         if newest:
             vectors_in_use |= newest.added_vectors.keys()
 
     revoked = {version.name for version in versions if version.status.phase is Phase.REVOKED}
-    for vectors in vectors_by_base:
-        tainted = (
-            vector for vector in vectors.retrained if vector.spec.start in revoked and not vector.status.erased_at
+    for index in vectors_by_base:
+        trained_from_revoked = (
+            vector for vector in index.retrained if vector.spec.start in revoked and not vector.status.erased_at
         )
-        erasable = {vector.name: vector for vector in (*tainted, *vectors.obsolete)}
+        erasable = {vector.name: vector for vector in (*trained_from_revoked, *index.obsolete)}
         for vector in erasable.values():
             if vector.name not in vectors_in_use:
                 revoked_start = vector.spec.start if vector.spec.start in revoked else None
                 actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
 
-    terminal_bodies = {version.spec.body for version in versions if version.status.phase in TERMINAL_PHASES}
-    for body in sorted(terminal_bodies.intersection(bodies_with_statistics) - live_bodies):
-        actions[f"the feature statistics for {body}"] = EraseFeatureStatistics(body)
+    terminal_backbones = {version.spec.body for version in versions if version.status.phase in TERMINAL_PHASES}
+    for backbone in sorted(terminal_backbones.intersection(bodies_with_statistics) - live_backbones):
+        actions[f"the feature statistics for {backbone}"] = EraseFeatureStatistics(backbone)
     return actions
 
 
@@ -92,13 +100,15 @@ def expired_resources(
     retention = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
     default_retention = timedelta(days=PolicySpec.model_fields["retention_days"].default)
     max_retention = max(retention.values(), default=default_retention)
-    starts = {vector.spec.start for vector in vectors if not vector.status.erased_at}
+    start_version_names = {vector.spec.start for vector in vectors if not vector.status.erased_at}
     expired: list[ModelVersion | DataVector] = []
     vectors_in_use: set[str] = set()
     for version in versions:
         changed_at = max((condition.last_transition_time for condition in version.status.conditions), default=now)
         is_unused = (
-            version.status.phase in TERMINAL_PHASES and version.name not in on_disk and version.name not in starts
+            version.status.phase in TERMINAL_PHASES
+            and version.name not in on_disk
+            and version.name not in start_version_names
         )
         if is_unused and now - changed_at > retention.get(version.spec.policy_ref, max_retention):
             expired.append(version)

@@ -1,4 +1,8 @@
-"""Withdrawal of consent, and the revocation of the versions that contain withdrawn data."""
+"""Withdrawal of consent, and the revocation of the versions that contain withdrawn data.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. A *guest* is a hospital that sends only differentially private (DP) statistics, and no vector.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion]
     """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
 
     Args:
-        withdrawn: Digests of withdrawn vectors and guest statistics. Digests still work after a resource is deleted.
+        withdrawn: Digests of withdrawn vectors and guest statistics. Unlike a flag on the vector's resource, a digest
+            still matches after that resource is deleted.
     """
     revoked = []
     for version in versions:

@@ -1,4 +1,13 @@
-"""Reads resources, files and jobs into an immutable snapshot, the planner's only input. Nothing here writes."""
+"""Reads resources, files and jobs into an immutable snapshot, the planner's only input.
+
+Nothing here writes, except that the store removes damaged evaluation files when it loads them.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. The *store* is the folder that the aggregator's processes share. *Feature statistics* are the per-class
+sums and second moment of a merged backbone's features, which hospitals upload for refitting the head. A *guest* is a
+hospital that sends only differentially private (DP) statistics, and no vector. The *registry* holds the resources. A
+*body* is the digest of a merged backbone.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +51,10 @@ class Snapshot:
         bases: The store's base models, by digest.
         file_sizes: The file size in bytes, or None without a file, of each vector that is not marked as stored or
             whose file has disappeared.
-        released: The release history: the vectors that each released backbone added, by body.
-        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals replay their
-            withdrawals. No version is built earlier.
-        restore: The remaining steps after a restore from a backup.
+        released: The release history, as {body: {name of a vector that was merged into it: hospital}}.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
+            withdrawals of consent. No version is built earlier.
+        restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
         unrecorded_releases: Released versions that are missing from the store's release history.
         on_disk: The versions with files in the store.
         releases: The versions with a release in the store.
@@ -103,7 +112,7 @@ class Snapshot:
 
     @cached_property
     def awaiting_cohort(self) -> frozenset[str]:
-        """The names of the vectors that are in no Ready version because they are waiting for a cohort."""
+        """The names of the vectors that wait for other hospitals' vectors, because alone they could be inferred."""
         waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 
@@ -241,7 +250,7 @@ def _read_policy_state(
     pending = [version for version in versions if version.status.phase is Phase.PENDING]
     ready_names = [version.name for version in ready]
     pending_names = [version.name for version in pending]
-    bodies = {version.spec.body for version in (*ready, *pending)}
+    backbones = {version.spec.body for version in (*ready, *pending)}
     reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
     evaluation_results = {}
     if policy.spec.gate:
@@ -264,9 +273,10 @@ def _read_policy_state(
             and version.spec.policy_ref < policy.name
         ),
         reports=reports,
-        visits={body: store.visits(body) for body in bodies},
-        guests={body: GuestStore(store.root).guests(body, snapshot.withdrawn) for body in bodies},
-        # A datavector-release/2 version has no weights at this path, and its evaluations are of other models.
+        visits={backbone: store.visits(backbone) for backbone in backbones},
+        guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
+        # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
+        # files describe other models.
         evaluators={name: store.evaluators(name) for name in ready_names if store.weights(name).is_file()},
         versions_with_thresholds=frozenset(
             name for name in (*ready_names, *reports) if has_thresholds(store.release(name))

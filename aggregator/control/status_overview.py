@@ -1,4 +1,9 @@
-"""Builds the aggregator's status overview, which the web page of `datavector serve --web` shows."""
+"""Builds the aggregator's status overview, which the web page of `datavector serve --web` shows.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. The *served* version is the one that clients get. A *guest* is a hospital that sends only differentially
+private (DP) statistics, and no vector.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from datavector.utils.console import format_count
 
 
 def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime) -> Overview:
-    """Summarise the resources in a view.
+    """Summarise the resources in a view, which is a copy of all policies, vectors and versions.
 
     Args:
         states: The state of each policy that could be read, by policy name.
@@ -72,7 +77,7 @@ def _hospital_rows(
 
     Args:
         served: The served version of each policy.
-        sample_units: By policy, the noun for one labelled sample, such as "image" or "case".
+        sample_units: By policy, the noun for one labelled sample: "image", or "case" for images with one label.
     """
     uploads = defaultdict[str, list[DataVector]](list)
     for vector in vectors:
@@ -124,7 +129,7 @@ def _version_time(version: ModelVersion) -> datetime:
 
 
 def _headline_score(version: ModelVersion) -> Score | None:
-    """Return the score pooled over all hospitals, or else the score on the reference set, or None."""
+    """Return the score pooled over all hospitals, or else that on the aggregator's own images, or None."""
     evaluation = version.status.evaluation
     return (evaluation.all or evaluation.site) if evaluation else None
 

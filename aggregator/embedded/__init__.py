@@ -1,1 +1,1 @@
-"""The aggregator as one process, without a cluster: objects in SQLite, Jobs as child processes, policies in a file."""
+"""The aggregator as one process, without a cluster: resources in SQLite, merge jobs as child processes."""

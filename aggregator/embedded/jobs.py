@@ -1,4 +1,7 @@
-"""The embedded aggregator's Job runner, which builds each version in a child process."""
+"""Runs merge jobs as child processes, for the embedded aggregator (a single process, without Kubernetes).
+
+A merge job builds one version, that is, one merged model.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ from datavector.utils.child_python import python_module
 
 logger = logging.getLogger(__name__)
 
-MAX_CONCURRENT_JOBS = 2  # a Job uses all cores for a few seconds
+MAX_CONCURRENT_JOBS = 2  # a job uses all cores for a few seconds
 
 
 class SubprocessJobRunner:
     """Builds versions in child processes. Implements the protocol of aggregator.control.job_runner.
 
     Attributes:
-        wake: Called whenever a Job ends. Set it to the reconciler's `wake`.
+        wake: Called whenever a job ends. Set it to the reconciler's `wake`.
     """
 
     def __init__(self, store: Path) -> None:
@@ -32,6 +35,7 @@ class SubprocessJobRunner:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_JOBS)
 
     def running(self) -> frozenset[str]:
+        """Return the names of the versions whose job is queued or running."""
         return frozenset(self._tasks)
 
     def stopping(self) -> frozenset[str]:
@@ -41,9 +45,11 @@ class SubprocessJobRunner:
         return self._failures
 
     def troubles(self) -> Mapping[str, tuple[str, str]]:
+        """Return the stalled jobs: none, because a child process, unlike a Pod, cannot get stuck before it starts."""
         return {}
 
     def next_check_time(self) -> None:
+        # Jobs need no polling, because `wake` is called when one ends.
         return None
 
     def start(self, version: ModelVersion) -> None:
@@ -53,10 +59,11 @@ class SubprocessJobRunner:
         self._tasks[name].add_done_callback(lambda _: self._on_job_done(name))
 
     def stop(self, version: str) -> None:
+        """Cancel the queued or running job of the version with this name."""
         self._tasks[version].cancel()
 
     async def close(self) -> None:
-        """Kill the running Jobs, and wait for them to exit."""
+        """Kill the running jobs, and wait for them to exit."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
@@ -78,7 +85,7 @@ class SubprocessJobRunner:
 
 
 async def run_job(store: Path, version: str) -> JobFailure | None:
-    """Build a version in a child process that never outlives this one.
+    """Build the version with this name in a child process that never outlives this one.
 
     Returns:
         The failure, or None on success.
@@ -89,7 +96,7 @@ async def run_job(store: Path, version: str) -> JobFailure | None:
     )  # fmt: skip
     logger.debug("started the Job of %s as process %d", version, process.pid)
     try:
-        assert process.stderr  # noqa: S101  it is a pipe
+        assert process.stderr  # noqa: S101  never None, as stderr=PIPE
         # communicate() would close stdin, which tells the child that its parent is gone.
         stderr = await process.stderr.read()
         exit_code = await process.wait()

@@ -1,4 +1,13 @@
-"""The steps that build a version: compare the vectors, merge them, refit the head, screen, and write the release."""
+"""The steps that build a version: compare the vectors, merge them, refit the head, screen, and write the release.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model. A *generation* is an asynchronous round of federated training. *Feature statistics* are the per-class sums
+and second moment of a merged backbone's features, which hospitals upload for refitting the head. The *reference set* is
+the aggregator's own labelled images. A *guest* is a hospital that sends only differentially private (DP) statistics,
+and no vector. A version *adds* vectors to its *start model*, which is the base model or an earlier version. It
+*inherits* the vectors of the versions that it builds on; its spec marks these as `held`. `spec.body` is the digest of
+its merged backbone.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +87,7 @@ class VersionBuilder:
         """Compare each added vector with the other vectors of its generation.
 
         Returns:
-            The outliers, as reason by vector name, and the norms and cosine similarities of the latest generation.
+            The outliers, as {vector name: reason}, and the norms and cosine similarities of the latest generation.
         """
         outliers: dict[str, str] = {}
         similarity: dict[str, Any] = {}
@@ -95,7 +104,7 @@ class VersionBuilder:
     def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
         """Return for each entry why it is an outlier, or an empty string."""
         paths = [self.vectors[entry.data_vector].path for entry in entries]
-        if not self.base.recipe.refits_head:
+        if not self.base.recipe.refits_head:  # hospitals fine-tuned the shared head, instead of fitting their own
             return find_outliers(gram, batchnorm_delta_norms(self.base, paths))
         head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
@@ -110,10 +119,10 @@ class VersionBuilder:
             replace(self.vectors[entry.data_vector], samples=int(count))
             for entry, count in zip(entries, sample_counts, strict=True)
         ]
-        # A hospital that has not retrained counts as a zero vector, which scales the update down.
+        # A hospital with only inherited vectors still counts in the mean, with a zero update.
         contributors = {entry.hospital for entry in entries}
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.held}
-        share = len(contributors) / len(contributors | inherited)
+        participation = len(contributors) / len(contributors | inherited)
         statistics = pool_batchnorm_statistics(self.base, [vector.path for vector in inputs])
         merge_vectors(
             self.base,
@@ -121,20 +130,25 @@ class VersionBuilder:
             method.name,
             method.parameters,
             output,
-            participation=share,
+            participation=participation,
             batchnorm_statistics=statistics,
         )
 
     def refit_head(self) -> HeadRefit:
-        """Refit the head, write it into the merged weights, and store the projection for hospitals' statistics."""
+        """Refit the head, write it into the merged weights, and save the projection of the features.
+
+        Hospitals compute their feature statistics in that projection. Guests' clipping parameters are saved too.
+        """
         store = self.store
         spec = self.version.spec
         # Sorted, so that each hospital's latest generation overwrites its earlier ones.
         by_generation = sorted(spec.inputs, key=lambda entry: entry.generation)
+        # `told_count` is the number of training images in the classes whose counts the hospital did not suppress.
         image_counts = {entry.hospital: entry.told_count for entry in by_generation}
         for hospital, class_counts in (spec.class_counts or {}).items():  # multi-label models only
-            image_counts[hospital] = count_images(np.array(class_counts), 2)
-        # Hospitals download the projection, so it may depend only on the added vectors, which form complete cohorts.
+            image_counts[hospital] = count_images(np.array(class_counts), 2)  # per finding: absent, present
+        # Hospitals download the projection, so it must not expose a single hospital's vector. It therefore depends
+        # only on the added vectors, which form complete anonymity sets (cohorts).
         vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
         stored_projection = store.load_projection(spec.body)
         statistics = {visit.hospital: store.load_feature_statistics(spec.body, visit.hospital) for visit in spec.visits}
@@ -150,7 +164,7 @@ class VersionBuilder:
         return refit
 
     def screen_new_vectors(self, results: EvaluationResults | None) -> dict[str, str]:
-        """Return the harmful vectors, as reason by vector name. Vectors that were released before are not screened.
+        """Return {vector name: reason} for the never released vectors that make the model much less accurate.
 
         Args:
             results: The version's evaluation results on the whole reference set; None without a reference set.
@@ -174,7 +188,7 @@ class VersionBuilder:
         """Write the release, and return its entries for the job's report.
 
         Args:
-            similarity: Norms and cosine similarities of the vectors, for the release's lineage.
+            similarity: Norms and cosine similarities of the vectors, for the release's record of its origin (lineage).
         """
         store = self.store
         name = self.version.name
@@ -185,11 +199,11 @@ class VersionBuilder:
             "inputs": [_lineage_entry(entry) for entry in spec.inputs],
             "inputsHash": spec.inputs_hash,
             "method": {"name": spec.method.name, "parameters": spec.method.parameters},
-            "cohort": similarity,
+            "cohort": similarity,  # a key of the release format; unrelated to anonymity cohorts
         }
         if self.base.classes.is_multilabel:
             class_counts = spec.class_counts or {}
-            lineage["taught"] = {
+            lineage["taught"] = {  # each hospital's training images per finding, as [absent, present]
                 hospital: np.reshape(counts, (-1, 2)).tolist() for hospital, counts in class_counts.items() if counts
             }
         report = {

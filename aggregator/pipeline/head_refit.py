@@ -1,8 +1,13 @@
 """Refits the linear head of a merged model by ridge regression, in two stages.
 
-1. The *provisional* head is fitted on the aggregator's reference set, shrunk towards the merged head.
+1. The *provisional* head is fitted on the *reference set* (the aggregator's own labelled images), shrunk towards the
+   *merged head*, which results from merging the hospitals' vectors (their fine-tuning weight deltas).
 2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
    towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
+
+Feature statistics are the count and feature sum of each class, and one second moment. *Guests* are participants that
+upload only differentially private (DP) statistics. A *case-level* model classifies a set of images, such as a study, by
+pooling over the images.
 """
 
 from __future__ import annotations
@@ -40,11 +45,12 @@ from datavector.labels import count_images
 PROVISIONAL_RIDGE_PENALTY = 20.0
 # Ridge penalty of a case-level model's final head. With the recipe's `head_ridge`, balanced accuracy is 4 points lower.
 CASE_LEVEL_RIDGE_PENALTY = 3.0
-# A case-level provisional head is fitted repeatedly, because the pooling of a case's images depends on the last head.
+# A case-level provisional head is fitted repeatedly, because each pass pools a case's images by the previous head.
 CASE_LEVEL_PASSES = 2
-# Fraction of the prior head's logits at the feature centroid that is kept in the new bias. The reference set may come
-# from other cameras than the hospitals' images, and so have another centroid. Nothing is kept if all blocks were
-# fine-tuned: the merge then moves the centroid, which makes the merged head's biases wrong.
+# A refit chooses the bias so that all logits are 0 at the mean feature vector, and then adds this fraction of the
+# prior head's logits there. (The prior is the head that the fit is shrunk towards.) The reason is that the reference
+# set may come from other cameras than the hospitals' images, and so have another mean. Nothing is added if all blocks
+# were fine-tuned: the merge then moves the mean, which makes the merged head's biases wrong.
 BIAS_RETENTION = 0.5
 NO_GUESTS = GuestStatistics()
 
@@ -85,6 +91,8 @@ def fit_head(
 ) -> HeadRefit:
     """Fit the provisional head, and then the final head if there are feature statistics.
 
+    The provisional head is kept if the final one is significantly worse on the held-out part of the reference set.
+
     Args:
         weights: The merged weights, including the pooled BatchNorm statistics.
         vectors: The files of the hospitals' vectors.
@@ -101,6 +109,7 @@ def fit_head(
     classes = one_vs_rest_classes(base.classes)
     head, report = merged.fit_provisional_head()
     if projection is None:
+        # The minimum is the head's degrees of freedom: a softmax over k classes has k - 1.
         dimensions = count_head_dimensions(image_counts, len(classes) - len(classes) // classes.softmax_size)
         hospital_weights = [hospital_head.weight for hospital_head in hospital_heads(base, vectors)]
         projection = choose_projection(head.weight, hospital_weights, dimensions, classes.softmax_size)
@@ -134,7 +143,10 @@ def fit_head(
 def _significant_drop(
     provisional: EvaluationResults | None, final: EvaluationResults | None, softmax_size: int
 ) -> float:
-    """Return the final head's loss of balanced accuracy, or 0 if chance or different cameras can explain it."""
+    """Return how much lower the final head's balanced accuracy is than the provisional head's.
+
+    A drop within the full width of the confidence interval counts as 0: chance or different cameras can explain it.
+    """
     if not provisional or not final:
         return 0.0
     drop = balanced_accuracy(provisional.confusion) - balanced_accuracy(final.confusion)
@@ -149,7 +161,7 @@ class MergedModel:
     Attributes:
         head: The head as merged.
         reference: The reference set, embedded by the merged backbone; None if the aggregator has none.
-        bias_retention: Fraction of the prior head's logits at the feature centroid that a refitted head keeps.
+        bias_retention: Fraction of the prior head's logits at the mean feature vector that a refitted head keeps.
         recipe: The base model's training recipe.
     """
 

@@ -24,7 +24,9 @@ from datavector.utils.fs import atomic_write
 
 @dataclass(frozen=True, eq=False)
 class ReferenceSplit:
-    """The features and labels of some reference samples. A sample is an image, or a case of consecutive images.
+    """The features and labels of some reference samples. A sample is an image or a case.
+
+    A case is a set of images with one label, such as a study. Its images are consecutive rows of `features`.
 
     Attributes:
         features: The head's input for each image, shape (images, features).
@@ -61,7 +63,9 @@ class ReferenceSplit:
     def labelled_features(
         self, head: LinearHead, projection: FloatArray | None = None
     ) -> tuple[FloatArray, NDArray[np.int64]]:
-        """Return one feature row and one class index per known label.
+        """Return the rows of the head's regression: one feature vector and one class index per known label.
+
+        A multi-label sample yields a row for each finding that is labelled as present or absent.
 
         Args:
             head: Its logits decide how the images of a case are pooled.
@@ -91,7 +95,7 @@ class ReferenceSet(NamedTuple):
 
     @classmethod
     def load(cls, base: BaseModel, weights: Path) -> ReferenceSet | None:
-        """Embed the base model's reference images with these weights. Return None if it has no reference images."""
+        """Embed the base model's reference images with merged `weights`. Return None if there are none."""
         reference = load_reference(base)
         if reference is None:
             return None
@@ -106,12 +110,12 @@ def _backbone_inputs(base: BaseModel, reference: ReferenceImages) -> BackboneInp
         return reference.images
     cache_path = base.path / REFERENCE_ACTIVATIONS_FILE
     try:
-        tokens: BackboneInput = np.load(cache_path, allow_pickle=False)
-        if len(tokens) == len(reference.images):
-            return tokens
+        activations: BackboneInput = np.load(cache_path, allow_pickle=False)
+        if len(activations) == len(reference.images):
+            return activations
     except (OSError, ValueError, EOFError):  # the cache is missing or damaged
         pass
-    tokens = embed(base, reference.images)
+    activations = embed(base, reference.images)
     with atomic_write(cache_path, mode=0o600) as output:
-        np.save(output, tokens)
-    return tokens
+        np.save(output, activations)
+    return activations

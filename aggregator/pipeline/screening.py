@@ -1,4 +1,12 @@
-"""Uses the reference set to detect vectors and feature statistics that would harm a model, such as swapped labels."""
+"""Uses the reference set to detect vectors and feature statistics that would harm a model, such as swapped labels.
+
+The *reference set* is the aggregator's own labelled images. A *vector* (data vector) is a hospital's fine-tuned weights
+minus the weights that it started from. *Feature statistics* are the per-class sums and second moment of a merged
+backbone's features, which hospitals upload for refitting the head. A *guest* is a hospital that sends only
+differentially private (DP) statistics, and no vector. A hospital's *separation* of two classes is the distance between
+its two class means, divided by that distance in the reference set. It is about 1 if the labels agree, and negative if
+they are swapped.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +25,7 @@ from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.merge.vector_set import DoubleArray
 
-# Limits of a hospital's class separation, in units of the reference set's. bench/README.md has the error rates.
+# Limits of a hospital's separation. bench/README.md has the error rates.
 MIN_SEPARATION = 0.2
 MIN_SINGLE_CLASS_SEPARATION = 0.45  # if the hospital has only one class of the pair
 MAX_SEPARATION = 3.0
@@ -36,7 +44,7 @@ def find_harmful_vectors(
     evaluate_without: Callable[[frozenset[str]], EvaluationResults],
     classes: Sequence[str],
 ) -> dict[str, str]:
-    """Return the vectors that make a model much worse on the reference set, as reason by vector name.
+    """Return the vectors that make a model much worse on the reference set, as {vector name: reason}.
 
     This is a greedy forward selection: the new vectors are added one at a time, and a vector that makes the model
     significantly worse than the baseline without new vectors is flagged and removed again.
@@ -67,7 +75,10 @@ def find_harmful_vectors(
 
 
 def is_significantly_worse(results: EvaluationResults, baseline: float) -> bool:
-    """Whether the balanced accuracy is further below `baseline` than chance or a different camera would explain."""
+    """Whether the balanced accuracy is below `baseline` by more than the full width of its confidence interval.
+
+    Chance, or a camera that differs from the hospitals', could explain a smaller difference.
+    """
     _, half_width = mean_accuracy_margins(results.confusion, results.softmax_size)
     return baseline - balanced_accuracy(results.confusion) > 2 * half_width
 
@@ -116,7 +127,7 @@ def find_contradicting_hospitals(
     *,
     sampling_error: bool = False,
 ) -> dict[str, str]:
-    """Return the hospitals whose feature statistics contradict the reference set, as reason by hospital.
+    """Return the hospitals whose feature statistics contradict the reference set, as {hospital: reason}.
 
     Two classes that are separated in the reference set must be separated at a hospital too; swapped labels violate
     this. The difference between the hospital's two class means is measured in units of that difference in the reference
@@ -131,8 +142,8 @@ def find_contradicting_hospitals(
         statistics: Feature statistics by hospital.
         noise_stds: By guest, the standard deviation of the DP noise in each class mean, which is tolerated.
         sampling_error: Also tolerate the sampling error of a hospital's means, and treat the other class as missing if
-            the hospital has fewer than MIN_CLASS_IMAGES images of it. False for base models before datavector-base/7,
-            so that their releases stay the same.
+            the hospital has fewer than MIN_CLASS_IMAGES images of it. False for base models in file formats
+            before 7, so that their releases stay the same.
     """
     checked_classes = np.flatnonzero(np.bincount(labels) >= MIN_CLASS_IMAGES).tolist()
     pairs = [
@@ -189,7 +200,8 @@ def _measure_separation(
     other_features = features[labels == other]
     reference_mean = class_features.mean(axis=0) @ axis
     reference_other_mean = other_features.mean(axis=0) @ axis
-    # Pooled features of negative and positive cases can be close, so require a gap of one standard deviation.
+    # A case-level model pools the features of a study's images. Those of negative and positive studies can be close,
+    # so require a gap of one standard deviation.
     min_gap = np.std(features @ axis) if is_case_level else 0.0
     if not (hospital.counts[label] and reference_mean > reference_other_mean + min_gap):
         return None
@@ -209,6 +221,7 @@ def _measure_separation(
 
     if not has_other:
         return _Separation(value, tolerance, MIN_SINGLE_CLASS_SEPARATION)
+    # The required separation rises linearly from 0 to MIN_SEPARATION with the number of reference images.
     reference_images = min(len(class_features), len(other_features))
     strictness = (reference_images - MIN_CLASS_IMAGES) / (FULL_STRICTNESS_CLASS_IMAGES - MIN_CLASS_IMAGES)
     return _Separation(value, tolerance, MIN_SEPARATION * min(strictness, 1))

@@ -1,12 +1,12 @@
 """The access log, and the time of each hospital's last call.
 
-The log has one line per upload, visit, model download, withdrawal and rejected call:
+The log has one line per upload, submitted evaluation, model download, withdrawal of consent and rejected call:
 
     hospital=north method=Upload vector=north-512964ed39 base=sha256:... bytes=21004288 outcome=done seconds=3.2
 
 The field names are a released interface. The log is rate-limited, so that no caller can flood it: per minute, a
 certificate gets at most MAX_LINES_PER_MINUTE lines for failed calls, and as many for other calls. The last of these
-lines has the field `more`.
+lines has the field `more`, which says that further lines are suppressed.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class LastSeen:
         self.times = {hospital: mtime for hospital, mtime in mtimes.items() if mtime}
 
     def forget(self, hospitals: Iterable[str]) -> None:
-        """Drop the times of denied hospitals, whose silence is expected. The store keeps their names."""
+        """Drop the times of denied hospitals, whose silence is expected. Their files stay, with time 0."""
         for hospital in self.times.keys() & set(hospitals):
             del self.times[hospital]
             with contextlib.suppress(FileNotFoundError):

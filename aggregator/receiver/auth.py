@@ -1,4 +1,9 @@
-"""The middleware of every call to the receiver: authentication, rate limits, access log and gRPC error mapping."""
+"""The middleware of every call to the receiver: authentication, rate limits, access log and gRPC error mapping.
+
+The *receiver* is the aggregator's gRPC server, which hospitals call. Callers are hospitals or *readers* (read-only
+clients that download released models). A certificate's *trust domain* is the SPIFFE name of the collaboration that
+issued it.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,8 @@ logger = logging.getLogger(__name__)
 DENY_CHECK_INTERVAL_SECONDS = 1.0
 RATE_WINDOW_SECONDS = 60
 
-# The methods open to readers (read-only clients). BeginVisit reports only which of their releases were revoked.
+# The methods open to readers (read-only clients). BeginVisit, the agents' poll, tells a reader only which of its
+# releases were revoked. Post delivers an offline bundle: a file with the recorded calls of an air-gapped hospital.
 READER_METHODS = frozenset({"Describe", "DescribeRelease", "Fetch", "BeginVisit", "Post"})
 WITHDRAWAL_METHODS = frozenset({"Withdraw", "PreviewWithdrawal", "RepeatWithdrawal"})
 
@@ -220,7 +226,7 @@ class CallGate:
     def _is_denied(self, peer: CertificateReport) -> bool:
         try:
             return self.deny_list is not None and self.deny_list.denies(peer)
-        except Denied:
+        except Denied:  # the list is unreadable, so every caller is denied
             return True
 
     def _authenticate(self, auth_context: dict[str, list[bytes]], log_entry: AccessLogEntry) -> CertificateReport:
@@ -242,7 +248,8 @@ class CallGate:
     def _enforce_limits(self, method: str, caller: str) -> Iterator[None]:
         """Count a call while it runs, and reject it above the limits, so that no caller can starve the others.
 
-        Withdrawals have a separate concurrency limit per caller, and are exempt from the global one.
+        Withdrawals of consent must get through, so they have a separate concurrency limit per caller, and are exempt
+        from the global one. They do count towards the calls per minute.
         """
         limits = self._limits
         self._calls_in_window[caller] += 1

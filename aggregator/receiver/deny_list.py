@@ -1,4 +1,7 @@
-"""The receiver's deny list. It fails closed: while the file is unreadable, every caller is denied."""
+"""The receiver's deny list. It fails closed: while the file is unreadable, every caller is denied.
+
+The *receiver* is the aggregator's gRPC server, which hospitals call.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ class _FileVersion(NamedTuple):
 
 
 class DenyList:
-    """A file of denied hospitals, readers and certificates, which is reloaded when it changes.
+    """A file of denied hospitals, read-only clients and certificates, which is reloaded when it changes.
 
     No entry is dropped while the file has an invalid line, because that line might be a mistyped entry, nor while the
     file is being written.
@@ -44,7 +47,7 @@ class DenyList:
         """Return True if the list names a certificate or its holder.
 
         Raises:
-            Denied: The list is unreadable. A lost mount must not readmit anyone.
+            Denied: The list is unreadable. Otherwise an unmounted volume would admit the denied callers again.
         """
         if not self.reload():
             raise Denied("the aggregator cannot read its deny list", remedy="contact the aggregator's administrator")

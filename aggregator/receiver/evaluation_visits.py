@@ -1,4 +1,10 @@
-"""Evaluation visits: a hospital runs a release on its data, and submits evaluation results and feature statistics."""
+"""Evaluation visits: a hospital runs a release on its data, and submits evaluation results and feature statistics.
+
+A *visit* is one such federated evaluation, not a patient's visit. The aggregator refits the classification head from
+the feature statistics: per-class counts and sums, and a second moment, of features that are reduced by a *projection*
+matrix. A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version*
+is one merged model.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +45,8 @@ class EvaluationVisits:
     def requested_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
         """Return the projection in which a hospital should compute feature statistics, or None if none are needed.
 
-        Statistics are requested only from hospitals with a vector in the version, and once per merged backbone.
+        Statistics are requested only from hospitals with a vector in the version, and once per merged backbone
+        (`spec.body`).
         """
         if hospital not in version.hospitals or hospital in self._store.visits(version.spec.body):
             return None
@@ -57,11 +64,12 @@ class EvaluationVisits:
         Returns:
             A receipt for the agent's log, which says how the data is used.
         """
-        if report.refusal:
+        if report.refusal:  # the hospital declined to evaluate
             self._metrics.visits.labels("refusal").inc()
             self._visits_without_results.add((version.name, hospital))
             return "noted"
         uses: list[str] = []
+        # In the protocol, `validation` holds the evaluation results and `sums` the feature statistics.
         evaluation = parse_evaluation(report, base.classes) if report.HasField("validation") else None
         projection = self.requested_projection(hospital, version) if report.HasField("sums") else None
         if projection is not None:
@@ -69,7 +77,7 @@ class EvaluationVisits:
             statistics = from_statistics_message(report.sums, len(projection), max_counts)
             self._store.save_feature_statistics(version.spec.body, hospital, statistics)
             self._metrics.visits.labels("sums").inc()
-            # Programs written against released versions look for the words up to "version's".
+            # Do not reword "its sums make the next version's": users' scripts match it.
             uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")
         if evaluation is None:
             self._visits_without_results.add((version.name, hospital))

@@ -1,4 +1,8 @@
-"""The receiver's process: next to the operator (`datavector receiver`), or inside the embedded aggregator."""
+"""The receiver's process: next to the operator (`datavector receiver`), or inside the embedded aggregator.
+
+The receiver is the gRPC server that hospitals call. The operator is the control loop in Kubernetes; the embedded
+aggregator runs both in one process without Kubernetes. The *store* is the folder that the aggregator's processes share.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def run(settings: ClusterReceiverSettings) -> None:
     """Serve until SIGTERM or SIGINT."""
     configure_logging(settings.log_format, settings.log_level)
     store = Store(settings.store)
-    with lock_store(store.root, wait=True):  # for the Pod that this one replaces
+    with lock_store(store.root, wait=True):  # waits until the Pod that this one replaces has exited
         for folder in ("uploads", "inbox"):  # the operator and its Jobs may be writing in the other folders
             remove_temporary_files(store.root / folder)
         asyncio.run(serve(Receiver(store, settings, wake=lambda: None), settings.metrics_port))

@@ -1,4 +1,8 @@
-"""The aggregator's Prometheus metrics. Names follow https://prometheus.io/docs/practices/naming."""
+"""The aggregator's Prometheus metrics. Names follow https://prometheus.io/docs/practices/naming.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class Metrics:
         self.resumed_bytes = self._counter("resumed_bytes", "Bytes that resumed uploads did not have to send again.")
         self.fetched_bytes = self._counter("fetched_bytes", "Bytes of base models and releases sent to clients.")
         self.uploads = self._counter("uploads", "Upload streams, by outcome.", "outcome")
+        # A visit is a hospital's local evaluation of a version. The label `left` says what the hospital uploaded.
         self.visits = self._counter("visits", "Evaluation visits, by what the hospital submitted.", "left")
         self.refused_calls = self._counter("refused_calls", "Failed calls, by error class.", "reason")
         self.running_calls = Gauge(

@@ -1,8 +1,11 @@
 """Offline bundles (`*.letter` files) of air-gapped hospitals, which a relay delivers through the RPC `Post`.
 
-A bundle holds recorded calls. They are replayed through the same `CallGate` as live calls, and their replies go into a
-reply bundle, together with the files that the replies refer to. A hospital's first bundle is just its certificate, and
-has the number 0. Later bundles are numbered by the Unix time at which they were written.
+A bundle is a signed, encrypted file of recorded gRPC calls. It travels on removable media to the *relay*, a machine
+that can reach the aggregator. The calls are replayed through the same `CallGate` (authentication and limits) as live
+calls, and their replies go into a reply bundle, together with the files that the replies refer to.
+
+A hospital's first bundle is just its certificate, and has the number 0. Later bundles are numbered by the Unix time at
+which they were written. A *query* is a call that only asks for information: see QUERY_METHODS.
 """
 
 from __future__ import annotations
@@ -70,7 +73,8 @@ QUERY_RETRY_SECONDS = 1.0
 QUERY_METHODS = ("Describe", "BeginVisit", "DescribeRelease")
 # A successful call of these methods is not executed again when later bundles repeat it.
 EXECUTE_ONCE_METHODS = ("Withdraw", "Upload", "CompleteVisit")
-# Answered for a bundle without readable calls. The hospital may or may not be a guest, so both cases are covered.
+# Answered for a bundle without readable calls. BeginVisit, the agents' poll, is answered twice, because the hospital
+# may be a regular participant or a guest (one that sends only differentially private statistics).
 DEFAULT_QUERIES: Mapping[str, Sequence[Message]] = {
     "Describe": [DescribeRequest()],
     "BeginVisit": [BeginVisitRequest(), BeginVisitRequest(guest=True)],
@@ -156,7 +160,8 @@ class BundleProcessor:
                     raise ProtocolError(
                         f"a bundle has at most {MAX_BUNDLE_BYTES:,} bytes", remedy="deliver a smaller one"
                     )
-                if not self._store.has_room(size):  # a bundle may take at most half of the free space
+                # As much as has been written must still be free, so a bundle takes at most half of the space.
+                if not self._store.has_room(size):
                     raise DiskFull(path)
                 file.write(chunk.data)
 
@@ -205,7 +210,7 @@ class BundleProcessor:
         """Replay the calls in a bundle's parts, and return their keys in the reply cache `state.answered`."""
         call_keys: set[str] = set()
         for (method, call_id), call_parts in groupby(parts, attrgetter("method", "call")):
-            if not method:  # no call, but the list of files that the hospital has
+            if not method:  # this part is not a call: `held` lists the digests of files that the hospital has
                 writer.skipped_digests.update(next(call_parts).held)
                 continue
             call_key = f"{method}-{call_id}"
@@ -296,7 +301,7 @@ class _ReplyWriter:
     Attributes:
         certificate: The hospital's certificate, as PEM.
         written_at: The Unix time at which the hospital wrote the calls, or 0 for default queries.
-        append_part: Encrypts a serialized `FrozenModel` and appends it to the reply bundle.
+        append_part: Encrypts a serialized `Part` and appends it to the reply bundle.
         dispatch: Runs one call, and returns its reply, or None if it is rejected.
         is_signature_current: Returns False for a release that is being rewritten.
         skipped_digests: The SHA-256 of files that the hospital has, or that are in the reply bundle already.
@@ -388,6 +393,7 @@ class _ReplayContext:
         if message is None:
             return grpc.aio.EOF
         request_type = getattr(exchange_pb2, SERVICE.methods_by_name[self.method].input_type.name)
+        # The upload handler parses raw bytes itself.
         return message if request_type is exchange_pb2.UploadRequest else request_type.FromString(message)
 
     async def write(self, message: Chunk) -> None:

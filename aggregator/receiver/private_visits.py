@@ -1,6 +1,8 @@
-"""Visits of guests: DP-only participants, which send nothing but differentially private feature statistics.
+"""Collects differentially private (DP) feature statistics from *guests*: hospitals that send nothing else.
 
-The statistics go into the next version's head. The protocol calls one such DP query a `Look`.
+In a *visit*, a guest runs a version (a merged model) on its images, and uploads noisy per-class counts and feature
+sums. That is one *DP query*, which the protocol calls a `Look`. The next version's classification head is fitted on
+these statistics. They are valid for all versions with the same backbone, whose digest is `spec.body`.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ class GuestVisits:
     def is_query_due(self, hospital: str, version: ModelVersion, last_generation: int) -> bool:
         """Return True if the version's backbone is ready for DP queries and has no contribution from the hospital.
 
-        A backbone before the last generation is usually superseded soon, and guests would have to spend budget again.
-        It is therefore offered only after a day.
+        Generations are rounds of federated training. A backbone from before `last_generation` is usually superseded
+        soon, and guests would have to spend budget again. It is therefore offered only after a day.
         """
         backbone = version.spec.body
         contributors = (*version.hospitals, *self._guest_store.guests(backbone))
@@ -59,7 +61,7 @@ class GuestVisits:
         return version.spec.generation >= last_generation or utc_now() - first_ready_at > FINAL_BACKBONE_AGE
 
     def add_query_parameters(self, version: ModelVersion, reply: BeginVisitReply) -> None:
-        """Add to `reply` the projection, and the centre and radius with which a guest clips its features."""
+        """Add to `reply` how a guest projects its features (`directions`) and clips them (`frame`: centre, radius)."""
         clipping = self._guest_store.load_clipping(version.spec.body)
         projection = self._store.load_projection(version.spec.body)
         if clipping and projection is not None:

@@ -1,4 +1,12 @@
-"""The receiver's view of policies, vectors and versions."""
+"""The receiver's view of policies, vectors and versions.
+
+The *receiver* is the aggregator's gRPC server, which hospitals call. A *vector* (data vector) is a hospital's
+fine-tuned weights minus the weights that it started from. A *version* is one merged model. The *inbox* holds uploads
+that have no resource yet. A *guest* is a hospital that sends only differentially private (DP) statistics, and no
+vector. A *withdrawal* permanently takes back a hospital's consent for a vector or for guest statistics. It is
+*unverified* (`only_said`) if the aggregator never received the data. `view.json` is the copy of all resources that the
+*reconciler* (the control loop) writes.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +36,7 @@ class ResourceView(ResourceReader):
     """The reconciler's `view.json`, overlaid with the uploads and withdrawals that came after it.
 
     Uploads and withdrawals thus take effect immediately, even while the reconciler is down. A version with a withdrawn
-    vector is Revoked here before its object is updated.
+    vector is Revoked here before its resource is updated.
     """
 
     def __init__(self, store: Path) -> None:
@@ -62,13 +70,15 @@ class ResourceView(ResourceReader):
     def revoked_among(self, version_names: Iterable[str]) -> list[str]:
         """Return those of a client's versions that must no longer be used.
 
-        Once anything was withdrawn, versions without an object count as revoked, since they may contain a withdrawn
-        vector. The exception is an aggregator that has no versions and only unverified withdrawals: it is new, or about
-        to be restored.
+        Once anything was withdrawn, unknown versions count as revoked, since they may contain a withdrawn vector. The
+        exception is an aggregator that has no versions and only unverified withdrawals: it is new, or about to be
+        restored.
         """
-        is_revoked = {version.name: version.status.phase is Phase.REVOKED for version in self.versions()}
-        revoke_unknown = any(is_revoked or not withdrawal.only_said for withdrawal in self._inbox.withdrawn().values())
-        return sorted(name for name in set(version_names) if is_revoked.get(name, revoke_unknown))
+        revoked_by_name = {version.name: version.status.phase is Phase.REVOKED for version in self.versions()}
+        revoke_unknown = any(
+            revoked_by_name or not withdrawal.only_said for withdrawal in self._inbox.withdrawn().values()
+        )
+        return sorted(name for name in set(version_names) if revoked_by_name.get(name, revoke_unknown))
 
     def has_unreconciled_vector(self, hospital: str) -> bool:
         """Return True if a hospital has uploaded a vector that is not in `view.json` yet."""
@@ -119,6 +129,7 @@ class ResourceView(ResourceReader):
         now = utc_now()
         on_record = self._withdrawals_for_recorded(hospital, now)
         listed = self._withdrawals_for_listed(hospital, request.sent, on_record, now)
+        # `only_sent` limits the withdrawal to the vectors that the request lists.
         candidates = listed if request.only_sent else on_record | listed
         withdrawals = {
             digest: withdrawal
@@ -140,8 +151,8 @@ class ResourceView(ResourceReader):
     def _withdrawals_for_recorded(self, hospital: str, now: datetime) -> dict[str, Withdrawal]:
         """Build a withdrawal, by digest, for everything that the aggregator has on record from a hospital.
 
-        That covers guest statistics and vectors, including vectors whose objects are deleted but which a version or an
-        earlier withdrawal still names.
+        That covers guest statistics and vectors, including vectors whose resources are deleted but which a version or
+        an earlier withdrawal still names.
         """
         withdrawals: dict[str, Withdrawal] = {}
         for query in self._guest_store.queries(hospital):
@@ -173,7 +184,7 @@ class ResourceView(ResourceReader):
         """Build a withdrawal, by digest, for each vector that a hospital lists as sent.
 
         A digest that only another hospital has sent is skipped. One that the aggregator never received gets an
-        unverified withdrawal.
+        unverified withdrawal, up to MAX_UNVERIFIED_WITHDRAWALS. Only the first MAX_VECTORS_PER_WITHDRAWAL are read.
 
         Args:
             on_record: The result of `_withdrawals_for_recorded` for this hospital.

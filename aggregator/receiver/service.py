@@ -1,7 +1,17 @@
 """The gRPC service that agents call, over mutual TLS 1.3. It never imports torch.
 
 The receiver describes the policies, serves base models and releases, and accepts vectors, evaluation visits and
-withdrawals. It only stores them and calls `wake`: the reconciler decides what follows.
+withdrawals. It only stores them and calls `wake`: the reconciler (the control loop) decides what follows.
+
+Terms:
+
+- *agent*: the client that runs at a hospital. A *reader* is a read-only client; its `call.hospital` is empty.
+- *vector*: a hospital's fine-tuned weights minus the weights that it started from.
+- *version*: one merged model. Its *release* is the folder that clients download.
+- *visit*: a hospital runs a version on its own data, and uploads evaluation results and feature statistics.
+- *guest*: a hospital that sends only differentially private (DP) feature statistics.
+- *withdrawal*: a hospital takes back its vectors, which revokes the versions that contain them.
+- *hold*: the pause after a restore from a backup, in which no version is served and agents resend withdrawals.
 """
 
 from __future__ import annotations
@@ -81,7 +91,7 @@ class Receiver:
     All state is touched in the event loop's thread only, so a step without `await` is atomic.
 
     Args:
-        wake: Wakes the reconciler. Called after every commit, withdrawal and visit.
+        wake: Wakes the reconciler. Called after every stored vector, withdrawal and visit.
 
     Attributes:
         resources: The policies, vectors and versions that the receiver knows.
@@ -149,7 +159,7 @@ class Receiver:
         return f"{host}:{self.port}"
 
     async def stop(self, grace: float | None = 5) -> None:
-        """Stop accepting calls, give running calls `grace` seconds, and wait for commits in progress."""
+        """Stop accepting calls, give running calls `grace` seconds, and wait for uploads that are being stored."""
         for task in self._background_tasks:
             task.cancel()
         if self._server:
@@ -272,7 +282,7 @@ class Receiver:
         match request.WhichOneof("source"):
             case "base_digest":
                 files = _base_files(await self._require_base(request.base_digest))
-            case "visit":
+            case "visit":  # the name of a version whose weights are fetched for evaluation or retraining
                 weights = self.store.weights(self._require_ready(request.visit).name)
                 files = {weights.name: weights}
             case "release":
@@ -334,7 +344,7 @@ class Receiver:
         return UploadReply(vector=stored.name)
 
     async def _check_announcement(self, info: VectorInfo, hospital: str) -> DataVector:
-        """Check that a policy can merge the announced vector, and return the vector's resource."""
+        """Check the metadata that an agent sends before a vector's bytes, and return the vector's resource."""
         policy_bases = [await self._policy_base(policy) for policy in self.resources.policies()]
         accepted_bases = [base for base in policy_bases if base]
         base = next((base for base in accepted_bases if base.digest == info.base_digest), None)
@@ -389,7 +399,9 @@ class Receiver:
     async def _begin_visit(self, request: BeginVisitRequest, call: Call) -> BeginVisitReply:
         """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
         hospital = call.hospital
-        # `release fetch` calls this method too, but does not repeat withdrawals. It always names the release it holds.
+        # `held` names the releases that the caller has, and `only_looks` means that it will not retrain.
+        # After a restore, an agent's poll confirms that it has resent its withdrawals. The command `release fetch`
+        # polls too but resends none, so its poll must not count. It always sets both fields.
         may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)
         if hospital and not may_be_release_fetch:
             self._restore_hold.confirm(hospital, call.written_at)
@@ -415,7 +427,7 @@ class Receiver:
             network=retraining if retraining and retraining.version else None,  # from a merged model
             anew=retraining if retraining and not retraining.version else None,  # from the base model
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
-            alone=waits_for_cohort,
+            alone=waits_for_cohort,  # its vector is merged only together with other hospitals', for anonymity
         )
         if request.guest:
             await self._offer_dp_query(reply, hospital, newest)
@@ -428,13 +440,16 @@ class Receiver:
     ) -> None:
         """Add to `reply` the newest Ready version, or else the served one, if the hospital has yet to evaluate it.
 
-        The release gate compares the two at the hospitals that have evaluated both.
+        The release gate, which decides whether the newest version is served, compares the two
+        at the hospitals that have evaluated both.
         """
         visits = self._evaluation_visits
         candidates = [version for version in (newest, served) if version]
         version = next((version for version in candidates if visits.is_due(hospital, version)), None)
         if version is None or not await self._offer_weights(reply, version):
             return
+        # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects
+        # features before statistics are computed.
         reply.familiar = self.store.load_ood_detector(version.name)
         projection = visits.requested_projection(hospital, version) if version is newest else None
         if projection is not None:
@@ -471,7 +486,7 @@ class Receiver:
         return None
 
     async def _retraining_request(self, hospital: str, policy_name: str) -> Network | None:
-        """Return the model from which a hospital should retrain, if any. An empty `version` means the base model."""
+        """Describe the neural network that a hospital should retrain, if any. An empty `version` is the base model."""
         policy = self.resources.by_name(MergePolicy).get(policy_name)
         if policy is None or self.store.is_on_hold():
             return None
@@ -510,8 +525,9 @@ class Receiver:
         visits = self._guest_visits if report.HasField("guest") else self._evaluation_visits
         receipt = visits.complete(call.hospital, version, base, report)
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
-        call.add_log_fields(said=receipt)  # a released name
-        return VisitReply(said=receipt)  # a released name
+        # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.
+        call.add_log_fields(said=receipt)
+        return VisitReply(said=receipt)
 
     async def _list_tasks(self, _: ListTasksRequest, __: Call) -> ListTasksReply:
         """Answer the poll of the oldest agents. There are never any tasks."""
@@ -552,8 +568,8 @@ class Receiver:
 def _rpc_method_handler(method: MethodDescriptor, handler: GatedHandler) -> grpc.RpcMethodHandler:
     """Build gRPC's handler of a method. Upload messages stay raw bytes: see datavector.wire.upload_chunks.
 
-    Every method is registered as client-streaming, even if its request is a single message. The gate then sees a call
-    as soon as its headers arrive, and a client that sends nothing more blocks only itself.
+    Every method is registered as client-streaming, even if its request is a single message. The `CallGate` then sees
+    a call as soon as its headers arrive, and a client that sends nothing more blocks only itself.
     """
     build = grpc.stream_stream_rpc_method_handler if method.server_streaming else grpc.stream_unary_rpc_method_handler
     request_type = getattr(exchange_pb2, method.input_type.name)

@@ -1,4 +1,7 @@
-"""The receiver's certificate, key and client CAs. Renewed files apply to new connections without a restart."""
+"""The receiver's certificate, key and client CAs. Renewed files apply to new connections without a restart.
+
+The *receiver* is the aggregator's gRPC server, which hospitals call.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ RELOAD_INTERVAL_SECONDS = 10.0  # the files are also checked before every handsh
 
 
 class ReloadingCredentials:
-    """The server's TLS credentials. The certificate must have the aggregator role in the configured trust domain."""
+    """The server's TLS credentials.
+
+    The certificate's SPIFFE URI must name the aggregator role, and the configured trust domain.
+    """
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls

@@ -1,8 +1,11 @@
 """Decides which hospitals are asked to retrain when they connect.
 
-Usually a hospital retrains from a merged model, for the next generation. A hospital is also asked for a new vector to
-complete a cohort, so that another hospital's vector need not enter a version alone. Only as many hospitals are asked
-as the cohort needs, in the order in which they connect.
+Usually a hospital retrains from a *version* (a merged model), for the next *generation* (round of federated training).
+It then uploads a new *vector*: its fine-tuned weights minus the weights that it started from.
+
+A hospital is also asked for a new vector to complete a *cohort*: a group of hospitals whose vectors enter a version
+together, so that none can be computed by comparing versions. Only as many hospitals are asked as the cohort needs, in
+the order in which they connect.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ class TrainingRequest(NamedTuple):
     Attributes:
         start_version: The merged version to start from. None means the base model, with a new seed.
         generation: The generation of the new vector.
-        last_sequence: The highest sequence number among the hospital's vectors.
+        last_sequence: The highest sequence number among the hospital's vectors, which it numbers in upload order.
     """
 
     start_version: ModelVersion | None
@@ -67,11 +70,11 @@ class RetrainingCoordinator:
         *,
         has_unreconciled_vector: bool,
     ) -> TrainingRequest | None:
-        """Return the training that a hospital should run now, if any.
+        """Return the training that a hospital should run now, if any. A request to complete a cohort is remembered.
 
         Args:
             base: The policy's base model.
-            has_unreconciled_vector: The hospital has uploaded a vector that the reconciler has not processed yet.
+            has_unreconciled_vector: The hospital has uploaded a vector that the control loop has not processed yet.
         """
         base_vectors = VectorIndex(vector for vector in vectors if vector.spec.base_model_ref == base.digest)
         current_vectors = [
@@ -96,9 +99,9 @@ class RetrainingCoordinator:
         """Return True if the policy's cohort rule needs a new vector from this hospital, and record the request."""
         if policy.spec.suspend:
             return False
-        if hospital in policy.status.parted:  # its old vector would reveal those of other hospitals
+        if hospital in policy.status.parted:  # it left the model when a member of its cohort withdrew
             return True
-        waiting_hospitals = policy.status.alone
+        waiting_hospitals = policy.status.alone  # their new vectors wait for a cohort
         if not waiting_hospitals or hospital in waiting_hospitals:
             return False
 

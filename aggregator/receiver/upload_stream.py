@@ -1,4 +1,8 @@
-"""Validates an upload's bytes while appending them to its file, and lets other tasks abort a running call."""
+"""Validates an upload's bytes while appending them to its file, and lets other tasks abort a running call.
+
+An upload carries a *vector*: a file with a hospital's weight update. The stream is an `open` message that announces the
+file's digest, then chunks of bytes, then a `final` record with its size and digest.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,7 @@ async def abortable() -> AsyncIterator[AbortHandle]:
     """Run a block that other tasks can abort through the yielded handle. The block then raises their error."""
     handle = None
     try:
+        # A timeout without a deadline: `abort` sets the deadline to now, which interrupts the block.
         async with asyncio.timeout(None) as timeout:
             handle = AbortHandle(timeout)
             yield handle
@@ -70,7 +75,7 @@ async def append_chunks(
 
     Args:
         offset: Where the stream resumes. Must equal the file's size.
-        scanner: An unused scanner. When resuming, it is fed the file's existing bytes first.
+        scanner: A new validator of the file's content. When resuming, it is fed the existing bytes first.
         sha256: The announced digest.
 
     Raises:

@@ -1,5 +1,8 @@
 """Resumable uploads of vectors: offsets, quotas, takeover by a newer stream, commit and withdrawal.
 
+A *vector* is a hospital's fine-tuned weights minus the weights that it started from, and its *blob* is its final file
+in the store. An *announcement* is the metadata that precedes its bytes. A *withdrawal* takes back consent to use it.
+
 The order on commit is: fsync the file, rename it to its blob, fsync the folder, record the vector, reply. After a
 crash between any two of these steps, the next attempt does the rest.
 
@@ -66,7 +69,7 @@ from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, Withdr
 logger = logging.getLogger(__name__)
 
 MAX_SEQUENCE = 2**31
-MAX_VECTORS_PER_DAY = 100  # per hospital, because every vector's object is retained for weeks
+MAX_VECTORS_PER_DAY = 100  # per hospital, because every vector's resource is retained for weeks
 
 
 def parse_announcement(
@@ -117,7 +120,8 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModel, start_version: Mod
         return False
     if start_version is None:
         return info.generation == 0
-    # A vector that only completes a cohort stays in its start version's generation, which is then at least 1.
+    # Retraining normally advances the generation (the round of federated training) by 1. A vector that was requested
+    # only so that another hospital's is not released alone stays in the same generation, which is then at least 1.
     start_generation = start_version.spec.generation
     return info.generation in (max(start_generation, 1), start_generation + 1)
 
@@ -281,7 +285,7 @@ class Uploads:
         """Check that a vector may still be merged. Return its existing record, or None if it is new.
 
         Raises:
-            AlreadyWithdrawn: This hospital has withdrawn the vector, or another that had sent the same bytes has.
+            AlreadyWithdrawn: The vector was withdrawn, by this hospital or by another one that sent the same bytes.
             Replaced: The hospital has sent a newer vector for the same policy and generation.
         """
         spec = announced.spec
@@ -366,7 +370,7 @@ class Uploads:
             write_json(folder / PENDING_RECORD_FILE, _with_timestamps(vector).dump(), mode=0o600)
 
     def _discard_folder(self, hospital: str, folder: Path) -> None:
-        """Remove an upload folder, and the blob too if a crash left it unrecorded."""
+        """Remove an upload folder, which is named by the SHA-256, and the blob unless it is recorded with consent."""
         recorded_digests = {
             vector.spec.artifact.digest
             for vector in self._resources.vectors()

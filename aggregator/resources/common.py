@@ -1,7 +1,8 @@
 """Base classes and status conditions of the resources in the API group datavector.dev/v1alpha1.
 
-The same classes describe SQLite rows in the embedded mode and custom resources in Kubernetes; `make crds` generates the
-CRDs from them. Field names are snake_case in Python and camelCase in JSON. They are a released API: do not rename them.
+The same classes describe custom resources in Kubernetes, and SQLite rows in an aggregator without Kubernetes.
+`make crds` generates the CRDs from them. Field names are snake_case in Python and camelCase in JSON. They are a public
+API: do not rename them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
-from pydantic import BaseModel as Schema
+from pydantic import BaseModel as Schema  # in this project, BaseModel is the pretrained classifier
 from pydantic import ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
@@ -19,9 +20,9 @@ GROUP = "datavector.dev"
 API_VERSION = "v1alpha1"
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-# A resource name, within Kubernetes' limit of 253 characters.
+# The name of any resource, within Kubernetes' limit of 253 characters.
 ObjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$")]
-# A hospital or policy name. It is limited to 63 characters because it becomes part of labels and of other names.
+# A short name, as of a hospital or policy: at most 63 characters, as it becomes part of labels and of other names.
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$")]
 Digest = Annotated[str, StringConstraints(pattern=r"^sha256:[0-9a-f]{64}$")]
 
@@ -41,7 +42,7 @@ class Metadata(FrozenModel):
     creation_timestamp: datetime | None = None
     uid: str | None = None
     resource_version: str | None = None
-    generation: int | None = None
+    generation: int | None = None  # Kubernetes' revision of the spec; unrelated to training generations
 
 
 class Resource(FrozenModel):
@@ -71,7 +72,8 @@ class Resource(FrozenModel):
 
         Args:
             updates: Conditions to add, replace or remove.
-            now: The new `last_transition_time` of conditions whose status changes.
+            now: The new `last_transition_time` of conditions whose status changes. Always pass it with `updates`; the
+                default serves only calls that change no condition.
             changes: New values of other status fields.
         """
         conditions = {condition.type: condition for condition in self.status.conditions}
@@ -81,14 +83,14 @@ class Resource(FrozenModel):
                 continue
             condition_status, reason, message = update
             previous = self.condition(condition_type)
-            is_unchanged = condition_type in conditions and previous.status == condition_status
+            has_same_status = condition_type in conditions and previous.status == condition_status
             conditions[condition_type] = Condition(
                 type=condition_type,
                 status=condition_status,
                 reason=reason,
                 message=message,
                 observed_generation=self.metadata.generation,
-                last_transition_time=previous.last_transition_time if is_unchanged else now,
+                last_transition_time=previous.last_transition_time if has_same_status else now,
             )
         status = self.status.model_copy(update={**changes, "conditions": tuple(conditions.values())})
         return self if status == self.status else self.model_copy(update={"status": status})
@@ -158,6 +160,7 @@ def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = Fals
     return {"Ready": ("False", reason, message), "Stalled": ("True", reason, message) if stalled else None}
 
 
+# The digest and size of a file in the aggregator's store.
 class Artifact(FrozenModel):
     digest: Digest = Field(description="SHA-256 of the content, as sha256:<hex>.")
     size: int = Field(gt=0, description="Size in bytes.")

@@ -1,4 +1,9 @@
-"""The MergePolicy resource: when and how the data vectors of a base model are merged."""
+"""The MergePolicy resource: when and how the data vectors of a base model are merged.
+
+A *data vector* is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one merged
+model, and the *served* version is the one that clients get. Field names are a public API; their descriptions say what
+they mean.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +26,8 @@ class PolicyMetadata(Metadata):
 
 Parameters = dict[str, float]
 
-# Fields that policies had at commit 609bb02. They are still accepted so that old policies stay valid, and the policy's
-# status lists those that are set.
+# Fields that only the first DataVector release (commit 609bb02) used. They are still accepted so that old policies stay
+# valid, and the policy's status lists those that are set.
 IGNORED_DESCRIPTION = "Deprecated and ignored."
 IgnoredField = Annotated[dict[str, Any] | None, Field(description=IGNORED_DESCRIPTION)]
 AUTO = "auto"
@@ -79,7 +84,7 @@ class Trigger(FrozenModel):
 
     @property
     def min_cohort_size(self) -> int:
-        """The minimum cohort size: `together`, or its default."""
+        """The fewest hospitals whose vectors may enter or leave a version at once: `together`, or its default."""
         return self.together or min(2, self.min_hospitals)
 
 

@@ -1,4 +1,7 @@
-"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it."""
+"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it.
+
+A *version* is one merged model. A *generation* is an asynchronous round of federated training.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +92,7 @@ class DataVector(Resource):
 
         The policy is that of the version which the vector was retrained from, or empty for the base model.
         """
-        policy = (self.spec.start or "").rpartition("-")[0]
+        policy = (self.spec.start or "").rpartition("-")[0]  # a version's name is <policy>-<hash>
         return self.spec.hospital, policy, self.spec.generation
 
     @property
@@ -99,7 +102,7 @@ class DataVector(Resource):
 
     @property
     def quarantine_reason(self) -> str:
-        """Why the vector is quarantined; empty if it never was, or has been accepted."""
+        """Why the vector is excluded from merges as an outlier; empty if it never was, or has been accepted."""
         return "" if self.accepted else self.condition(QUARANTINED).message
 
     @property

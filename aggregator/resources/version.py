@@ -1,4 +1,12 @@
-"""The ModelVersion resource: one merged model, its inputs and its lifecycle."""
+"""The ModelVersion resource: one merged model, its inputs and its lifecycle.
+
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. *Feature statistics*
+are the per-class sums and second moment of a merged backbone's features, which hospitals upload for refitting the head.
+A *guest* is a hospital that sends only differentially private (DP) statistics, and no vector. A *generation* is an
+asynchronous round of federated training. A version *adds* vectors to its *start model*, which is the base model or an
+earlier version. It *inherits* the vectors of the versions that it builds on, and marks these as `held`. A *visit* is a
+hospital's local evaluation of a version.
+"""
 
 from __future__ import annotations
 
@@ -166,13 +174,13 @@ class ModelVersion(Resource):
 
     @classmethod
     def parse(cls, content: dict[str, Any], *, unknown: Literal["forbid", "ignore"] = "forbid") -> Self:
-        if not content.get("spec", {}).get("body"):
+        if not content.get("spec", {}).get("body"):  # only the first DataVector release wrote no backbone digest
             return super().parse(_upgrade_legacy_version(content), unknown="ignore")
         return super().parse(content, unknown=unknown)
 
     @property
     def is_served(self) -> bool:
-        """Whether the version is Ready and not held back from clients."""
+        """Whether the version is Ready and not held back. Of several such versions, clients get `newest_served`."""
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
 
     @property
@@ -188,7 +196,7 @@ class ModelVersion(Resource):
 
     @property
     def added_vectors(self) -> dict[str, str]:
-        """The vectors that the version adds to its start model, as hospital by vector name."""
+        """The vectors that the version adds to its start model, as {vector name: hospital}."""
         return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.held}
 
     @property
@@ -202,7 +210,7 @@ class ModelVersion(Resource):
         return frozenset(entry.data_vector for entry in self.spec.inputs)
 
     def with_phase(self, phase: Phase, *, now: datetime, message: str = "", **changes: Any) -> ModelVersion:
-        """Return a copy in another phase, with that phase's conditions and further `changes` of the status."""
+        """Return a copy in `phase`, with its conditions, no failed attempts, and further `changes` of the status."""
         if phase is Phase.READY:
             conditions = dict(ready_conditions("Ready", message))
         else:
@@ -252,7 +260,7 @@ def newest_ready(versions: Iterable[ModelVersion]) -> ModelVersion | None:
 
 
 def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:
-    """Convert a ModelVersion of commit 609bb02 (release format datavector-release/2) to the current schema.
+    """Convert a ModelVersion of the first DataVector release (commit 609bb02) to the current schema.
 
     Its release stays unchanged, and hospitals are not asked to evaluate it. An unfinished version is superseded by the
     version that the current code builds from the same vectors.

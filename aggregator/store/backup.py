@@ -1,8 +1,12 @@
 """Incremental, content-addressed backup and restore of a store. `backup_layout.py` describes a target's layout.
 
+The *store* is the aggregator's data folder. A *target* is the folder or bucket that holds backups. A backup is a
+*manifest* (a list of files), and a *blob* is a file's content at the target. A *withdrawal* records that a hospital
+took back its data, and a *denial* that a client may not connect. `view.json` lists the aggregator's resources.
+
 Invariants:
 
-- A backup run purges withdrawn data and expired backups before it uploads, so a full target delays neither.
+- A backup run purges withdrawn data and expired backups before it uploads, so it does so even on a full target.
 - Whichever backup is restored, withdrawals, denials and the record of past releases come from the newest one.
 - Only one store writes to a target, and only while it holds the store's backup lock.
 """
@@ -78,7 +82,7 @@ class NoBackups(NotFound):
 def open_target(location: str) -> BackupTarget:
     """Open the backup target at a path or URL."""
     scheme = URL_SCHEME.match(location)
-    if scheme and not scheme[1]:
+    if scheme and not scheme[1]:  # a scheme without "//", such as s3:bucket
         raise UsageError(f"{location} is neither a folder nor a URL", remedy="write s3://bucket/folder, or ./NAME")
     return BucketTarget(location.strip()) if scheme else FolderTarget(Path(location))
 
@@ -108,6 +112,8 @@ class BackupRepository:
 
     def save(self, root: Path, *, keep: timedelta, verify: bool = False) -> BackupManifest:
         """Back up the store at `root`, which may be in use.
+
+        This also prunes the target, writes the store's `backup.json`, and copies back withdrawals that the store lost.
 
         Args:
             keep: The retention period. Within it, all backups of the last day are kept, and one per earlier day. The
@@ -140,9 +146,10 @@ class BackupRepository:
         self._recover_withdrawals(root, previous)
 
         def prune_key(withdrawal_paths: Iterable[str]) -> list[Any]:
-            """Return the inputs of pruning. It reads every manifest, so it is skipped while these are unchanged."""
+            """Return the inputs of pruning. Pruning reads every manifest, so it runs only when they change."""
             return [self._target.name, f"{now:%Y%m%d}", keep.total_seconds(), sorted(withdrawal_paths)]
 
+        # `_read_state` explains the keys of the state file.
         is_pruning_due = _read_state(root).get("tidied") != prune_key(_withdrawal_paths(root))
         if is_pruning_due:
             self._prune(root, keep, now)
@@ -277,7 +284,7 @@ class BackupRepository:
             return None
 
     def _read_all(self) -> list[BackupManifest]:
-        """Return all readable manifests, oldest first."""
+        """Return all readable manifests, oldest first. Damaged ones are removed from the target."""
         manifests = _map_in_threads("reading manifests", self._read_or_remove, self.names())
         return [manifest for manifest in manifests if manifest]
 
@@ -312,7 +319,7 @@ class BackupRepository:
         try:
             self._rewrite_manifests(root, withdrawal_paths, manifests, purged)
         except TargetError:
-            self._remove_blobs(resumable)
+            self._remove_blobs(resumable)  # the target may be full, and recording withdrawals matters more
             self._rewrite_manifests(root, withdrawal_paths, manifests, purged)
         return bool(garbage)
 
@@ -567,7 +574,7 @@ def _read_state(root: Path) -> dict[str, Any]:
 
 
 def _recorded_mount_points(root: Path) -> dict[str, str]:
-    """Return the mount point of each folder that the store was backed up to; "" if an older version recorded none."""
+    """Return the mount point of each folder that the store was backed up to; "" if it was not recorded."""
     state = _read_state(root)
     mount_points = {}
     last_target = state.get("place", "")

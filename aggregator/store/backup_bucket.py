@@ -1,6 +1,8 @@
 """A backup target in an object store, such as s3://bucket/folder.
 
 Credentials, region, endpoint and CA come from the variables that the provider's tools read, such as AWS_ACCESS_KEY_ID.
+
+The package `obstore` is the client for S3 and similar services.
 """
 
 from __future__ import annotations
@@ -27,8 +29,8 @@ from datavector.utils.fs import IO_BLOCK_BYTES
 
 logger = logging.getLogger(__name__)
 
-# A timeout covers a whole request, so the bytes in flight set the minimum link speed. With one large file at a
-# time, in parts of 5 MiB, that is 70 kbit/s.
+# All bytes in flight must be sent within UPLOAD_TIMEOUT, which sets a minimum link speed. To keep that low, files above
+# LARGE_FILE_BYTES are uploaded one at a time: 2 parts of 5 MiB in 20 minutes need 70 kbit/s.
 MAX_PARTS_IN_FLIGHT = 2
 LARGE_FILE_BYTES = 1 << 17
 UPLOAD_TIMEOUT = timedelta(minutes=20)
@@ -54,6 +56,7 @@ class BucketTarget:
         self.name = url
         self._large_upload_lock = Lock()
         options: dict[str, Any] = {"allow_http": True, "connect_timeout": CONNECT_TIMEOUT}
+        # Any scheme but those of Google Cloud, Azure and local files is treated as S3.
         if not url.startswith(("gs:", "az", "abfs", "adl:", "file:")):
             _clean_aws_variables()
             if ca_bundle := os.environ.get("AWS_CA_BUNDLE"):
@@ -149,7 +152,7 @@ def _summarize_error(error: Exception) -> str:
 def _clean_aws_variables() -> None:
     """Strip the white space that files and Secrets add to AWS_* variables, and refuse values on which obstore panics.
 
-    obstore reads the process's environment itself, so that is changed. No message shows a credential.
+    This modifies `os.environ`, because obstore reads it directly. No error message shows a credential.
     """
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         value = os.environ[name].replace("\ufeff", "").strip()

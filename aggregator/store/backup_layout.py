@@ -4,7 +4,8 @@
     copies/<time>.json    a backup's manifest: the path, digest, size, mode and mtime of each file;
                           since 0.14.0 also a digest of the manifest itself
 
-Transient files are not backed up. Nor is the embedded aggregator's registry: `view.json` has all of its objects.
+The *store* is the aggregator's data folder (see `files.py`), and a *target* is the folder or bucket that holds its
+backups. Transient files are not backed up. Nor is the SQLite database of resources: `view.json` has a copy of them all.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ BACKUP_STATE_FILE = "backup.json"  # in the store: its ID, its targets, and its 
 BACKUP_LOCK_FILE = "copying"
 REGISTRY_FILE = "registry.sqlite"
 
-# These always come from the newest backup, so that restoring an older one does not roll them back.
+# These always come from the newest backup, so that restoring an older one does not roll them back: withdrawals of
+# consent, the history of releases, the log of differentially private queries ("looks"), and the deny list.
 NO_ROLLBACK_PATHS = ("withdrawn", "released", "looks", "denials", "denied")
 TRANSIENT_PATHS = (
     "uploads", "orphans", "lock", "reserve", "lost+found", BACKUP_LOCK_FILE, BACKUP_STATE_FILE, RECOVERED_MARKER,
@@ -89,7 +91,7 @@ class BackupManifest:
             ) from error
 
     def digest(self) -> str:
-        """Return the SHA-256 of the manifest's content. Versions before 0.14.0 neither write nor read it."""
+        """Return the SHA-256 of the manifest's content. DataVector before 0.14.0 neither writes nor reads it."""
         return hashlib.sha256(json.dumps([self.store_id, self.files], sort_keys=True).encode()).hexdigest()
 
     def write(self, target: BackupTarget) -> None:
@@ -154,10 +156,11 @@ def build_withdrawn_filter(views: Iterable[bytes], withdrawn_digests: Collection
     """Build a predicate that is True for store paths that hold withdrawn data, or data derived from it.
 
     Args:
-        views: Contents of `view.json`, which list the inputs of each version.
-        withdrawn_digests: The SHA-256 of the withdrawn vectors and guest reports.
+        views: Contents of `view.json`, which list the inputs of each version (merged model).
+        withdrawn_digests: The SHA-256 of each withdrawn vector (a hospital's weight update) and guest report (a
+            hospital's differentially private statistics).
     """
-    tainted_names = {*withdrawn_digests}  # and the versions and backbones that were built from them
+    withdrawn_names = {*withdrawn_digests}  # and the versions and backbones that were built from them
     for view in views:
         with suppress(ValueError, KeyError):
             for version in json.loads(view).get("versions", ()):
@@ -165,14 +168,14 @@ def build_withdrawn_filter(views: Iterable[bytes], withdrawn_digests: Collection
                 vector_digests = {source["digest"].removeprefix("sha256:") for source in spec.get("inputs", ())}
                 guest_digests = {source["digest"].removeprefix("sha256:") for source in spec.get("guests", ())}
                 if not (vector_digests | guest_digests).isdisjoint(withdrawn_digests):
-                    tainted_names.add(version["metadata"]["name"])
+                    withdrawn_names.add(version["metadata"]["name"])
                 if not vector_digests.isdisjoint(withdrawn_digests):
-                    tainted_names.add(spec.get("body", ""))
+                    withdrawn_names.add(spec.get("body", ""))
 
     def is_withdrawn(path: str) -> bool:
         # As in versions/<version>/..., visits/<backbone>/..., blobs/<hospital>/<hex> and guests/<hospital>.<hex>.json.
         guest_digest = Path(path).stem.rpartition(".")[2]
         names = (*path.split("/")[1:3], guest_digest)
-        return not is_under(path, NO_ROLLBACK_PATHS) and not tainted_names.isdisjoint(names)
+        return not is_under(path, NO_ROLLBACK_PATHS) and not withdrawn_names.isdisjoint(names)
 
     return is_withdrawn

@@ -1,4 +1,7 @@
-"""The interface of a backup target, and its implementation for a folder. Object stores are in `backup_bucket.py`."""
+"""The interface of a backup target, and its implementation for a folder. Object stores are in `backup_bucket.py`.
+
+A *target* is where the aggregator's backups are kept. `backup_layout.py` describes its folders.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ class FolderTarget:
                     while block := file.read(IO_BLOCK_BYTES):
                         yield block
             except FileNotFoundError as error:
-                (self.path / path).parent.stat()  # raises if the whole disk is gone: then the file is not lost
+                (self.path / path).parent.stat()  # an unmounted disk is a TargetError, not a lost file
                 raise MissingAtTarget(path) from error
 
     def list_sizes(self, folder: str) -> dict[str, int]:

@@ -1,4 +1,8 @@
-"""Imports a base model into an aggregator's store, which may be in use, and builds its Kubernetes object."""
+"""Imports a base model into an aggregator's store, which may be in use, and builds its Kubernetes object.
+
+The *base model* is the pretrained classifier that hospitals fine-tune. The *store* is the folder that the aggregator's
+processes share.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,9 @@ def import_base(source: Path, store: Path) -> str:
 
     Returns:
         The BaseModel object for it, as YAML.
+
+    Raises:
+        BaseModelError: The base model is invalid, or has no ONNX graph. In the latter case it has been copied anyway.
     """
     _require_store(store)
     base = Store(store).import_base(source)
@@ -122,12 +129,12 @@ def _unpack(stream: IO[bytes], folder: Path) -> None:
             if path.name == BASE_DESCRIPTION_FILE and member.size > MAX_DESCRIPTION_BYTES:
                 raise ValueError(f"{member.name!r} has {member.size:,} bytes")
             if shutil.disk_usage(folder).free < 2 * member.size:  # the staged file and its final copy
-                raise DiskFull(folder.parents[2], needed=2 * member.size)
+                raise DiskFull(folder.parents[2], needed=2 * member.size)  # parents[2] is the store
             with (folder / path.name).open("xb") as file:
                 shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file, IO_BLOCK_BYTES)
     while content.read(IO_BLOCK_BYTES):  # gzip's checksum comes last, and the writer must not get SIGPIPE
         pass
-    buffered.detach()
+    buffered.detach()  # otherwise the wrapper would close the caller's stream
     if not (folder / BASE_DESCRIPTION_FILE).exists():
         raise ValueError(f"it has no {BASE_DESCRIPTION_FILE}")
 

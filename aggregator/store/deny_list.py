@@ -3,6 +3,8 @@
     denied            the file that the receiver reads: the ConfigMap's entries, then entries since removed from it
     denials/<entry>   one empty file per denial
 
+The list names the hospitals, readers (read-only clients) and certificates that may not call the receiver (the gRPC
+server). In Kubernetes, it is copied from a ConfigMap to the files above, in the store (the aggregator's data folder).
 A denial stays until an administrator lifts it by name, so neither a rollback nor a restored ConfigMap readmits anyone.
 """
 
@@ -23,7 +25,7 @@ DENIALS_FOLDER = "denials"
 # Separates the two sections of the file `denied`. It is a stored format: do not reword it.
 UNLISTED_HEADER = "# not on the list any more, and not lifted:"
 
-MAX_LIST_BYTES = 4 << 20  # a ConfigMap holds 1 MiB, and removed entries come on top
+MAX_LIST_BYTES = 4 << 20  # a ConfigMap holds 1 MiB, and the file also keeps the entries removed from it
 MAX_QUOTED_LINES = 5  # in an error message
 MAX_QUOTED_CHARS = 80  # per line
 
@@ -134,7 +136,10 @@ def _normalize_line(line: str) -> str:
 
 
 def _join_hex_groups(match: re.Match[str]) -> str:
-    """Join groups of digits into one number. Without a tag or colons, the groups are also kept as names."""
+    """Join groups of hex digits into one number: "4f:2a" becomes "number=4f2a".
+
+    Without a tag or colons they could be hospitals, so "ab cd" becomes "number=abcd name=ab name=cd".
+    """
     digits = re.sub("[ :-]", "", match[0])
     is_tagged = match.string[: match.start()].endswith("=")
     if is_tagged:

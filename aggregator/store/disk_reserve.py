@@ -1,6 +1,7 @@
 """Reserved disk space for the writes that must succeed on a full disk: withdrawals and denials.
 
-The store holds a ballast file, which is deleted when such a write runs out of space.
+These record that a hospital took back its data, or that a client may not connect. The store (the aggregator's data
+folder) holds a ballast file, which is deleted when such a write runs out of space.
 """
 
 from __future__ import annotations

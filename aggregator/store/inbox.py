@@ -4,10 +4,12 @@
     withdrawn/<sha256>.json    a withdrawal; never deleted
     view.json                  a snapshot of the registry: policies, vectors and versions
 
-The receiver writes the inbox, and the reconciler writes the view. Both write withdrawals.
+The receiver (the gRPC server that hospitals call) writes the inbox, and the reconciler (the control loop) writes the
+view. Both write withdrawals. A *vector* is a hospital's weight update, a *withdrawal* takes back the consent to use
+it, a *version* is a merged model, and the *registry* is the database of these resources.
 
-A withdrawal overrides any object: one that was deleted and recreated, one restored from a backup, and that of another
-hospital which sent the same bytes.
+A withdrawal file overrides the consent in a vector's resource, even if that resource was recreated, was restored from
+a backup, or belongs to another hospital that sent the same bytes.
 """
 
 from __future__ import annotations
@@ -90,7 +92,11 @@ class Withdrawal(FrozenModel):
 def effective_withdrawals(
     withdrawals: Mapping[str, Withdrawal], vectors: Iterable[DataVector], versions: Iterable[ModelVersion]
 ) -> dict[str, Withdrawal]:
-    """Return the withdrawals that apply, by digest: all but unverified ones of a vector that another hospital sent."""
+    """Return the withdrawals that apply, by digest.
+
+    An unverified withdrawal is void if another hospital has sent that digest. Otherwise a hospital could revoke other
+    hospitals' vectors by naming them in advance.
+    """
     unverified = {digest for digest, withdrawal in withdrawals.items() if withdrawal.only_said}
     if not unverified:
         return dict(withdrawals)
@@ -146,7 +152,7 @@ class Inbox:
                 queued[path] = _parse_file(path, DataVector.parse)
             except UsageError as error:
                 read_error = error
-        for path in sorted(queued, key=lambda path: queued[path].has_consent):
+        for path in sorted(queued, key=lambda path: queued[path].has_consent):  # False, or withdrawn, sorts first
             vector = queued[path]
             if vector.has_consent:
                 self.add(vector)
@@ -170,7 +176,7 @@ class Inbox:
                 self._withdrawn[digest] = Withdrawal(
                     vector=path.stem,
                     hospital="unknown",
-                    base_model_ref=digest,
+                    base_model_ref=digest,  # unknown too; any valid digest serves as a placeholder
                     digest=digest,
                     withdrawn_at=datetime.fromtimestamp(path.stat().st_mtime, UTC),
                 )

@@ -25,6 +25,7 @@ def require_mounted(folder: FolderTarget, last_mount_point: str | None) -> None:
         os.listdir(folder.path)  # noqa: PTH208  triggers an automounter
     mount_point = folder.mount_point()
     for expected in _fstab_mount_points():
+        # If `expected` were mounted, the folder's mount point would be at or below it, not above it.
         if folder.path.is_relative_to(expected) and mount_point in expected.parents:
             raise TargetError(f"{folder.name} is on {expected}, which {FSTAB} lists but is not mounted", remedy=_REMEDY)
     if last_mount_point is None:
@@ -44,10 +45,10 @@ def _fstab_mount_points() -> list[Path]:
     except OSError:
         return []
     mount_points = []
-    for fields in entries:
+    for fields in entries:  # device, mount point, file system type, options
         if len(fields) < 3 or fields[0].startswith("#"):
             continue
-        mount_point = fields[1].replace("\\040", " ")
+        mount_point = fields[1].replace("\\040", " ")  # fstab's escape for a space
         options = fields[3] if len(fields) > 3 else ""
         if mount_point.startswith("/") and "bind" not in options:
             mount_points.append(Path(mount_point).resolve())

@@ -1,11 +1,14 @@
-"""The files of guests (DP-only participants): their noisy feature statistics, and the log of their DP queries.
+"""The files of *guests*: hospitals that do not train, and send only differentially private (DP) feature statistics.
+
+In one *DP query*, a guest runs a merged backbone on its images, and uploads a *report* with noisy per-class counts and
+feature sums. The aggregator fits the classification head on these. The files, relative to the aggregator's store:
 
     visits/<backbone>/
         frame.npy                       how guests clip this backbone's projected features: radius, then centre
         guests/<hospital>.<hex>.json    a guest's statistics; <hex> is the SHA-256 of its report
     looks/<hospital>.json               all of a guest's queries; never deleted, as its privacy budget spans them all
 
-A backbone is identified by its digest, a version's `spec.body`.
+A backbone is identified by its digest, which is `spec.body` of a ModelVersion.
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ class GuestStore:
             digests: The digest of each guest's report, by hospital.
 
         Raises:
-            FileNotFoundError: A guest's statistics are missing or damaged.
+            FileNotFoundError: A guest's statistics are missing or damaged. A damaged file is removed.
         """
         statistics = {}
         for hospital, digest in digests.items():

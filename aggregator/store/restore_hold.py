@@ -1,10 +1,13 @@
-"""The hold after a restore. A restored store may lack withdrawals that came after the last backup.
+"""The *hold*: a pause in serving and merging after the store (the aggregator's data folder) is restored from a backup.
+
+The backup lacks any later withdrawal, by which a hospital took back its data. Hospitals' agents resend their
+withdrawals when they connect, and the hold gives them time to do so.
 
     restored                  an empty file; while it exists, no model is served, downloaded or built
     unconfirmed/<hospital>    an empty file for each hospital whose agent has not connected since the restore
 
-`datavector restore` creates `restored`; after a manual restore, the administrator does. The receiver lists the
-hospitals, and ends the hold after listening for `HOLD_DURATION`.
+`datavector restore` creates `restored`; after a manual restore, the administrator does. The receiver (the gRPC
+server) fills `unconfirmed/`, and ends the hold after it has accepted calls for `HOLD_DURATION`.
 """
 
 from __future__ import annotations
