@@ -1,4 +1,7 @@
-"""Load a case as `datavector predict` does, for clients that run the model themselves."""
+"""Load a case as `datavector predict` does, for clients that run the model themselves.
+
+A case is a set of images that gets one prediction, such as the slices of a CT study.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ from datavector.labels import Classes
 
 
 def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") -> Case:
-    """Load the images of one study from files and folders.
+    """Load the images of one case from files and folders, which must all belong to one study.
 
     Args:
-        input: the model's input specification.
+        input: the model's preprocessing: image size and kind of pixel values.
         most: the maximum number of images; longer series are subsampled evenly.
         series: the SeriesDescription to select; by default the series with the most images.
     Raises:

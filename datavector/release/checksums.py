@@ -17,7 +17,7 @@ _LINE = re.compile(rb"([0-9a-f]{64})  ([^\n]+)\n")
 
 @dataclass(frozen=True)
 class Differences:
-    """The files of a release that differ from a list, by their path inside the release."""
+    """The files of a release that differ from a list of checksums, by their path inside the release."""
 
     missing: tuple[str, ...]
     altered: tuple[str, ...]
@@ -81,5 +81,5 @@ def read_checksums(folder: Path) -> dict[str, str]:
 
 
 def _serialize(listed: Mapping[str, str]) -> bytes:
-    """Return the canonical content of `SHA256SUMS`: adding, altering or moving any line changes the bytes."""
+    """Return the canonical content of `SHA256SUMS`, sorted by path. `read_checksums` rejects any other form."""
     return "".join(f"{listed[name]}  {name}\n" for name in sorted(listed)).encode()

@@ -1,4 +1,4 @@
-"""Labels and selections that the report, the model card and the commands share."""
+"""Helpers for presenting `release.json`, shared by the report, the model card and the commands."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from datavector.release.schema import Evaluation, Metrics, ReleaseInfo
 
 Value = TypeVar("Value")
 
-REFERENCE_SET = "the aggregator's reference set"
+REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
 
 
 def runtime_restriction(release: ReleaseInfo) -> str:
     """Return the warning for older releases that work correctly only in ONNX Runtime; "" for all others."""
-    if release.get("software", {}).get("model"):
+    if release.get("software", {}).get("model"):  # all releases with this key have the portable resize
         return ""
     return (
         "In runtimes other than ONNX Runtime: OpenVINO and TensorRT silently ignore a part of this model, and give "
@@ -24,14 +24,12 @@ def runtime_restriction(release: ReleaseInfo) -> str:
 
 
 def unit(release: ReleaseInfo) -> str:
-    """Return the noun for what the model classifies: "case" or "image"."""
+    """Return the noun for what the model classifies: "image", or "case" (several images with one label)."""
     return "case" if release.get("pictures", 1) > 1 else "image"
 
 
 def dataset_metrics(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
-    """Return the name and metrics of every dataset: all hospitals pooled (if several), each hospital, the reference
-    set.
-    """
+    """Return (name, metrics) of all hospitals pooled (if there are several), each hospital, and the reference set."""
     datasets: list[tuple[str, Metrics]] = list(evaluation.get("hospitals", {}).items())
     if len(datasets) > 1 and evaluation["all"]:
         datasets.insert(0, (ALL_HOSPITALS, evaluation["all"]))
@@ -42,6 +40,10 @@ def dataset_metrics(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
 
 
 def without_aliases(points: Mapping[str, Value]) -> dict[str, Value]:
-    """Drop the aliases from a class's thresholds, unless an older release has only those names."""
+    """Drop the duplicates from a class's thresholds (`points`, by name).
+
+    "screening" and "confirming" are older names of "sensitivity95" and "specificity90". They are kept if a release has
+    no others.
+    """
     aliases = ("screening", "confirming")
     return {name: point for name, point in points.items() if name not in aliases} or dict(points)

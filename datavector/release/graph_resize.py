@@ -1,7 +1,8 @@
 """Antialiased resizing in the ONNX graph, built from operators that all runtimes compute identically.
 
 torch exports Resize with the attribute `antialias`. OpenVINO and TensorRT silently ignore it, which changed
-probabilities for photographs by up to 0.4. The same triangle filter can be applied as one matrix product per axis.
+the predicted probabilities for large photographs by up to 0.4. The same triangle filter can be applied as one matrix
+product per axis.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from datavector.artifacts.base_model import Input
 from datavector.release.onnx_graph import prune
 
 DOMAIN = "datavector"  # of the two ONNX functions below, which are inlined before the graph is saved
+# `Weights` builds the resize matrix of one axis, from the image's `length`, the padding `before` and `after` it, and
+# the output length `side`. With scale = padded length / side:
 # The weight of input pixel j in output pixel i is max(0, 1 - |j + 0.5 - (i + 0.5) scale| / max(1, scale)), where j also
-# counts the black padding. The padding's columns are sliced off, so the matrix applies to the unpadded image.
+# counts the black padding. Each row is normalised to sum to 1. Then the padding's columns are sliced off, so the matrix
+# applies to the unpadded image.
 # The names inside the functions become tensor names of released models, and must not change.
 WEIGHTS_FUNCTION = """
 Weights (length, before, after, side) => (weights)
@@ -45,6 +49,7 @@ Weights (length, before, after, side) => (weights)
     shares = Div (triangles, sums)
     weights = Slice (shares, before, end, columns)
 }"""
+# `Scale` resizes both axes: rows @ images @ columnsᵀ. `margins` is the `pads` input of ONNX's Pad.
 RESIZE_FUNCTION = """
 Scale <side> (images, margins) => (scaled)
 {
@@ -61,14 +66,14 @@ Scale <side> (images, margins) => (scaled)
 
 
 def replace_antialiased_resize(model: onnx.ModelProto, input: Input) -> onnx.ModelProto:
-    """Return the model with every antialiased Resize replaced by matrix products.
+    """Return the model with every antialiased Resize replaced by matrix products. `model` is modified, too.
 
     Args:
-        input: the model's input specification.
+        input: the model's preprocessing, which gives the output size and whether images are padded to a square.
     """
     graph = model.graph
     producers = {name: node for node in model.graph.node for name in node.output}
-    no_margins = numpy_helper.from_array(np.zeros(8, dtype=np.int64), "no_margins")
+    no_margins = numpy_helper.from_array(np.zeros(8, dtype=np.int64), "no_margins")  # 2 sides of 4 axes
     graph.initializer.append(no_margins)
     for node in graph.node:
         if node.op_type == "Resize" and any(
@@ -77,6 +82,7 @@ def replace_antialiased_resize(model: onnx.ModelProto, input: Input) -> onnx.Mod
             images = node.input[0]
             producer = producers.get(node.input[0])
             is_padded = input.fit == "pad" and producer is not None and producer.op_type == "Pad"
+            # Bypass a preceding Pad by taking its inputs (images, pads), so that the padded image is never built.
             inputs = producer.input[:2] if producer and is_padded else (images, no_margins.name)
             scaled = helper.make_node("Scale", inputs, node.output, domain=DOMAIN, side=float(input.size))
             node.CopyFrom(scaled)
@@ -85,5 +91,5 @@ def replace_antialiased_resize(model: onnx.ModelProto, input: Input) -> onnx.Mod
     model.functions.extend(onnx.parser.parse_function(opset + text) for text in (WEIGHTS_FUNCTION, RESIZE_FUNCTION))
     model.opset_import.append(helper.make_opsetid(DOMAIN, 1))
     inlined = inliner.inline_local_functions(model)
-    del inlined.opset_import[-1]
+    del inlined.opset_import[-1]  # DOMAIN, which no node uses after inlining
     return inlined

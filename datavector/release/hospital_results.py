@@ -1,4 +1,9 @@
-"""The per-hospital tables of `report.html`: patient flow, and results at the release's thresholds."""
+"""The per-hospital tables of `report.html`: patient flow, and results at the release's thresholds.
+
+The *patient flow* counts a hospital's patients who were trained on, held out, excluded and evaluated. A class is
+*suppressed* if a hospital has too few patients of it to report them. `datavector.release.schema` explains the
+dictionary keys, such as "points" (thresholds), "found" (true positives) and "alarms" (false positives).
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from datavector.release.formatting import ALL_HOSPITALS, without_aliases
 from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics
 from datavector.utils.console import format_list
 
-MAX_ROWS = 120  # of hospitals, for all classes together
+MAX_ROWS = 120  # hospital rows in the threshold tables of all classes together
 MAX_LISTED_CLASSES = 10  # suppressed classes that are named per hospital
 
 ClassRows = Sequence[tuple[str, ClassResults]]  # by class label
@@ -48,7 +53,10 @@ def _suppressed_classes(classes: Sequence[str], metrics: HospitalMetrics) -> str
 def at_thresholds(
     classes: Sequence[str], by_class: ClassRows, hospitals: HospitalRows
 ) -> list[tuple[str, ThresholdRows]]:
-    """Return the per-hospital results of each class that has thresholds; of many hospitals, only the worst."""
+    """Return the per-hospital results of each class that has thresholds.
+
+    If there would be more than MAX_ROWS rows, each class keeps the hospitals with the highest error rates.
+    """
     indices = [classes.index(label) for label, results in by_class if results["points"]]
     tables: list[tuple[str, ThresholdRows]] = []
     for index in indices:
@@ -94,7 +102,7 @@ def find_false_positive_outlier(
     pooled = dict(by_class)
     outliers = []
     for label, rows in tables:
-        if pooled[label].get("pointsOf"):  # the thresholds and their rates are from the reference set
+        if pooled[label].get("pointsOf"):  # the thresholds and their rates are from the aggregator's own images
             continue
         for hospital, results in rows:
             negatives = results["others"]

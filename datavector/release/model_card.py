@@ -19,8 +19,13 @@ MAX_BATCH = 32  # for Triton's dynamic batching
 
 
 def triton_config(classes: Classes, input: Input) -> str:
-    """Render `config.pbtxt`. Dynamic batching is off for case-level models, because it would mix cases."""
-    outputs = {"logits": "", "probabilities": ""}  # Triton adds the batch itself
+    """Render `config.pbtxt`.
+
+    A case-level model treats its whole batch as one case (a set of images with one prediction). Dynamic batching would
+    mix cases, so it is off for such models.
+    """
+    # By output, the text that precedes the class dimension in its `dims`. With batching, Triton adds the batch itself.
+    outputs = {"logits": "", "probabilities": ""}
     if classes.is_case_level:
         outputs = {"logits": "1, ", "probabilities": "1, ", IMAGE_PROBABILITIES: "-1, ", IMAGE_WEIGHTS: "-1, "}
     return render(
@@ -34,13 +39,14 @@ def triton_config(classes: Classes, input: Input) -> str:
 
 
 def model_card(release: ReleaseInfo) -> str:
-    """Render `MODEL_CARD.md`: the TRIPOD+AI items, usage, limitations and the merged vectors."""
+    """Render `MODEL_CARD.md`: the items of the guideline TRIPOD+AI, usage, limitations and the hospitals' updates."""
     input = Input.parse(release["input"])
     calibrated = calibrations(release)
     _, title, text = headline(release)
     return render(
         Path(__file__).with_name("card.md"),
-        release={"several": False, "unfamiliar": False, **release},  # defaults for older releases
+        # Defaults of optional keys: not multi-label, and no out-of-distribution score.
+        release={"several": False, "unfamiliar": False, **release},
         title=title,
         text=text,
         caution=pretrained_origin(release["base"]).licence_warning,

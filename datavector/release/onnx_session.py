@@ -23,7 +23,7 @@ NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE of the driver
 
 
 class Runtime:
-    """Runs a model on the GPU, and on the CPU from the moment that the GPU fails. Threads may share it.
+    """Runs a model on the GPU if there is one, and switches to the CPU for good if the GPU fails. Threads may share it.
 
     Attributes:
         on_fallback: called with `description` if the GPU fails during inference.
@@ -47,12 +47,12 @@ class Runtime:
 
     @property
     def description(self) -> str:
-        """The execution provider in use, and why a visible GPU is not; for the log."""
+        """A log line that names the execution provider, and the reason if a GPU is present but unusable."""
         provider = CPU if self.session is self._cpu_session else CUDA
         return f"runs on {provider}" + (f", as the GPU is unusable: {self._gpu_failure}" if self._gpu_failure else "")
 
     def run(self, inputs: Mapping[str, Any]) -> list[Any]:
-        """All outputs of the model. What fails on the GPU is repeated on the CPU."""
+        """Run the model and return all its outputs. A call that fails on the GPU is repeated on the CPU."""
         session = self.session
         try:
             return list(session.run(None, inputs))
@@ -67,7 +67,7 @@ class Runtime:
         session = _session(content, [CUDA, CPU], optimised=True)
         if CUDA not in session.get_providers():
             raise RuntimeError(f"ONNX Runtime cannot load {CUDA}; check the driver, CUDA and cuDNN")
-        session.disable_fallback()  # its own fallback prints on standard output, among the predictions
+        session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
         self._model = content
         return session
 
@@ -111,11 +111,11 @@ def _session(model: Path | bytes, providers: list[str], *, optimised: bool) -> o
     options = onnxruntime.SessionOptions()
     options.log_severity_level = FATAL
     options.intra_op_num_threads = available_cores()
-    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # idle threads must not use the CPU
     options.enable_cpu_mem_arena = False  # the arena would never release the memory of the largest image
     if not optimised:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
-    with contextlib.redirect_stdout(io.StringIO()):  # it prints when it falls back
+    with contextlib.redirect_stdout(io.StringIO()):  # ONNX Runtime prints when it falls back to another provider
         return onnxruntime.InferenceSession(model, options, providers=providers)
 
 
@@ -123,14 +123,14 @@ def _has_gpu() -> bool:
     """True if NVIDIA's driver has a GPU, and ONNX Runtime was built for CUDA.
 
     Raises:
-        RuntimeError: the driver is there, but does not start.
+        RuntimeError: the driver is installed, but fails to initialise.
     """
     if CUDA not in onnxruntime.get_available_providers():
         return False
     count = ctypes.c_int()
     try:
         driver = ctypes.CDLL("libcuda.so.1")
-        status = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))
+        status = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))  # both return 0 on success
     except (OSError, AttributeError):
         return False
     if status not in (0, NO_DEVICE):

@@ -1,8 +1,10 @@
-"""Out-of-distribution (OOD) detection by the Mahalanobis distance to the aggregator's reference set.
+"""Out-of-distribution (OOD) detection by the Mahalanobis distance to the reference set.
 
 A classifier gives any image a diagnosis, even a photograph of a house, but the features of such an image are far from
 those of the reference set (arXiv 1807.03888). One mean and covariance are shared by all classes: that detects as well
 as per-class means, and needs no minimum number of images per class.
+
+The *reference set* is the aggregator's own labelled images. *Features* are the inputs of the classifier head.
 """
 
 from __future__ import annotations
@@ -15,12 +17,11 @@ from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
-THRESHOLD_STDS = (
-    3.0  # the threshold, in standard deviations above the mean distance; bench/README.md compares other values
-)
+# The threshold, in standard deviations above the mean distance. bench/README.md compares other values.
+THRESHOLD_STDS = 3.0
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
-# Reference images per retained principal component. More components detect no more OOD images, but leak more:
-# membership inference has an AUROC of 0.66, against 1.00 with 2 images per component.
+# Reference images per retained principal component. More components detect no more OOD images, but reveal more about
+# the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
 IMAGES_PER_COMPONENT = 16
 FOLDS = 5  # of the cross-validation that sets the threshold
 
@@ -29,12 +30,14 @@ FOLDS = 5  # of the cross-validation that sets the threshold
 class OodDetector:
     """A low-rank Gaussian model of the reference set's features.
 
-    The distance of features f is sqrt(scale |f - mean|^2 - |directions (f - mean)|^2), scaled so that the threshold is
-    1.
+    The distance of features f is sqrt(scale |f - mean|^2 - |components (f - mean)|^2). `fit` scales it so that 1 or
+    more means OOD.
 
     Attributes:
         mean: float32, shape (features,).
-        components: the principal components, longer for larger variance; float32, shape (components, features).
+        components: the principal components, each scaled so that it discounts the variance along it; float32, shape
+            (components, features).
+        scale: the inverse of the isotropic variance, divided by the squared threshold.
     """
 
     mean: FloatArray
@@ -45,7 +48,7 @@ class OodDetector:
     def fit(cls, features: FloatArray, threshold_stds: float = THRESHOLD_STDS) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
-        The images of a fit are closer to it than new images are, so the threshold is cross-validated.
+        Images that were used for fitting get smaller distances than new images, so the threshold is cross-validated.
 
         Args:
             features: the head's inputs for the reference set, shape (images, features).
@@ -65,8 +68,8 @@ class OodDetector:
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
         centred = features - self.mean
-        squares = self.scale * (centred**2).sum(axis=1) - ((centred @ self.components.T) ** 2).sum(axis=1)
-        distances: FloatArray = np.sqrt(np.maximum(squares, 0))
+        squared_distances = self.scale * (centred**2).sum(axis=1) - ((centred @ self.components.T) ** 2).sum(axis=1)
+        distances: FloatArray = np.sqrt(np.maximum(squared_distances, 0))
         return distances
 
     def pack(self) -> bytes:
@@ -81,6 +84,7 @@ class OodDetector:
             ReleaseError: the size does not match, or a value is not finite.
         """
         row_bytes = FLOAT.itemsize * max(features, 1)
+        # A valid size is one float (the scale) plus whole rows. Any other size gives no values, and fails below.
         values = np.frombuffer(packed, dtype=FLOAT) if len(packed) % row_bytes == FLOAT.itemsize else np.empty(0, FLOAT)
         if len(values) <= features or not np.isfinite(values).all():
             raise ReleaseError(
@@ -93,9 +97,11 @@ def _fit(features: FloatArray) -> OodDetector:
     """Fit the mean and the shrunk covariance, without scaling distances to a threshold."""
     values = features.astype(np.float64)
     mean = values.mean(axis=0)
-    _, singular_values, directions = np.linalg.svd((values - mean) / np.sqrt(len(values)), full_matrices=False)
+    _, singular_values, components = np.linalg.svd((values - mean) / np.sqrt(len(values)), full_matrices=False)
     rank = len(values) // IMAGES_PER_COMPONENT
     variances = (1 - SHRINKAGE) * singular_values[:rank] ** 2
     isotropic = max(SHRINKAGE * (singular_values**2).sum() / values.shape[1], float(np.finfo(FLOAT).tiny))
+    # The inverse of (isotropic I + V diag(variances) Vᵀ) is I / isotropic - V diag(lengths²) Vᵀ, by Woodbury's
+    # identity.
     lengths = np.sqrt(1 / isotropic - 1 / (isotropic + variances))
-    return OodDetector(mean.astype(FLOAT), (lengths[:, None] * directions[:rank]).astype(FLOAT), float(1 / isotropic))
+    return OodDetector(mean.astype(FLOAT), (lengths[:, None] * components[:rank]).astype(FLOAT), float(1 / isotropic))

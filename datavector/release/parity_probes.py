@@ -1,7 +1,7 @@
 """Synthetic probe images, and the comparison of two runtimes' logits for them.
 
-A release contains its probes with the logits computed at export, so that users can check parity on their own machine.
-No probe is a hospital's image.
+A release contains its probes with the logits computed at export, so that users can check that their machine computes
+the same logits (parity). No probe is a hospital's image.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from datavector.artifacts.base_model import Input
 from datavector.errors import ReleaseError
 
 ImageArray = NDArray[Any]
-"""uint8, shape (batch, height, width, 3); for measured values float32, shape (batch, height, width)."""
+"""uint8, shape (batch, height, width, 3); for raw values such as Hounsfield units float32, without the 3."""
 Logits = NDArray[np.float32]
 
 SHAPES = ((128, 128), (61, 147), (224, 168))  # height, width
 IMAGES_PER_SHAPE = 3
 PHOTOGRAPH_SHAPE = (1200, 1700)  # one large image exposes runtimes that downsample differently
-GRAIN_PERIOD = (4, 64)  # rows and columns; periodic noise compresses well
+GRAIN_PERIOD = (4, 64)  # rows and columns after which that image's noise repeats, so that it compresses well
 SEED = 20240819
 
-TOLERANCE = 1e-3  # largest difference between two runtimes' logits, where logits are of ordinary size
+TOLERANCE = 1e-3  # largest allowed difference between two runtimes' logits, if their spread is about 1
 SPREAD_FLOOR = 1e-4  # a comparison is meaningless if logits vary less than this over the probes
 
 
@@ -38,7 +38,7 @@ class Parity:
 
     Attributes:
         max_abs_difference: over all probes and classes.
-        logit_spread: standard deviation over the probes, of the class where it is smallest.
+        logit_spread: the standard deviation of a class's logit over the probes; the smallest of all classes.
     """
 
     max_abs_difference: float
@@ -65,7 +65,7 @@ class Parity:
 def generate_probes(input: Input) -> list[ImageArray]:
     """Generate the probes: batches of smooth random colours, and one large image with fine noise.
 
-    For measured values, the grey levels span the window and slightly exceed it.
+    For models that take raw ("measured") values, the probes span the model's intensity window and slightly exceed it.
 
     Returns:
         A batch of IMAGES_PER_SHAPE images for each of SHAPES, and a batch of one image of PHOTOGRAPH_SHAPE.
@@ -77,19 +77,20 @@ def generate_probes(input: Input) -> list[ImageArray]:
     batches.append(_draw_photograph(IMAGES_PER_SHAPE * len(SHAPES))[None])
     if input.values != "measured":
         return batches
-    low, high = input.window or (0, 1000)
+    low, high = input.window or (0, 1000)  # without a fixed window the model rescales each image: any range will do
+    # Grey levels 0 to 255 become about -0.1 to 1.2 of the window.
     return [(low + (high - low) * (images.mean(axis=3) / 200 - 0.1)).astype(np.float32) for images in batches]
 
 
 def compare_logits(first: Sequence[Logits], second: Sequence[Logits]) -> Parity:
-    """Compares logits, arrays of shape (images, classes) for each batch; the spread is that of `first`."""
+    """Compare two runtimes' logits, given as one (images, classes) array per batch. The spread is that of `first`."""
     left = np.concatenate(first).astype(np.float64)
     right = np.concatenate(second).astype(np.float64)
     return Parity(float(np.abs(left - right).max()), float(left.std(axis=0).min()))
 
 
 def save_probes(path: Path, images: Sequence[ImageArray], logits: Sequence[Logits]) -> None:
-    """Writes `images_0`, `logits_0`, `images_1`, ...; the same arrays give the same bytes."""
+    """Write an npz file with `images_0`, `logits_0`, `images_1`, ...; the same arrays give the same bytes."""
     arrays: dict[str, Any] = {}
     for batch, (pixels, batch_logits) in enumerate(zip(images, logits, strict=True)):
         arrays |= {f"images_{batch}": pixels, f"logits_{batch}": batch_logits}
@@ -100,7 +101,8 @@ def load_probes(path: Path) -> tuple[list[ImageArray], list[Logits]]:
     """Read the images and logits that `save_probes` wrote.
 
     Raises:
-        ReleaseError: there are no images, or a batch has neither one row of logits per image nor a single row.
+        ReleaseError: there are no images, or a batch has neither one row of logits per image nor a single row (which
+            models that pool a set of images give).
     """
     with np.load(path, allow_pickle=False) as file:
         content: Mapping[str, Any] = dict(file)
@@ -111,15 +113,15 @@ def load_probes(path: Path) -> tuple[list[ImageArray], list[Logits]]:
     return images, logits
 
 
-def _draw(number: int, height: int, width: int) -> NDArray[np.uint8]:
+def _draw(probe_index: int, height: int, width: int) -> NDArray[np.uint8]:
     """Generate a smooth image from a 6 x 6 grid of random colours. Such probes differ enough for any network."""
-    colours = np.random.default_rng([SEED, number]).integers(0, 256, (6, 6, 3), np.uint8)
+    colours = np.random.default_rng([SEED, probe_index]).integers(0, 256, (6, 6, 3), np.uint8)
     return np.asarray(Image.fromarray(colours).resize((width, height), Image.Resampling.BICUBIC))
 
 
-def _draw_photograph(number: int) -> NDArray[np.uint8]:
+def _draw_photograph(probe_index: int) -> NDArray[np.uint8]:
     """Generate colour blocks with fine noise, which correct antialiasing averages away."""
-    rng = np.random.default_rng([SEED, number])
+    rng = np.random.default_rng([SEED, probe_index])
     (height, width) = PHOTOGRAPH_SHAPE
     colours = Image.fromarray(rng.integers(64, 192, (6, 6, 3), np.uint8))
     grain = rng.integers(-64, 64, (*GRAIN_PERIOD, 3), np.int8)

@@ -1,4 +1,9 @@
-"""Per-class patient counts of a release: true positives, false negatives and out-of-distribution patients."""
+"""Per-class patient counts of a release: true positives, false negatives and out-of-distribution patients.
+
+A *finding* is one label of a multi-label model. The counts come from `release.json`, whose keys
+`datavector.release.schema` explains: "refused" is out-of-distribution (OOD), "found" is true positives, "alarms" is
+false positives, "others" is negatives, and "points" is thresholds.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ SENSITIVE_THRESHOLD_NAMES = ("sensitivity95", "screening")  # the current and th
 
 
 class Outcome(NamedTuple):
-    """The evaluated patients of a class, by the top-1 prediction; of a finding, by a threshold of 0.5.
+    """The evaluated patients of one class. The prediction is the top class, or for a finding a probability over 0.5.
 
     Attributes:
         ood: positives whose images are all out-of-distribution; None if OOD detection was not run.
@@ -39,7 +44,7 @@ def outcomes(release: ReleaseInfo) -> list[Outcome]:
     confusion = np.array(evaluation["confusion"], dtype=np.int64)
     ood_counts = [results.get("refused") for results in evaluation.get("byClass", ())] or [None] * len(classes)
     tables = zip(classes, confusion.tolist(), ood_counts, strict=False)
-    if confusion.ndim == 2:
+    if confusion.ndim == 2:  # multi-class; a multi-label model has one 2 x 2 matrix per finding
         return [
             Outcome(label, row[index], sum(row) - row[index], ood, 0, 0)
             for index, (label, row, ood) in enumerate(tables)
@@ -66,7 +71,10 @@ class ThresholdOutcome(NamedTuple):
 
 
 def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome | None:
-    """Return the outcome at a class's high-sensitivity threshold; None if these patients do not give one."""
+    """Return the outcome at a class's high-sensitivity threshold.
+
+    None if the class has no such threshold, or if it was chosen on other patients than the evaluated ones.
+    """
     evaluation = release["evaluation"]
     index = release["classes"].index(label)
     if not evaluation.get("byClass"):
@@ -76,7 +84,7 @@ def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome
     if not name or pooled.get("pointsOf"):
         return None
     hospitals = [metrics["byClass"][index] for metrics in evaluation["hospitals"].values() if metrics.get("byClass")]
-    if not hospitals:  # evaluated only on the reference set
+    if not hospitals:  # evaluated only on the aggregator's own images
         point = pooled["points"][name]
         positives = pooled["patients"]
         negatives = pooled["others"]

@@ -1,4 +1,8 @@
-"""The result of a prediction, as `datavector predict` prints it and the server returns it. The keys are JSON keys."""
+"""The result of a prediction, as `datavector predict` prints it and the server returns it.
+
+The attribute names are released JSON keys, and cannot be renamed. A *case* is a set of images that gets one prediction
+from a *case-level* model, such as the slices of a CT study. OOD means out-of-distribution.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +33,19 @@ class ImagePrediction(ImageSource):
 
 
 class DecisiveImage(ImageSource):
-    """The image that contributes most to a class's probability, with its `share` of that probability."""
+    """The image of a case that contributes most to a class. `share` is its pooling weight, from 0 to 1."""
 
     share: float
 
 
 class AdjustedPrediction(TypedDict):
-    """A prevalence-adjusted prediction.
+    """A prediction that is adjusted to how common each class is at the local hospital (its prevalence).
 
     Attributes:
         label, probability: the most probable class; only of multi-class models.
-        findings: the labels with a probability of at least `PRESENT`; only of multi-label models.
+        findings: the labels with a probability of at least 0.5; only of multi-label models.
         probabilities: by class; None for a finding of unknown prevalence.
-        of: the population whose prevalence was used, and its size.
+        of: the population whose prevalence was used, such as "outpatients (100 patients)".
     """
 
     label: NotRequired[str]
@@ -58,21 +62,22 @@ class Prediction(TypedDict):
     Attributes:
         image: the input file or folder; absent from the server's responses.
         label, probability: the most probable class; only of multi-class models.
-        findings: the labels with a probability of at least `PRESENT`; only of multi-label models.
+        findings: the labels with a probability of at least 0.5; only of multi-label models.
         probabilities: the model's output, by class.
         calibrated: by class, the fraction of patients with such a probability who have the class. None for a class
             without a calibration, and None as a whole if no class has one.
         above: by class, the names of the thresholds that are reached; a class that reaches none is omitted. None for a
             class without thresholds, and None as a whole if no class has any.
-        unfamiliar: whether the input is out-of-distribution. A case is if half of its images are, or if such an image
-            decides the result. None if the model has no OOD detector.
+        unfamiliar: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
+            OOD image decides the result. None if the model has no OOD detector.
         version: the model's version.
         decided_by: by class, the image that contributes most; only of case-level models.
         pictures: all images that the model saw, in order; only of case-level models.
         left_out: notes on the files and images that the model did not see.
         here: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
         thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
-        confirmed: when the aggregator last confirmed the model, if it has; only from the server.
+        confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
+            server.
     """
 
     image: NotRequired[str]

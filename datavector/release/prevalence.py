@@ -1,7 +1,10 @@
 """Local class prevalence, and prevalence-adjusted predictions.
 
-A release assumes a uniform class prior, which keeps it sensitive to rare classes. Given the local prevalence, its
-output can be adjusted to the local population. The prevalence never leaves the hospital.
+A released model assumes that all classes are equally common, which keeps it sensitive to rare ones. Given the local
+prevalence, its output can be adjusted to the local population. The prevalence never leaves the hospital. File names and
+messages call it "frequencies".
+
+A *finding* is one label of a multi-label model. It has two classes, such as "no effusion" and "effusion".
 """
 
 from __future__ import annotations
@@ -51,8 +54,10 @@ class Prevalence:
     Attributes:
         population: a description of the population.
         patients: counts by class, including zeros; for a finding also by its negative class, such as "no effusion".
-        base: the digest of the base model whose classes these are; "" for a hand-written file.
-        smallest_class: the threshold of small-count suppression; 0 if none was applied.
+        base: the digest of the base model (the shared pretrained classifier) that defines the classes; "" for a
+            hand-written file.
+        smallest_class: a number of patients. For privacy, smaller counts were replaced by 0. It is 0 if counts are
+            exact.
     """
 
     population: str
@@ -70,24 +75,25 @@ class Prevalence:
         return cls(population, dict(zip(classes, counts.tolist(), strict=True)), base)
 
     def suppressed(self, smallest_class: int) -> Prevalence:
-        """These frequencies with small-count suppression: a class with fewer than `smallest_class` patients has 0.
+        """Return a copy in which, for privacy, a class with fewer than `smallest_class` patients has the count 0.
 
-        The two sides of a finding add up to a total that other findings reveal. So if one side is small, the other one
-        gets the total, rounded up to a multiple of `smallest_class`.
+        A finding's negatives and positives add up to a total that other findings reveal, so a suppressed count could be
+        recovered by subtraction. The other class of that finding therefore gets the total, rounded up to a multiple of
+        `smallest_class`.
         """
         patients = {label: number if number >= smallest_class else 0 for label, number in self.patients.items()}
         findings = [label for label in patients if f"{NEGATIVE_PREFIX}{label}" in patients]
-        if 2 * len(findings) == len(patients):
+        if 2 * len(findings) == len(patients):  # multi-label: all classes come in pairs
             for finding in findings:
                 rare, common = sorted((finding, f"{NEGATIVE_PREFIX}{finding}"), key=self.patients.__getitem__)
                 total = self.patients[rare] + self.patients[common]
                 if patients[common] and not patients[rare]:
-                    patients[common] = -(-total // smallest_class) * smallest_class
+                    patients[common] = -(-total // smallest_class) * smallest_class  # rounds up
         return replace(self, patients=patients, smallest_class=max(smallest_class, self.smallest_class))
 
     @classmethod
     def read(cls, path: Path) -> Prevalence:
-        """Read a prevalence file, which may be hand-written JSON."""
+        """Read a prevalence file, which may be hand-written JSON. Raise UsageError if it is missing or invalid."""
         try:
             content = _read_json(path)
             reject_newer_format(path, content, FORMAT, UsageError)
@@ -118,10 +124,11 @@ class Prevalence:
         if not explicit_path and not os.path.lexists(path):
             _refuse_misspelt(path, release)
             return None
-        frequencies = cls.read(path)._matched_to(classes, path)
-        if not explicit_path and frequencies.base and not frequencies.smallest_class:  # exact counts of an older fetch
-            return frequencies.suppressed(MIN_CLASS_PATIENTS)
-        return frequencies
+        prevalence = cls.read(path)._matched_to(classes, path)
+        # Older versions of `release fetch` wrote exact counts, so suppress the small ones now.
+        if not explicit_path and prevalence.base and not prevalence.smallest_class:
+            return prevalence.suppressed(MIN_CLASS_PATIENTS)
+        return prevalence
 
     @staticmethod
     def path_beside(release: Path) -> Path:
@@ -135,7 +142,7 @@ class Prevalence:
         return next((path for path in candidates if path.is_file()), candidates[0])
 
     def _matched_to(self, classes: Classes, path: Path) -> Prevalence:
-        """These frequencies under the model's own spelling of each class."""
+        """Return a copy with the model's own spelling of each class. Raise UsageError if the classes do not match."""
         spellings = {normalize_name(label, r"\s"): label for label in classes}
         labels = [
             label if label in classes else spellings.get(normalize_name(label, r"\s"), label) for label in self.patients
@@ -162,8 +169,9 @@ class Prevalence:
             leave_out: labels of images whose patients are included in the counts. Each image's own patient is
                 subtracted (leave-one-out), so that its label does not leak into its prediction.
         Returns:
-            The square roots of the counts, shape (classes,) or (images, classes). The counts themselves would be no
-                more accurate, but overconfident, and would almost never predict a rare class (bench/README.md).
+            The square roots of the counts, shape (classes,), or (images, classes) with `leave_out`. Using the counts
+            themselves gave no better accuracy, was overconfident, and almost never predicted a rare class
+            (bench/README.md).
         """
         counts = np.array([self.patients[label] for label in classes], dtype=np.float64)
         if leave_out is not None:
@@ -173,13 +181,13 @@ class Prevalence:
         return np.sqrt(counts + PSEUDO_COUNT)
 
     def adjust(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a prediction with its prevalence-adjusted counterpart added as `here`.
+        """Return a prediction with its prevalence-adjusted counterpart added under the key `here`.
 
         `here` is None for out-of-distribution input. A finding without any local patients has the probability None.
         """
         if "probabilities" not in prediction:  # an error
             return dict(prediction)
-        if prediction["unfamiliar"]:
+        if prediction["unfamiliar"]:  # out-of-distribution
             return {**prediction, "here": None}
         labels = list(prediction["probabilities"])
         probabilities = np.array(list(prediction["probabilities"].values()))
@@ -198,24 +206,30 @@ class Prevalence:
             odds = probabilities * self.weights(classes)
             adjusted = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
             decision = {"label": labels[odds.argmax()], "probability": adjusted[labels[odds.argmax()]]}
-        number = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
-        patients = format_count(number, "patient") if number else "too few patients to count"
-        return {**prediction, "here": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients})"}}
+        patient_count = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
+        patients_text = format_count(patient_count, "patient") if patient_count else "too few patients to count"
+        return {
+            **prediction,
+            "here": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients_text})"},
+        }
 
 
 def _read_json(path: Path) -> Any:
-    """JSON in any encoding that editors use. Numbers with a point stay text, and a repeated key is refused."""
+    """Read JSON in any encoding that editors use, and refuse a repeated key.
 
-    def unique(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+    Decimal numbers stay strings, so that `_parse_patient_count` can tell 1.000 from 1.0.
+    """
+
+    def dict_without_duplicates(entries: list[tuple[str, Any]]) -> dict[str, Any]:
         keys = [key for key, _ in entries]
         if repeated := [key for key in keys if keys.count(key) > 1]:
             raise ValueError(f"{repeated[0]!r} is there twice")
         return dict(entries)
 
     try:
-        return json.loads(path.read_bytes(), object_pairs_hook=unique, parse_float=str)
+        return json.loads(path.read_bytes(), object_pairs_hook=dict_without_duplicates, parse_float=str)
     except UnicodeDecodeError:
-        return json.loads(read_text(path), object_pairs_hook=unique, parse_float=str)
+        return json.loads(read_text(path), object_pairs_hook=dict_without_duplicates, parse_float=str)
 
 
 def _parse_patient_count(label: str, value: object) -> int:
@@ -232,7 +246,7 @@ def _parse_patient_count(label: str, value: object) -> int:
 
 
 def _refuse_misspelt(expected: Path, release: Path) -> None:
-    """Raise UsageError if a file beside a release has nearly the name of its frequencies, as with Notepad's `.txt`."""
+    """Raise UsageError if a file beside a release has nearly the expected name, such as `*.frequencies.json.txt`."""
     prefix = f"{release.absolute().name.lower()}."
     names = {path.name.lower(): path for path in expected.parent.glob("*")}
     endings = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]

@@ -1,4 +1,8 @@
-"""The summary at the top of the report and the model card: what the model misses, and where it was evaluated."""
+"""The summary at the top of the report and the model card: what the model misses, and where it was evaluated.
+
+The input is the content of `release.json`, whose keys `datavector.release.schema` explains. *External validation* is an
+evaluation at a hospital that did not contribute to the model.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,10 @@ class Headline(NamedTuple):
     """A release's summary for clinicians.
 
     Attributes:
-        kind: "good" only with external validation and no warning; otherwise "warn" or "bad".
-        title: the result for the policy's critical class, or else for the class with the lowest sensitivity.
+        kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
+        title: the result for the class that the operator has declared critical (it must not be overlooked), or else for
+            the class with the lowest sensitivity.
+        text: the evaluated population, warnings and advice.
     """
 
     kind: str
@@ -33,6 +39,7 @@ def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
     critical = release.get("about", {}).get("critical", "")
     by_class = outcomes(release)
+    # Use the model's spelling of the critical class, which the operator typed by hand.
     critical = next(
         (label for label in release["classes"] if normalize_name(label) == normalize_name(critical)), critical
     )
@@ -89,9 +96,10 @@ def _describe_population(release: ReleaseInfo, label: str) -> tuple[str, bool]:
     evaluation = release["evaluation"]
     hospitals = evaluation.get("hospitals")
     if not hospitals or not evaluation["all"]:
-        assert evaluation["site"]  # noqa: S101  there are results, and they are from no hospital
+        assert evaluation["site"]  # noqa: S101  without hospital results, they are the aggregator's ("site")
         images = format_count(evaluation["site"]["images"], f"held-out {unit(release)}")
         return f"These are {images} of the aggregator's reference set. No hospital has evaluated the model yet.", False
+    # Despite its name, "images" counts patients. It excludes the out-of-distribution ("refused") ones.
     patients = evaluation["all"]["images"] + sum(metrics.get("refused") or 0 for metrics in hospitals.values())
     if all(metrics.get("byPatient", True) for metrics in hospitals.values()):
         population = format_count(patients, "held-out patient")
@@ -136,5 +144,5 @@ def _majority_baseline_warning(release: ReleaseInfo) -> str:
 
 
 def _class_sizes(confusion: Sequence[Any]) -> list[int]:
-    """The patients of each class; empty for findings."""
+    """Return the number of patients of each class; empty for a multi-label model, which has one matrix per label."""
     return [] if isinstance(confusion[0][0], list) else [sum(row) for row in confusion]

@@ -46,6 +46,7 @@ def plots(classes: Sequence[str], scores: Sequence[Any]) -> list[tuple[str, list
 
 
 def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> list[Plot]:
+    # Entry i counts the patients in score bin i or higher, so entry 0 is the total. The final 0 ends the curves.
     false_positives, true_positives = (
         np.append(np.cumsum(histogram[::-1])[::-1], 0) for histogram in (negatives, positives)
     )
@@ -66,7 +67,11 @@ def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> list[P
 
 
 def _net_benefit(false_positives: NDArray[np.int64], true_positives: NDArray[np.int64]) -> Plot:
-    """Return the decision curve (doi 10.1177/0272989X06295361), with "treat all" as its baseline."""
+    """Return the decision curve (doi 10.1177/0272989X06295361), with "treat all" as its baseline.
+
+    At a threshold t, the net benefit is (true positives - false positives * t / (1 - t)) / patients. It is drawn
+    relative to its maximum, which is the prevalence.
+    """
     thresholds = np.array([0, *BIN_EDGES[BIN_EDGES <= MAX_THRESHOLD]])
     threshold_odds = thresholds / (1 - thresholds)
     patients = false_positives[0] + true_positives[0]
@@ -93,5 +98,6 @@ def _net_benefit(false_positives: NDArray[np.int64], true_positives: NDArray[np.
 
 
 def _path(xs: NDArray[np.float64], ys: NDArray[np.float64]) -> str:
+    """Return the SVG path through points with coordinates from 0 to 1, without duplicates after rounding."""
     points = dict.fromkeys(f"{100 * x:.0f} {100 - 100 * y:.0f}" for x, y in zip(xs, ys, strict=True))
     return f"M{'L'.join(points)}"

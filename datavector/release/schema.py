@@ -1,6 +1,12 @@
 """The types of `release.json`. The keys are a released format; a `NotRequired` key may be absent from older releases.
 
 The file is not validated against these types at run time.
+
+- A *data vector* is one hospital's weight update, and a *version* is one model merged from such vectors. A *generation*
+  is an asynchronous training round.
+- The *reference set* (key "site") is the aggregator's own labelled images.
+- A *finding* is one label of a multi-label model. A *case* is a set of images with one label.
+- A class is *suppressed* if a hospital has too few patients of it to report them.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ class ClassResults(TypedDict):
     others: int  # negatives
     auroc: Interval | None
     elsewhere: list[float] | None  # the prediction interval of the AUROC at a new hospital: [low, high]
-    expected: float  # the sum of all scores; equals `patients` if the model is calibrated in the large
+    expected: float  # expected positives: the sum of all scores. Equals `patients` if calibrated on average
     calibration: NotRequired[PlattScaling | None]
     points: dict[str, OperatingPoint]
     pointsOf: NotRequired[str]  # "site" if hospitals have too few patients, so `points` are from the reference set
@@ -98,7 +104,7 @@ class HospitalMetrics(Metrics):
     untouched: bool  # False if the evaluated patients may have been used in training
     patients: PatientFlowCounts | None  # None from older agents
     byClass: list[HospitalClassResults]
-    about: dict[str, str]  # fields of `datavector.card_fields`
+    about: dict[str, str]  # the hospital's description of its images; see `datavector.card_fields`
 
 
 class RareClassResults(TypedDict):
@@ -141,10 +147,10 @@ class Evaluation(PooledResults):
 class VectorEntry(TypedDict):
     """A data vector that is part of the model."""
 
-    vector: str
+    vector: str  # its name
     hospital: str
     digest: str
-    sampleCount: int
+    sampleCount: int  # the hospital's training images
     generation: NotRequired[int]  # omitted for generation 0
 
 
@@ -154,13 +160,14 @@ class MergeMethod(TypedDict):
 
 
 class HeadOrigin(TypedDict):
-    """How the head was obtained."""
+    """How the classifier head (the final linear layer) was obtained."""
 
-    kind: str  # "merged", or fitted on the reference set ("site") or on feature statistics ("hospitals")
-    hospitals: dict[str, float]  # each hospital's fraction of the weight
-    guests: NotRequired[dict[str, float]]  # the same for DP-only participants
-    images: int
-    note: str
+    # "merged" like the other layers, or fitted on the reference set ("site") or on feature sums ("hospitals")
+    kind: str
+    hospitals: dict[str, float]  # each hospital's share of the samples on which the head was fitted
+    guests: NotRequired[dict[str, float]]  # the same for hospitals that send only noisy (private) statistics
+    images: int  # if `kind` is "hospitals": the number of their images, without guests and the reference set
+    note: str  # a remark for readers, such as why a hospital's statistics were excluded
 
 
 class VectorSimilarity(TypedDict):
@@ -181,14 +188,14 @@ class Lineage(TypedDict):
     method: MergeMethod
     weights_sha256: str  # of the merged weights
     head: HeadOrigin
-    cohort: VectorSimilarity
+    cohort: VectorSimilarity  # despite its name, not about patients
     evaluation: Evaluation
     # Multi-label only: [negative, positive] training images by hospital and finding; 0 if unlabelled or suppressed.
     taught: NotRequired[dict[str, list[list[int]]]]
 
 
 class BaseModelInfo(TypedDict):
-    """The base model. `source` and `licence` are those of its pretrained weights."""
+    """The classifier that all hospitals fine-tune. `source` and `licence` are those of its pretrained weights."""
 
     name: str
     digest: str
@@ -210,7 +217,7 @@ class ReleaseInfo(Lineage):
     taughtBySite: NotRequired[list[tuple[int, int]]]  # like `taught`, for the reference set
     pictures: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases
     siteImages: NotRequired[int]  # the size of the reference set
-    software: NotRequired[dict[str, str]]  # the DataVector versions that built the `model` and rendered the `pages`
+    software: NotRequired[dict[str, str]]  # DataVector's version at export ("model") and at rendering ("pages")
     unfamiliar: NotRequired[bool]  # True if the graph has an out-of-distribution score
     parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.parity_probes.Parity`
-    about: NotRequired[dict[str, str]]  # fields of `datavector.card_fields`
+    about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.card_fields`

@@ -27,23 +27,28 @@ from datavector.pki.chain import is_issued_by
 from datavector.release import SIGNATURE_FILE
 from datavector.utils.fs import atomic_write
 
+# The type identifiers that the format prescribes.
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 PAYLOAD = "application/vnd.in-toto+json"
 STATEMENT = "https://in-toto.io/Statement/v1"
 PREDICATE = "https://model_signing/signature/v1.0"
 
+# The hash to sign with, by the size of the key's curve in bits.
 _HASHES: Mapping[int, hashes.HashAlgorithm] = {256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}
 
 
 def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path, key: Path) -> None:
-    """Signs a release.
+    """Sign a release by writing `model.sig` into its folder.
 
     Args:
         files: SHA-256 of every file but the signature, by path in the folder.
-        certificate, key: PEM files of `spiffe://<trust-domain>/releases`.
+        certificate, key: PEM files of the signer, whose identity must be `spiffe://<trust-domain>/releases`.
+
+    Raises:
+        CertificateError: the key is not ECDSA, or the certificate is not for signing releases.
     """
-    chain, private = load_chain_and_key(certificate, key)
-    if not isinstance(private, ec.EllipticCurvePrivateKey):
+    chain, private_key = load_chain_and_key(certificate, key)
+    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
         raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
     if parse_identity(chain[0]).role != RELEASES:
         raise CertificateError(
@@ -51,7 +56,7 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
             remedy="use the one that `datavector certs issue --releases` makes, with its key",
         )
     payload = json.dumps(_statement(folder.name, files)).encode()
-    signature = private.sign(_signed_bytes(payload), ec.ECDSA(_HASHES[private.curve.key_size]))
+    signature = private_key.sign(_signed_bytes(payload), ec.ECDSA(_HASHES[private_key.curve.key_size]))
     certificates = [{"rawBytes": _base64(link.public_bytes(Encoding.DER))} for link in chain]
     bundle = {
         "mediaType": BUNDLE,
@@ -68,6 +73,8 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
 
 def read_signature(folder: Path, ca: Path) -> dict[str, str]:
     """Verify a release's signature, and return the signed SHA-256 digests by file path.
+
+    The files themselves are not read: the caller must compare them with these digests.
 
     Args:
         ca: a PEM file of the trusted CAs.
@@ -86,11 +93,11 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
     except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
         raise _signature_error(path, f"cannot be read ({type(error).__name__}: {error})") from error
     _require_signer(chain, authorities, path, ca)
-    public = chain[0].public_key()
+    public_key = chain[0].public_key()
     try:
-        if not isinstance(public, ec.EllipticCurvePublicKey):
+        if not isinstance(public_key, ec.EllipticCurvePublicKey):
             raise InvalidSignature
-        public.verify(signature, _signed_bytes(payload), ec.ECDSA(_HASHES[public.curve.key_size]))
+        public_key.verify(signature, _signed_bytes(payload), ec.ECDSA(_HASHES[public_key.curve.key_size]))
         statement = json.loads(payload)
         if (statement["_type"], statement["predicateType"]) != (STATEMENT, PREDICATE):
             raise InvalidSignature
@@ -137,7 +144,10 @@ def _statement(name: str, files: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _parse(bundle: dict[str, Any]) -> tuple[list[x509.Certificate], bytes, bytes]:
-    """Return the certificate chain (the signer first), the payload and the signature."""
+    """Return the certificate chain (the signer first), the payload and the signature.
+
+    An empty chain raises IndexError, because `chain[0]` is read explicitly.
+    """
     envelope = bundle["dsseEnvelope"]
     if (bundle["mediaType"], envelope["payloadType"]) != (BUNDLE, PAYLOAD):
         raise ValueError("not a model signature")

@@ -2,7 +2,11 @@
 
 They are numbered as in TRIPOD+AI (doi 10.1136/bmj-2023-078378), the guideline for reports on prediction models. Its
 items cover those of CLAIM (imaging) and STARD-AI (diagnostic accuracy) that apply, such as the reference standard, the
-devices and the test's thresholds. Items of a study that a program cannot know, such as a protocol, are left out.
+devices and the test's thresholds. What a program cannot know, such as the ethics approval, comes from free-text fields
+(the key "about"; see `datavector.card_fields`).
+
+`datavector.release.schema` explains the keys of `release.json`, such as "several" (multi-label), "site" (the
+aggregator's own labelled images) and "unfamiliar" (out-of-distribution).
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from datavector.utils.console import format_count, format_list
 
 MAX_LISTED = 25  # classes, hospitals or groups that an item names
 MISSING = "not stated"
-MIN_REPORTED_WEIGHT = 0.005  # a smaller fraction of the head's weight would be shown as 0 %
+MIN_REPORTED_WEIGHT = 0.005  # a smaller share of the classifier head's training samples would be shown as 0 %
 
 
 class Item(NamedTuple):
@@ -49,7 +53,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     base = release["base"]
     hospitals = training_hospitals(release["inputs"])
     classes = release["classes"]
-    kind = "finding" if release.get("several") else "class"
+    label_noun = "finding" if release.get("several") else "class"
     sample_unit = unit(release)
     yield (
         "1",
@@ -104,6 +108,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {_format_head(release['head'])}"
     current_method = "AUROC at a new hospital: Student's prediction interval on the logit scale"
     older_method = "Random effects on the logit scale, with a prediction interval"
+    # Releases that used the older method are recognised by lacking the key "rest".
     interval = (
         f"{current_method}, with at least four hospitals, weighted equally" if "rest" in evaluation else older_method
     )
@@ -121,14 +126,14 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield (
         "13",
         "Class imbalance",
-        f"Training weighs classes by frequency (logit adjustment); results are given by {kind}",
+        f"Training weighs classes by frequency (logit adjustment); results are given by {label_noun}",
     )
     yield (
         "14",
         "Fairness",
         "No correction; subgroup results by sex, age and device are under 23a, where hospitals know them",
     )
-    yield "15", "Output", f"A probability for each {kind}. Thresholds: {_thresholds(release)}"
+    yield "15", "Output", f"A probability for each {label_noun}. Thresholds: {_thresholds(release)}"
     external = [name for name, metrics in evaluated.items() if metrics["external"]]
     yield (
         "16",
@@ -142,7 +147,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "18f", "Code", f"DataVector {release.get('software', {}).get('model', 'before 0.10.0')}"
     yield "20a, 21", "Patients", _patients(evaluation)
     yield "22", "Model specification", "1/model.onnx in this folder"
-    yield "23a", f"Performance by {kind}", _by_class(release)
+    yield "23a", f"Performance by {label_noun}", _by_class(release)
     if groups := evaluation.get("groups"):
         subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(entry['auroc'])}" for entry in groups]
         yield "23a", "AUROC by subgroup", format_list(subgroups, MAX_LISTED)
@@ -182,8 +187,10 @@ def _format_missing_data(release: ReleaseInfo) -> str:
     if release.get("several"):
         texts.append("An image without a label for a finding is used neither to train nor to evaluate that finding")
     texts.append("Hospitals suppress classes with few patients")
-    if rest := release["evaluation"].get("rest"):
-        texts.append(f"Where there are enough such patients, they are pooled as another diagnosis: {rest['patients']}")
+    if rare_classes := release["evaluation"].get("rest"):
+        texts.append(
+            f"Where there are enough such patients, they are pooled as another diagnosis: {rare_classes['patients']}"
+        )
     if any(excluded.values()):
         exclusions = [f"{name} {number}" for name, number in excluded.items() if number]
         texts.append(f"Held-out patients excluded for either reason, rounded up: {format_list(exclusions, MAX_LISTED)}")
@@ -193,7 +200,7 @@ def _format_missing_data(release: ReleaseInfo) -> str:
 
 
 def _format_field(release: ReleaseInfo, field: str) -> str:
-    """List the values of a field of `datavector.card_fields`: the policy's, then each hospital's."""
+    """List the values of a field of `datavector.card_fields`: the aggregator operator's, then each hospital's."""
     hospitals = release["evaluation"]["hospitals"]
     values = {name: metrics.get("about", {}).get(field, MISSING) for name, metrics in hospitals.items()}
     if policy_value := release.get("about", {}).get(field):
@@ -202,7 +209,7 @@ def _format_field(release: ReleaseInfo, field: str) -> str:
 
 
 def _format_head(head: HeadOrigin) -> str:
-    """The origin of the head."""
+    """Describe how the classifier head was obtained. Guests are hospitals that send only noisy statistics."""
     if head["kind"] == "merged":
         text = "merged"
     elif head["kind"] == "site":

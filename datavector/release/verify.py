@@ -1,4 +1,8 @@
-"""Verify a release folder: signature, checksums, consistency of its files, and parity with the stored logits."""
+"""Verify a release folder: signature, checksums, consistency of its files, and parity with the stored logits.
+
+*Parity* means that this machine computes the same logits for the release's synthetic probe images as the aggregator did
+at export.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +65,9 @@ def verify_release(path: Path, ca: Path | None = None) -> VerificationReport:
 
     Args:
         ca: a PEM file of the CA whose signature is required; None skips the signature check.
+
+    Raises:
+        ReleaseError: `SHA256SUMS` is missing or malformed. Other faults of the release are returned as failed checks.
     """
     listed = read_checksums(path)
     actual = hash_files(path)
@@ -134,16 +141,16 @@ def _check_opset(release: _Release) -> str:
 def _check_metadata(release: _Release) -> str:
     actual = release.session.get_modelmeta().custom_metadata_map
     expected = model_metadata(release.description)
-    if release.description["format"] == RELEASE_2:
+    if release.description["format"] == RELEASE_2:  # its metadata lack `input`, and have keys that are now unused
         expected.pop("input")
         actual = {key: value for key, value in actual.items() if key in expected}
     mismatched = sorted(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
     if mismatched:
         raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {', '.join(mismatched)}")
-    properties = json.loads(release.session.get_modelmeta().description or "{}")
+    properties = json.loads(release.session.get_modelmeta().description or "{}")  # the ONNX doc string
     for key, default, meaning in (
-        ("several", False, "how many labels an image has"),
-        ("pictures", 1, "what has a label"),
+        ("several", False, "how many labels an image has"),  # whether the model is multi-label
+        ("pictures", 1, "what has a label"),  # the maximum number of images that are classified together
     ):
         if properties.get(key, default) != release.description.get(key, default):
             raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {meaning}")
@@ -172,21 +179,19 @@ def _check_interface(release: _Release) -> str:
     values = (*release.session.get_inputs(), *release.session.get_outputs())
     signatures = {value.name: (value.type, value.shape) for value in values}
     is_case_level = release.description.get("pictures", 1) > 1
-    outputs = {
-        "logits": not is_case_level,
-        "probabilities": not is_case_level,
-    }  # True for those with a row for each image
+    # By output: whether it has a row per image. A case-level model pools its whole batch into one row.
+    outputs = {"logits": not is_case_level, "probabilities": not is_case_level}
     if is_case_level:
         outputs |= {IMAGE_PROBABILITIES: True, IMAGE_WEIGHTS: True}
     if set(signatures) != {"images", *outputs}:
         raise _CheckFailed(f"inputs and outputs are {', '.join(signatures)}")
     tensor_type, shape = signatures["images"]
-    measured = Input.parse(release.description["input"]).values == "measured"
+    measured = Input.parse(release.description["input"]).values == "measured"  # such as Hounsfield units
     dtype, channels = ("float", []) if measured else ("uint8", [3])
     if (
         tensor_type != f"tensor({dtype})"
         or shape[3:] != channels
-        or not all(isinstance(size, str) for size in shape[:3])
+        or not all(isinstance(size, str) for size in shape[:3])  # dynamic dimensions have names, not numbers
     ):
         raise _CheckFailed(
             f"images is {tensor_type} {shape}, not {dtype} with open batch, height and width, then {channels}"
@@ -215,6 +220,7 @@ def _check_parity(release: _Release) -> str:
     return f"{message} at most"
 
 
+# Each check returns what it observed, or raises _CheckFailed.
 _CHECKS: dict[str, Callable[[_Release], str]] = {
     "onnx": _check_onnx,
     "opset": _check_opset,
