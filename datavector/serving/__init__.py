@@ -1,4 +1,6 @@
-"""`datavector serve`: an inference server for releases, over the v2 inference protocol and for plain image files.
+"""`datavector serve`: an inference server for releases (the folders of published models).
+
+It accepts plain image files, and tensors in the "v2" inference protocol of KServe and Triton.
 
 | module | purpose |
 |---|---|

@@ -34,7 +34,7 @@ class Tokens:
         if scheme.lower() == "basic":
             try:
                 credential = b64decode(credential).decode().partition(":")[2]
-            except ValueError:  # neither Base64 nor UTF-8
+            except ValueError:  # not Base64, or not UTF-8
                 return False
         with suppress(OSError, ValueError):  # while the file is unreadable, the last tokens read stay valid
             self._tokens = self._read()
@@ -55,7 +55,7 @@ class Certificate:
         self.renew()
 
     def renew(self) -> None:
-        """Reload the files if they have changed."""
+        """Reload the files if they have changed. If they are unusable, raise CertificateError and keep the old pair."""
         try:
             mtime_ns = max(path.stat().st_mtime_ns for path in self._files)
             if mtime_ns != self._loaded_mtime_ns:
@@ -63,7 +63,7 @@ class Certificate:
                 ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(*self._files)
                 self.context.load_cert_chain(*self._files)
                 self._loaded_mtime_ns = mtime_ns
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # includes ssl.SSLError
             raise CertificateError(
                 f"{self._files[0]} and {self._files[1]} cannot be used ({error.strerror or error})",
                 remedy="give a certificate with its chain, and its key without a password, as PEM files",

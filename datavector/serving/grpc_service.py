@@ -1,4 +1,4 @@
-"""The v2 inference protocol over gRPC, with the protobuf messages of Triton's client."""
+"""KServe's v2 inference protocol over gRPC, with the protobuf messages of Triton's client."""
 
 from __future__ import annotations
 
@@ -43,12 +43,13 @@ RPC_NAMES = (
     "ModelStatistics",
     "ModelInfer",
 )
-HEALTH_CALLS = ("ServerLive", "ServerReady")  # probes need no token
+HEALTH_CALLS = ("ServerLive", "ServerReady")  # Kubernetes' probes need no token
 GRPC_CODES: dict[type[DataVectorError], grpc.StatusCode] = {
     NotFound: grpc.StatusCode.NOT_FOUND,
     NotReady: grpc.StatusCode.UNAVAILABLE,
 }
-CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}  # the field with a tensor's values, if not raw
+# By datatype, the protobuf field that holds a tensor's values if the client does not send raw bytes.
+CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}
 
 
 async def start_grpc(
@@ -89,8 +90,8 @@ def _handler(name: str, models: ModelPool, tokens: Tokens | None) -> grpc.RpcMet
         except DataVectorError as error:
             await context.abort(GRPC_CODES.get(type(error), grpc.StatusCode.INVALID_ARGUMENT), str(error))
 
-    request = getattr(messages, f"{name}Request")
-    return grpc.unary_unary_rpc_method_handler(call, request.FromString, response_type.SerializeToString)
+    request_type = getattr(messages, f"{name}Request")
+    return grpc.unary_unary_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
 
 
 async def _dispatch(models: ModelPool, name: str, request: Any) -> dict[str, Any]:
@@ -120,8 +121,9 @@ async def _infer(models: ModelPool, request: Any) -> dict[str, Any]:
     numbers = getattr(tensor.contents, CONTENT_FIELDS.get(tensor.datatype, "uint_contents"))
     data = memoryview(request.raw_input_contents[0]) if request.raw_input_contents else np.array(numbers)
     images = parse_images(tensor.name, tensor.datatype, list(tensor.shape), data, served.model.input)
-    class_counts = {output.name: output.parameters["classification"].int64_param for output in request.outputs}
-    requested = resolve_outputs(class_counts, served.model)
+    # Triton's classification extension: the number of top classes to return per output; 0 for raw values.
+    top_k_by_output = {output.name: output.parameters["classification"].int64_param for output in request.outputs}
+    requested = resolve_outputs(top_k_by_output, served.model)
     outputs = select_outputs(await models.infer(served, images), requested, served.model)
     return {
         "model_name": served.name,

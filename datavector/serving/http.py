@@ -1,4 +1,4 @@
-"""The HTTP API: the v2 inference protocol, and /predict for plain image files."""
+"""The HTTP API: KServe's v2 inference protocol, and /predict for plain image files."""
 
 from __future__ import annotations
 
@@ -92,9 +92,11 @@ class ApiHandlers:
         ]
 
     async def predict(self, request: Request) -> Response:
-        """Classify an image file or a case. GET is routed here so that it gets a usage hint.
+        """Classify an image file, or a case (a set of images with one prediction).
 
-        An image-level model takes the first file, and notes the others in `left_out`.
+        GET is routed here so that it gets a usage hint.
+
+        An image-level model takes the first file, and the response's `left_out` says how many others were ignored.
         """
         frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
         files = await read_files(request, self._max_request_mib)
@@ -162,7 +164,7 @@ def wants_dicom(request: Request) -> bool:
 
 
 def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, input: Input, frame: int = 0) -> Response:
-    """Return the structured report and the result page as a multipart response, like DICOMweb.
+    """Return a prediction as DICOM objects (a structured report and a rendered page), multipart as in DICOMweb.
 
     Raises:
         HTTPException: the packages for writing DICOM are not installed.
@@ -195,7 +197,7 @@ def read_number(text: str | None, error_message: str) -> int:
     """Parse an optional positive integer of up to 9 digits; 0 if it is absent.
 
     Raises:
-        HTTPException: it is invalid, with `error_message`.
+        HTTPException: the text is not such a number. The status is 400, with `error_message`.
     """
     if text is None:
         return 0
@@ -218,17 +220,18 @@ async def stream_body(request: Request, max_request_mib: int, too_large_message:
     if encoding not in ("identity", "gzip", "x-gzip", "deflate"):
         raise HTTPException(415, f"the request is compressed with {encoding}; use gzip or deflate, or send it as it is")
     decompressor = None if encoding == "identity" else zlib.decompressobj(zlib.MAX_WBITS | GZIP_OR_ZLIB)
-    received = size = 0
+    received_bytes = unpacked_bytes = 0
     try:
         async for chunk in request.stream():
-            received += len(chunk)
-            unpacked = decompressor.decompress(chunk, max_bytes + 1 - size) if decompressor else chunk
-            size += len(unpacked)
-            if max(received, size) > max_bytes:
+            received_bytes += len(chunk)
+            # Inflate at most one byte beyond the limit, which detects a decompression bomb without unpacking it.
+            unpacked = decompressor.decompress(chunk, max_bytes + 1 - unpacked_bytes) if decompressor else chunk
+            unpacked_bytes += len(unpacked)
+            if max(received_bytes, unpacked_bytes) > max_bytes:
                 raise too_large
             yield unpacked
-        if decompressor and received and not decompressor.eof:
-            raise zlib.error
+        if decompressor and received_bytes and not decompressor.eof:
+            raise zlib.error  # the compressed stream is truncated
     except zlib.error as error:
         raise HTTPException(400, f"the request is not compressed with {encoding}, as its header says") from error
 
@@ -267,11 +270,11 @@ async def read_form_files(form: FormData) -> list[UploadedFile]:
 class InMemoryFormParser(MultiPartParser):
     """A form parser that never spools files to disk."""
 
-    spool_max_size = 0
+    spool_max_size = 0  # no limit, for SpooledTemporaryFile
 
 
 async def read_form(request: Request, max_request_mib: int) -> FormData:
-    """Parse a request's multipart form; empty if there is none.
+    """Parse a request's multipart form; empty if there is none, or if it is malformed.
 
     Raises:
         HTTPException: it is too large, cannot be decompressed, or has too many files.

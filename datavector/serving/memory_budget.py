@@ -15,11 +15,11 @@ from datavector.utils.cpu_memory import available_memory
 MEBIBYTE = 2**20
 RESERVED_BYTES = 512 * MEBIBYTE  # for the process, its models, and uploads in progress
 MAX_BATCH_SIZE = 32  # images
-MAX_BATCH_PIXELS = 2**24  # including padding
-ACTIVATION_BYTES_PER_PIXEL = 200  # RESERVED_BYTES covers those of MAX_BATCH_SIZE images
-DECODE_BYTES_PER_PIXEL = 12
-M_MMAP_THRESHOLD = -3
-LARGE_BLOCK = 8 * MEBIBYTE  # Pillow's blocks have 16 MiB
+MAX_BATCH_PIXELS = 2**24  # of all images of a batch, including padding
+ACTIVATION_BYTES_PER_PIXEL = 200  # of the resized input; RESERVED_BYTES covers the first MAX_BATCH_SIZE images
+DECODE_BYTES_PER_PIXEL = 12  # estimated peak while an image file is decoded
+M_MMAP_THRESHOLD = -3  # the number of this `mallopt` parameter in glibc's malloc.h
+LARGE_BLOCK = 8 * MEBIBYTE  # allocations of this size or more use mmap; that includes Pillow's 16 MiB blocks
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -32,10 +32,11 @@ def max_batch_size(height: int, width: int, input: Input) -> int:
 def estimate_bytes(image_count: int, height: int, width: int, input: Input, *, is_case: bool = False) -> int:
     """Estimate the peak bytes of running inference on images of one size.
 
-    The graph converts each pixel to three float32 values, and copies them once more when it pads.
+    The input takes up to 4 bytes per pixel. The ONNX graph converts each pixel of a batch to three float32 values (12
+    bytes), and copies them once more when it pads.
 
     Args:
-        is_case: the images are one case, and so cannot be split into batches.
+        is_case: the images get one joint prediction (they are a case), and so cannot be split into batches.
     """
     pixels = height * width
     batch_size = image_count if is_case else min(image_count, max_batch_size(height, width, input))
@@ -50,7 +51,7 @@ def _padded_pixels(height: int, width: int, input: Input) -> int:
 
 def release_freed_memory_early() -> None:
     """Make glibc return large blocks to the system as soon as they are freed, as other C libraries do."""
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # other C libraries may have no `mallopt`
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK)
 
 
@@ -68,7 +69,10 @@ async def in_thread(function: Callable[P, T], *arguments: P.args, **keywords: P.
 
 
 class MemoryBudget:
-    """A number of bytes that requests reserve, first come, first served."""
+    """A number of bytes that requests reserve, first come, first served.
+
+    By default it is the available memory minus RESERVED_BYTES, but at least a quarter of the available memory.
+    """
 
     def __init__(self, size: int | None = None) -> None:
         available = available_memory()

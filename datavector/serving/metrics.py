@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+# Dashboards rely on the metric names, so older words remain in them: "answers" are responses, and a "look" is a poll.
 METRICS = CollectorRegistry()
 RESPONSES = Counter("datavector_serving_answers", "HTTP responses, by status code.", ["code"], registry=METRICS)
 IMAGES = Counter("datavector_serving_images", "Images that a model has processed.", ["model"], registry=METRICS)
@@ -13,6 +14,7 @@ MODEL_SECONDS = Histogram(
     ["model"],
     registry=METRICS,
 )
+# To confirm a model version is to state that it has not been revoked.
 CONFIRMED = Gauge(
     "datavector_serving_confirmed_timestamp_seconds",
     "When the aggregator last confirmed the served version, in Unix time.",

@@ -20,12 +20,12 @@ from datavector.serving.auth import TOKEN_REQUIRED_MESSAGE, Tokens
 from datavector.serving.memory_budget import MEBIBYTE
 from datavector.serving.metrics import RESPONSES
 
-MAX_DISCARDED_BYTES = 1024 * MEBIBYTE
+MAX_DISCARDED_BYTES = 1024 * MEBIBYTE  # of a refused request's body, which is read before responding; see RequestGate
 IDLE_TIMEOUT_SECONDS = 30  # an upload that is idle for so long is aborted
-IDLE_CHECKS = 6  # per idle timeout, to see whether an upload blocks others
-HEALTH_PATHS = ("/v2/health/live", "/v2/health/ready")  # probes need no token
+IDLE_CHECKS = 6  # how often, within one idle timeout, a waiting upload is checked for blocking others
+HEALTH_PATHS = ("/v2/health/live", "/v2/health/ready")  # Kubernetes' probes need no token
 # One queue per size class: (largest request, bytes buffered before uploads take turns). So a small image never waits
-# for a photograph, nor a photograph for a study.
+# for a large photograph, nor a photograph for a whole CT study.
 UPLOAD_QUEUES = ((MEBIBYTE, 32 * MEBIBYTE), (16 * MEBIBYTE, 48 * MEBIBYTE), (math.inf, 64 * MEBIBYTE))
 MIN_BYTES_PER_SECOND = MEBIBYTE / 2  # for an upload that blocks others
 SPEED_GRACE_SECONDS = 5  # before an upload's speed is judged
@@ -41,7 +41,8 @@ class JsonLineResponse(JSONResponse):
 class UploadQueue:
     """The requests of one size class that are being uploaded or processed.
 
-    Once they buffer more than `max_bytes`, only one upload at a time proceeds, and it must be fast while others wait.
+    Once they buffer more than `max_bytes`, only one upload at a time proceeds, and it is aborted if it is slow while
+    others wait.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -159,6 +160,7 @@ class _Exchange:
         """Run the application, and cancel it if the client disconnects."""
         handler = asyncio.ensure_future(app(self._scope, self._read, self._send_response))
         disconnect = asyncio.ensure_future(self._wait_for_disconnect())
+        # Cancel the handler when the client disconnects, but not when `finally` cancels the wait for that.
         disconnect.add_done_callback(lambda task: task.cancelled() or handler.cancel())
         try:
             await asyncio.wait((handler,))
@@ -179,14 +181,16 @@ class _Exchange:
 
     async def _read(self) -> Message:
         if self.body_received.is_set():
-            await asyncio.Event().wait()  # `_wait_for_disconnect` receives the only remaining message
+            # Wait until cancelled: the only remaining message is the disconnect, which `_wait_for_disconnect` takes.
+            await asyncio.Event().wait()
         message = await self._next_part()
         await self._upload.queue.count(self._upload, message.get("body", b""))
         return message
 
     async def _next_part(self) -> Message:
+        """Receive the next part of the body. An idle or too slow upload gives a disconnect message instead."""
         message: Message = {"type": "http.disconnect"}
-        for _ in range(IDLE_CHECKS):  # one wait may expire while the server itself is stalled
+        for _ in range(IDLE_CHECKS):  # several short waits, as a single one could expire while the server is stalled
             with suppress(TimeoutError):
                 async with timeout(IDLE_TIMEOUT_SECONDS / IDLE_CHECKS):
                     message = await self._receive()

@@ -1,4 +1,9 @@
-"""The served models, with dynamic batching: requests that wait for the same model run as one batch."""
+"""The served models, with dynamic batching: requests that wait for the same model run as one batch.
+
+A *release* is the folder of one version of a model. A *case-level* model gives one prediction for a *case*: a set of
+images, such as the slices of a CT study. The aggregator, which publishes releases, can revoke them, and regularly
+*confirms* that the served ones are still valid.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +45,14 @@ from datavector.utils.cpu_memory import available_cores
 if TYPE_CHECKING:
     from datavector.pacs.settings import ArchiveSettings
 
-MAX_IMAGES_PER_STUDY = 16  # that an image-level model gets of one PACS study
-COMMON_OUTPUTS = ("logits", "probabilities")  # of every model; one row for a whole case
+MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
+COMMON_OUTPUTS = ("logits", "probabilities")  # all models have these; a case-level model gives one row per case
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
 CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
 RETRY_LATER = "retry later: the next version is loaded automatically"
 
-# The remedies of the data layer address people who prepare a training set. Clients get these instead.
+# Errors of `datavector.data` carry advice (a remedy) for people who prepare a training set. Clients of the server get
+# the remedies below instead.
 _UNUSABLE_FILE_CODES = (
     DataErrorCode.EMPTY_FILE,
     DataErrorCode.UNKNOWN_FORMAT,
@@ -74,7 +80,7 @@ class CaseResult(NamedTuple):
     """A case-level prediction, with what the web UI needs to explain it.
 
     Attributes:
-        shares: each image's share of each class's probability, shape (images, classes).
+        shares: each image's pooling weight for each class, shape (images, classes).
     """
 
     prediction: Prediction
@@ -158,8 +164,10 @@ class ServedModel:
         with MODEL_SECONDS.labels(self.name).time():
             parts = [self.model.run(images[start : start + batch_size]) for start in range(0, len(images), batch_size)]
         IMAGES.labels(self.name).inc(len(images))
-        ends = np.cumsum([len(part) for part in requests])[:-1]
-        split_outputs = {name: np.split(np.concatenate([part[name] for part in parts]), ends) for name in parts[0]}
+        request_ends = np.cumsum([len(part) for part in requests])[:-1]
+        split_outputs = {
+            name: np.split(np.concatenate([part[name] for part in parts]), request_ends) for name in parts[0]
+        }
         return [dict(zip(split_outputs, arrays, strict=True)) for arrays in zip(*split_outputs.values(), strict=True)]
 
     def _max_batch_size(self, images: NDArray[Any]) -> int:
@@ -189,8 +197,9 @@ class ModelPool:
         self.served: dict[str, ServedModel] = {}
         self.ended: dict[str, str] = {}
         self._memory = MemoryBudget()
-        self._decoding = asyncio.Semaphore(available_cores())  # further threads would only slow the models
-        self._opening = asyncio.Lock()  # at most one case holds files outside the memory budget
+        self._decoding = asyncio.Semaphore(available_cores())  # more decoding threads would only slow inference
+        # A case's files are unpacked before its memory can be reserved, so only one case at a time is unpacked.
+        self._opening = asyncio.Lock()
 
     @property
     def ready(self) -> bool:
@@ -211,6 +220,7 @@ class ModelPool:
         Raises:
             NotFound: there is no such model or version.
             NotReady: the model has no version now, or its confirmation is stale.
+            UsageError: no name is given, and there are several models but no default.
         """
         names = ", ".join(sorted(self.served))
         if not name and self.default_name:
@@ -301,14 +311,15 @@ class ModelPool:
                         # A single file must be readable. Several are treated as a folder, which may hold other files.
                         paths = {path.parent for path in names} if len(names) > 1 else names
                         dataset = await in_thread(ImageDataset.from_uploaded_files, paths, model.classes, series)
-                        pixels = await in_thread(dataset.max_pixel_count, model.input)
+                        pixel_count = await in_thread(dataset.max_pixel_count, model.input)
                         dataset = replace(
                             dataset, case_notes=[*dataset.case_notes, *await in_thread(_note_non_images, names)]
                         )
                     side = dataset.max_side(model.input)
-                    size = 2 * sum(len(content) for _, content in files) + DECODE_BYTES_PER_PIXEL * pixels
-                    size += estimate_bytes(len(dataset.image_refs), side, side, model.input, is_case=True)
-                    await reservation.enter_async_context(self._memory.reserve(size))
+                    # The files are in memory twice: as uploads, and as in-memory temporary files.
+                    needed_bytes = 2 * sum(len(content) for _, content in files) + DECODE_BYTES_PER_PIXEL * pixel_count
+                    needed_bytes += estimate_bytes(len(dataset.image_refs), side, side, model.input, is_case=True)
+                    await reservation.enter_async_context(self._memory.reserve(needed_bytes))
                 with client_errors(names):
                     async with self._decoding:
                         case = await in_thread(dataset.load_case, model.input)
@@ -323,9 +334,10 @@ class ModelPool:
         return self.find(name).version
 
     async def classify_study(self, study: Path, settings: ArchiveSettings) -> StudyPrediction:
-        """Classify a study folder for the DICOM listener.
+        """Classify a folder with one study, which the DICOM listener has received from the hospital's PACS.
 
-        An image-level model gets up to MAX_IMAGES_PER_STUDY images, sampled evenly.
+        An image-level model gets up to MAX_IMAGES_PER_STUDY images, sampled evenly. Unreadable images are skipped and
+        counted; UnreadableData is raised only if nothing can be classified.
         """
         served = self.find(settings.model)
         model = served.model
@@ -343,11 +355,11 @@ class ModelPool:
         side = dataset.max_side(model.input)
         for sample in [dataset] if is_case_level else single_images:
             try:
-                pixels = await in_thread(sample.max_pixel_count, model.input)
-                size = DECODE_BYTES_PER_PIXEL * pixels + estimate_bytes(
+                pixel_count = await in_thread(sample.max_pixel_count, model.input)
+                needed_bytes = DECODE_BYTES_PER_PIXEL * pixel_count + estimate_bytes(
                     len(sample.image_refs), side, side, model.input, is_case=is_case_level
                 )
-                async with self._memory.reserve(size):
+                async with self._memory.reserve(needed_bytes):
                     async with self._decoding:
                         case = await in_thread(sample.load_case, model.input)
                     outputs = await served.infer(case.images)
@@ -365,7 +377,8 @@ class ModelPool:
             notes += dataset.case_notes
         if errors:
             notes.append(Note(f"{format_count(len(errors), 'unreadable image')} left out."))
-        prediction["left_out"] = [*prediction["left_out"], *notes]  # of the last prediction
+        # The notes on the whole study are attached to the last prediction.
+        prediction["left_out"] = [*prediction["left_out"], *notes]
         decoded_count = sum(len(entry.images) for entry in predictions)
         return StudyPrediction(predictions, model.input, unreadable=len(dataset.image_refs) - decoded_count)
 
@@ -410,7 +423,8 @@ def _decode(path: Path, input: Input, frame: int) -> NDArray[Any]:
 
 
 def _note_non_images(files: Collection[Path]) -> list[Note]:
-    """Return a note on a case's files that are not images, if any. A lone file gets an error elsewhere instead."""
+    """Return a note on a case's files that are not images, if any. A single such file causes an error instead."""
+    # `as_files` gives a path a suffix if it recognises the file's format.
     non_images = [path for path in files if not (path.suffix or is_dicom(path))]
     if not non_images or len(files) == 1:
         return []

@@ -8,13 +8,13 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 GRID_SIZE = 7  # cells per side
-MIN_SCORE_DROP = 0.05  # below this, no cell is highlighted
+MIN_SCORE_DROP = 0.05  # if no occlusion lowers the probability by this much, no cell is highlighted
 
 
 def occlude_cells(image: NDArray[Any]) -> NDArray[Any]:
     """Return one copy of an image per grid cell, in row-major order, with that cell and its neighbours occluded.
 
-    The fill is the image's mean colour. A single cell would be too small to hide a finding.
+    The fill is the image's mean colour. A single cell would be too small to hide a lesion.
 
     Args:
         image: one model input, shape (height, width, ...).

@@ -1,4 +1,9 @@
-"""Polls a folder of releases: loads new versions, and unloads revoked ones."""
+"""Polls a folder of releases: loads new versions, and unloads revoked ones.
+
+A *release* is the folder of one version of a model. The aggregator keeps its releases in its data folder, the *store*,
+with one symbolic link per model to the version to serve. It revokes a version by removing it, for example when a
+hospital withdraws its contribution.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from datavector.serving.status_overview import OVERVIEW_FILE, read_default_model
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-RELOAD_RETRY_SECONDS = 30  # until a refused release is read again, unless it is signed anew
+RELOAD_RETRY_SECONDS = 30  # a release that failed to load is tried again after this, or as soon as it changes
 RELEASES_OF_STORE = "releases"  # the folder in an aggregator's store
 EXPECTED_LAYOUT = (
     f"expected there: {MODEL_FILE}, the link {CURRENT_LINK} of `datavector release fetch --watch`, "
@@ -52,7 +57,7 @@ class ReleaseSnapshot(NamedTuple):
 class ReleaseWatcher:
     """Keeps the served models in step with the releases in a folder.
 
-    Releases are identified by the name of the symbolic link to them; that of a single release is "".
+    Releases are identified by the name of the symbolic link to them; if `path` is itself a release, that name is "".
 
     Args:
         path: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
@@ -69,7 +74,7 @@ class ReleaseWatcher:
         self._frequencies = frequencies
         self._loaded: dict[str, tuple[ReleaseSnapshot, ServedModel]] = {}  # by link
         self._refused: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the refusal
-        self._last_messages: dict[str, str] = {}  # by link
+        self._last_messages: dict[str, str] = {}  # by link; empty until something is logged, which marks startup
 
     async def poll(self, models: ModelPool) -> None:
         """Poll once: unload the releases that are gone, and load new or changed ones.
@@ -79,7 +84,7 @@ class ReleaseWatcher:
         """
         try:
             releases = self._scan()
-        except OSError as error:  # which does not mean that a release was revoked
+        except OSError as error:  # an unreadable folder does not mean that its releases were revoked
             self._log_once(
                 "", f"{self._path} cannot be read ({error.strerror}), and its models are still served", logging.WARNING
             )
@@ -113,14 +118,14 @@ class ReleaseWatcher:
         try:
             model = await asyncio.to_thread(Model.open, release.folder, self._ca)
         except DataVectorError as error:
-            if not (link or self._last_messages):  # a single release at startup: no other one can replace it
+            if not (link or self._last_messages):  # at startup, with `path` itself the release: nothing can replace it
                 raise
             self._refused[link] = release, time.monotonic()
             self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
             return
         name = link
         if link in ("", CURRENT_LINK):
-            name = model.version.rpartition("-")[0] or model.version
+            name = model.version.rpartition("-")[0] or model.version  # the version "brain-1" is served as "brain"
         if link in self._loaded and self._loaded[link][1].name != name:
             self._unload(link, models, f"was replaced by {model.version}")
         prevalence = None
@@ -168,7 +173,7 @@ class ReleaseWatcher:
         )
 
     def _confirmed(self) -> datetime | None:
-        """Return when the aggregator last confirmed these releases; None if that is unknown.
+        """Return when the aggregator last confirmed that these releases are valid; None if that is unknown.
 
         That is the aggregator's last heartbeat in its store, or the last contact of `release fetch --watch`.
         """

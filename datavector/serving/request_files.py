@@ -48,6 +48,7 @@ def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[Uplo
         unpacked += members
     if len(unpacked) > MAX_FILES_PER_REQUEST:
         raise _too_many_files_error(len(unpacked))
+    # Padding numbers with zeros makes the alphabetical order numerical.
     return sorted(unpacked, key=lambda file: re.sub(r"\d+", lambda number: number[0].zfill(20), file.name))
 
 
@@ -63,9 +64,8 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
     Args:
         size: bytes of the request's earlier files, which count towards `max_request_mib`.
     """
-    if (
-        count := content.count(ZIP_ENTRY_SIGNATURE)
-    ) > MAX_FILES_PER_REQUEST:  # before zipfile parses millions of entries
+    # Count the entries cheaply first, so that zipfile never parses millions of them.
+    if (count := content.count(ZIP_ENTRY_SIGNATURE)) > MAX_FILES_PER_REQUEST:
         raise _too_many_files_error(count)
     try:
         with zipfile.ZipFile(BytesIO(content)) as archive:
@@ -84,7 +84,7 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
             members = [UploadedFile(entry.filename, archive.read(entry)) for entry in entries]
     except DataVectorError:
         raise
-    except RuntimeError as error:  # NotImplementedError is one, too
+    except RuntimeError as error:  # a password, or an unsupported compression (NotImplementedError)
         raise UnreadableData(
             "the zip is locked with a password, or packed in a rare way", remedy="send an ordinary zip"
         ) from error
@@ -102,8 +102,9 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
 def as_files(uploads: Sequence[UploadedFile]) -> Iterator[Mapping[Path, str]]:
     """Yield a temporary path for each upload, mapped to the name under which it was sent.
 
-    The paths do not contain those names, and sort in the order of `uploads`. Exports often repeat a file name in
-    several folders, and forms drop folders, so the second `4.dcm` is called `4.dcm (2)`.
+    The paths do not contain those names, and sort in the order of `uploads`. DICOM exports often repeat a file name in
+    several folders, and browsers upload only the name. Repeats are therefore numbered: the second `4.dcm` is called
+    `4.dcm (2)`.
     """
     with ExitStack() as stack:
         try:
@@ -115,10 +116,10 @@ def as_files(uploads: Sequence[UploadedFile]) -> Iterator[Mapping[Path, str]]:
                 path = folder / f"{index:05}{detect_extension(name, content)}"
                 path.symlink_to(stack.enter_context(as_file(content)))
                 occurrences[name] += 1
-                unique = name
-                while occurrences[name] > 1 and (unique := f"{name} ({occurrences[name]})") in original_names:
+                unique_name = name
+                while occurrences[name] > 1 and (unique_name := f"{name} ({occurrences[name]})") in original_names:
                     occurrences[name] += 1
-                names_by_path[path] = unique
+                names_by_path[path] = unique_name
         except OSError as error:
             raise _no_space_error(error) from error
         yield names_by_path

@@ -1,4 +1,8 @@
-"""The process behind `datavector serve`."""
+"""The process behind `datavector serve`.
+
+A *release* is the folder of one version of a model, and the *store* is the aggregator's data folder. The aggregator can
+revoke releases, and regularly *confirms* that the served ones are still valid.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ logger = logging.getLogger(__name__)
 GRACE_SECONDS = 20  # at shutdown, for requests in progress
 ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104
 KEEP_ALIVE_SECONDS = 75  # longer than the 60 s after which load balancers close idle connections
-REPEAT_LOG_SECONDS = 600
+REPEAT_LOG_SECONDS = 600  # between two log messages about too many open files
 
 
 @dataclass(frozen=True)
@@ -91,8 +95,9 @@ def run(
 
     Args:
         source: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
-        fetch_command: a subprocess that keeps the folder current. If it exits, revocations would go unnoticed, so the
-            server stops too.
+        pages: creates the routes of the web UI.
+        fetch_command: the command line of a subprocess that keeps the folder current. If it exits, revocations would go
+            unnoticed, so the server stops too.
         background_tasks: run for as long as the server does. If one ends, the server stops.
     """
     configure_logging(options.log_format, options.log_level)
@@ -116,7 +121,7 @@ async def _serve(
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _load_certificate(options)
     if options.frequencies:
-        Prevalence.read(options.frequencies)
+        Prevalence.read(options.frequencies)  # only to refuse an invalid file at startup
     watcher = ReleaseWatcher(source, options.ca, options.frequencies)
     models = ModelPool(timedelta(days=options.max_stale_days) if options.max_stale_days else None)
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
@@ -133,7 +138,7 @@ async def _serve(
         _check_confirmation(source, models.confirmed, options.max_stale_days)
     grpc_server = None
     if options.grpc:
-        from datavector.serving.grpc_service import start_grpc  # its messages take a second to import
+        from datavector.serving.grpc_service import start_grpc  # its protobuf messages take a second to import
 
         grpc_server = await start_grpc(
             models, options.grpc, max_request_mib=options.max_request_mib, tokens=tokens, certificate=certificate
@@ -208,12 +213,16 @@ def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Co
         timeout_graceful_shutdown=GRACE_SECONDS,
     )
     config.load()
+    # Use our own TLS context instead of uvicorn's, so that the certificate can be renewed without a restart.
     config.ssl = certificate.context if certificate else None
     return config
 
 
 def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float) -> None:
-    """Warn if the folder seems unmaintained. With a staleness limit, refuse a release that can never be confirmed."""
+    """Warn if nothing has recently confirmed the releases.
+
+    With `max_stale_days`, refuse a bare release folder: nothing confirms it, so every request would fail.
+    """
     if confirmed is None and max_stale_days and (source / MODEL_FILE).is_file():
         raise UsageError(
             f"nothing in {source} records when the aggregator last confirmed it, which --max-stale-days needs",
@@ -294,7 +303,7 @@ def _listen(address: str) -> socket.socket:
         family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
         socket_address = ("::" if is_dual_stack else host, int(port))
         server_socket = socket.create_server(socket_address, family=family, backlog=2048, dualstack_ipv6=is_dual_stack)
-        server_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each response waits 40 ms
+        server_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else delayed ACKs add 40 ms
         return server_socket
     except (OSError, ValueError, OverflowError) as error:
         raise UsageError(f"{address} cannot be listened on ({error})", remedy="give a free HOST:PORT") from error

@@ -1,7 +1,10 @@
 """The status summary that the aggregator writes into its store, for the web UI of `datavector serve --web`.
 
-The web UI must not see hospitals' vectors, so it reads only three folders of the store: `overview`, `releases` and
-`seen`. The field names of the records are keys of the stored file. Do not rename them.
+The *store* is the aggregator's data folder. The web UI must not see the hospitals' weight updates in it, so it reads
+only three folders: `overview`, `releases` and `seen` (each hospital's last contact).
+
+A *policy* holds the rules for merging one model, and gives that model its name. A *version* is one result of merging.
+The field names of the dataclasses are keys of the stored file. Do not rename them.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from datavector.utils.fs import atomic_write, write_json
 
 OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
-READY = "Ready"  # phase of the versions that have a release
+READY = "Ready"  # the phase of a version that is built and published
 MODEL_ONLY_MESSAGE = (
     "This server has only the model. Ask the aggregator's operator about newer versions and participants."
 )
@@ -133,16 +136,18 @@ def _is_stale(heartbeat: datetime) -> bool:
 
 
 def record_default_model(store: Path, policies: Collection[str], served: Collection[str]) -> None:
-    """Record the default model for requests that name none: the one that was served alone, while its policy exists.
+    """Record the default model for requests that name none.
 
-    So adding a second policy changes nothing for such clients, even while the first policy has no model.
+    A model becomes the default when it is the only one served, and stays the default as long as its policy exists. So
+    adding a second policy changes nothing for such clients, even while the first policy has no model.
 
     Args:
-        served: the policies that have a model now.
+        policies: the names of all policies.
+        served: the names of those that have a model now.
     """
     if read_default_model(store) not in policies:
         with atomic_write(store / DEFAULT_MODEL_FILE) as file:
-            file.write("".join(served if len(served) == 1 else ()).encode())
+            file.write("".join(served if len(served) == 1 else ()).encode())  # the only name, or ""
 
 
 def read_default_model(store: Path) -> str:
@@ -179,7 +184,11 @@ def read_overview(source: Path) -> Overview:
 
 
 def _read_last_contacts(store: Path) -> dict[str, str]:
-    """Return each hospital's last contact as text, newest first. Denied hospitals have the time 0, and are omitted."""
+    """Return each hospital's last contact as text, newest first.
+
+    That time is the modification time of its file in `seen`. It is 0 for hospitals that are denied access, which are
+    omitted.
+    """
     times = sorted(((path.stat().st_mtime, path.name) for path in (store / "seen").glob("*")), reverse=True)
     return {name: format_time(datetime.fromtimestamp(time, UTC)) for time, name in times if time}
 

@@ -1,4 +1,8 @@
-"""The images that the web UI shows beside a prediction, at the model's input size."""
+"""The images that the web UI shows beside a prediction, at the model's input size.
+
+A *case* is a set of images that gets one prediction. An image's *share* is its pooling weight in that prediction, from
+0 to 1. An *occlusion map* shows how much the score drops when each region of the image is hidden.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from datavector.serving.occlusion import occlude_cells, weigh_cells
 from datavector.templates import png_data_url
 
 MAX_THUMBNAILS = 4
-MIN_RELATIVE_SHARE = 0.1  # relative to the share of the most decisive image
+MIN_RELATIVE_SHARE = 0.1  # an image is shown only if its share is at least this fraction of the largest
 
 
 class OcclusionMap(NamedTuple):
@@ -37,7 +41,7 @@ class Thumbnail(NamedTuple):
     Attributes:
         file, frame: the uploaded file's name, and the image's number in it (0 if it has only one).
         position: its index among the images of the case.
-        share: its share of the highest score.
+        share: its pooling weight for the class with the highest score.
         unfamiliar: whether it is out-of-distribution; None if the model has no OOD detector.
         occlusion: None unless it was requested.
     """
@@ -54,9 +58,10 @@ class Thumbnail(NamedTuple):
 async def image_thumbnails(
     models: ModelPool, served: ServedModel, case: Case, prediction: Prediction, *, with_occlusion: bool
 ) -> list[Thumbnail]:
-    """Return the thumbnail for an image-level prediction.
+    """Return the thumbnail for an image-level prediction, as a list of one.
 
     Args:
+        case: holds the one decoded image. Its `seen` is that image for display.
         with_occlusion: also compute the occlusion map, which takes about 50 times as long as the prediction.
     """
     occlusion = (

@@ -24,7 +24,7 @@ from datavector.serving.metrics import METRICS
 from datavector.serving.model_pool import COMMON_OUTPUTS, ModelPool, Outputs
 
 INPUT_NAME = "images"
-HEADER_LENGTH = "inference-header-content-length"
+HEADER_LENGTH = "inference-header-content-length"  # the name of the HTTP header with the length of the JSON part
 EXTENSIONS = ["binary_tensor_data", "classification"]
 SEE_DOCS = "see `Inputs and outputs` in docs/inference.md"
 
@@ -48,7 +48,7 @@ class InferenceRequest:
 
 
 def datatype(input: Input) -> str:
-    """Return the protocol's name for the type of a model's pixels."""
+    """Return the protocol's name for the type of a model's pixels. "Measured" means raw, as in Hounsfield units."""
     return "FP32" if input.values == "measured" else "UINT8"
 
 
@@ -68,7 +68,11 @@ def model_metadata(name: str, model: Model) -> dict[str, Any]:
 
 
 def model_config(name: str, model: Model) -> dict[str, Any]:
-    """Return Triton's model configuration. Shapes omit the batch dimension, except for case-level models."""
+    """Return Triton's model configuration.
+
+    Shapes omit the batch dimension. The exception is a case-level model, which pools all images of a request into one
+    prediction, and so cannot be batched.
+    """
     metadata = model_metadata(name, model)
     is_case_level = model.classes.is_case_level
 
@@ -118,7 +122,7 @@ def _rows(output: str, model: Model) -> int:
 
 
 def _columns(output: str, model: Model) -> Sequence[str]:
-    """Return the labels of an output's columns. The single column of the OOD score has an empty label."""
+    """Return the labels of an output's columns. The one column of the out-of-distribution score has an empty label."""
     return [""] if output == OOD_SCORE else model.labels
 
 
@@ -138,7 +142,7 @@ def parse_images(name: str, tensor_type: str, shape: Sequence[int], data: Any, i
         UsageError: the tensor does not match the model's input.
     """
     expected_type = datatype(input)
-    rank = 3 if input.values == "measured" else 4
+    rank = 3 if input.values == "measured" else 4  # float32 without channels, or uint8 RGB
     is_valid_shape = len(shape) == rank and all(isinstance(size, int) and size > 0 for size in shape)
     if name != INPUT_NAME or tensor_type != expected_type or not is_valid_shape or (rank == 4 and shape[3] != 3):
         expected_shape = "[images, height, width]" if rank == 3 else "[images, height, width, 3]"

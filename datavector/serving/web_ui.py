@@ -1,4 +1,8 @@
-"""The web UI: the served models, the aggregator's status, and a form that classifies an image."""
+"""The web UI: the served models, the aggregator's status, and a form that classifies an image.
+
+A *version* is one merged model, and the *store* is the aggregator's data folder. A *case* is a set of images that gets
+one prediction; an image's *share* is its pooling weight in that prediction.
+"""
 
 from __future__ import annotations
 
@@ -75,10 +79,11 @@ class WebHandlers:
             frame_number = read_number(frame and str(frame), "The frame number must be 1 or more.")
             if not name and len(self._models.served) > 1:
                 raise HTTPException(400, "Choose a model.")
+            # The checkbox "where" asks for an occlusion map, which shows the regions that the prediction depends on.
             prediction = await self._classify(files, name, frame_number, with_occlusion=bool(form.get("where")))
         except HTTPException as error:
             return await self._page(error.status_code, error_message=error.detail)
-        except UnreadableData as error:  # its remedy addresses API clients
+        except UnreadableData as error:  # omit the error's advice, which is written for API clients
             return await self._page(400, error_message=f"{error.message[:1].upper()}{error.message[1:]}.")
         except DataVectorError as error:
             return await self._page(HTTP_STATUSES.get(type(error), 400), error_message=str(error))
@@ -93,14 +98,14 @@ class WebHandlers:
         if served.model.classes.is_case_level:
             if frame:
                 raise HTTPException(400, f"{served.name} classifies a whole case: leave the frame number empty.")
-            study = await self._models.classify_case(served, files, self._max_request_mib)
-            thumbnails = await case_thumbnails(self._models, served, study, with_occlusion=with_occlusion)
-            shares = study.shares[:, top_class_index(study.prediction)].tolist()
+            case_result = await self._models.classify_case(served, files, self._max_request_mib)
+            thumbnails = await case_thumbnails(self._models, served, case_result, with_occlusion=with_occlusion)
+            shares = case_result.shares[:, top_class_index(case_result.prediction)].tolist()
             return {
-                **study.prediction,
+                **case_result.prediction,
                 "thumbnails": thumbnails,
                 "shares": shares,
-                "scores": _sorted_scores(study.prediction),
+                "scores": _sorted_scores(case_result.prediction),
             }
         if len(files) > 1:
             raise HTTPException(400, f"{served.name} takes one image: choose one file.")
@@ -151,7 +156,10 @@ class WebHandlers:
 
 
 class VersionScore(NamedTuple):
-    """A version's balanced accuracy (`value`), and the half-width of its 95% confidence interval (`margin`)."""
+    """A version's balanced accuracy (`value`), and the half-width of its 95% confidence interval (`margin`).
+
+    `since` is when the version became ready, as text.
+    """
 
     name: str
     since: str
