@@ -1,4 +1,9 @@
-"""Classification metrics from confusion matrices, which can be summed across hospitals without sharing images."""
+"""Classification metrics from confusion matrices, which can be summed across hospitals without sharing images.
+
+A multi-label model has a negative and a positive class per label (*finding*). Each such pair is a *softmax group* of
+`softmax_size` 2. A multi-class model has one group of all classes. "Images" stands for whatever was counted, usually
+patients.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,8 @@ class ClassMetrics:
 
 def cap_sample_counts(images: ArrayLike) -> NDArray[np.float64]:
     """Cap each hospital's claimed sample count at the sum of all other hospitals' counts.
+
+    So no hospital can dominate by overstating its size. A count is not capped if all others are 0.
 
     Args:
         images: shape (hospitals,), or (hospitals, columns) to cap every column separately.
@@ -92,7 +99,7 @@ def reliability_bins(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.
         probabilities: shape (images, classes).
     Returns:
         float64, shape (CONFIDENCE_BINS, 3), for equally wide bins: the number of images, the number of correct
-            predictions, and the sum of the confidences after `quantize_scores`.
+            predictions, and the sum of the confidences, which `quantize_scores` has coarsened for privacy.
     """
     truth = np.asarray(labels, dtype=np.int64)
     scores = np.asarray(probabilities, dtype=np.float64)
@@ -118,14 +125,15 @@ def accuracy_margins(confusion: WeightedConfusion) -> tuple[float, float]:
     """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy.
 
     The intervals are binomial. Two correct and two wrong predictions are added to each proportion, but not to its
-    sample size, so a small sample never has zero variance. Coverage was 94 to 98% over 200 small training runs.
+    sample size, so a small sample never has zero variance. Over 200 small training runs, 94 to 98% of the intervals
+    contained the true value.
     """
     support = confusion.sum(axis=1)
     correct = np.diag(confusion)
     present = support > 0
     variances = _variance(correct[present], support[present])
-    balanced = math.sqrt(variances.sum()) / max(int(present.sum()), 1)
-    return proportion_margin(correct.sum(), support.sum()), 1.96 * balanced
+    balanced_std = math.sqrt(variances.sum()) / max(int(present.sum()), 1)
+    return proportion_margin(correct.sum(), support.sum()), 1.96 * balanced_std
 
 
 def proportion_margin(correct: float, images: float) -> float:
@@ -146,9 +154,10 @@ def split_by_softmax_group(confusion: WeightedConfusion, softmax_size: int) -> W
 
 
 def mean_accuracy_margins(confusion: WeightedConfusion, softmax_size: int) -> tuple[float, float]:
-    """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy, for any task.
+    """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy, also if multi-label.
 
-    For multi-label models they are averaged over the findings, whose errors are correlated: the patients are the same.
+    The findings share their patients, so their errors are correlated. Their half-widths are therefore averaged, rather
+    than combined as if they were independent.
     """
     blocks = [block for block in split_by_softmax_group(confusion, softmax_size) if block.any()]
     overall, balanced = np.mean([accuracy_margins(block) for block in blocks or [confusion]], axis=0).tolist()

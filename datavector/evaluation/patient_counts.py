@@ -3,8 +3,11 @@
 A patient counts once per distinct label, with the mean probabilities of the images that have this label. An image
 without a patient ID counts as a separate patient.
 
-Classes with few patients are suppressed. Their patients are pooled in `RareClassCounts`, which the report calls
-"another diagnosis".
+For privacy, classes with few patients are *suppressed*: they are not reported separately. Their patients are pooled in
+`RareClassCounts`, which the report calls "another diagnosis".
+
+A *finding* is one label of a multi-label model, with a negative and a positive class (see `datavector.labels`). An
+*agent* is the client program at a hospital. OOD means out-of-distribution.
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ from datavector.evaluation.roc import ScoreHistograms, score_histograms
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
 MAX_SUBGROUPS = 16  # subgroups that a hospital may report
-UNCAPPED_PATIENTS = 200  # a hospital's weight is never capped below this, or a small second hospital would erase it
+# `capped_total` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink a
+# large one to its own size.
+UNCAPPED_PATIENTS = 200
 MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
 
 Subgroup = tuple[str, str]
@@ -38,7 +43,8 @@ class RareClassCounts:
         bins: the bins of the reliability diagram, shape (CONFIDENCE_BINS, 3).
         scores: the histogram of these patients' scores for each class, shape (classes, SCORE_BINS).
 
-    `answers` and `scores` are 0 for suppressed classes, because correct predictions would reveal the patients' classes.
+    `answers` and `scores` are 0 for suppressed classes: most predictions are correct, so they would reveal which rare
+    classes the patients have.
     """
 
     answers: NDArray[np.int64]
@@ -87,13 +93,15 @@ class EvaluationResults:
 
     @property
     def patients(self) -> int:
-        """The number of patients; for a multi-label model, those labelled for the most often labelled finding."""
+        """The number of patients; if multi-label, the largest number that is labelled for any one finding."""
         rare = int(self.rare_classes.correct_and_total[1]) if self.rare_classes else 0
         return count_images(self.confusion.sum(axis=1), self.softmax_size) + rare
 
 
 class PatientFlow(NamedTuple):
-    """A hospital's patient flow. The numbers are rounded up, except for the evaluated patients that they imply.
+    """How many of a hospital's patients were trained on, held out and excluded.
+
+    For privacy the numbers are rounded up, but the difference `held_out - left_out` is exact.
 
     Attributes:
         taught: patients used for training or early stopping.
@@ -151,17 +159,20 @@ class PatientIndex:
         """
         images, truth = known_labels(labels)
         index_by_key = dict[object, int]()
-        names = [patients[image] for image in images] if patients else [""] * len(truth)
+        patient_ids = [patients[image] for image in images] if patients else [""] * len(truth)
         keys: list[object] = []
-        for position, (name, label) in enumerate(zip(names, truth, strict=True)):
-            keys.append((name, label) if name else position)
-        of_label = np.array([index_by_key.setdefault(key, len(index_by_key)) for key in keys], dtype=np.int64)
+        for position, (name, label) in enumerate(zip(patient_ids, truth, strict=True)):
+            keys.append((name, label) if name else position)  # without an ID, every label is its own entry
+        entry_indices = np.array([index_by_key.setdefault(key, len(index_by_key)) for key in keys], dtype=np.int64)
         entry_labels = np.zeros(len(index_by_key), dtype=np.int64)
-        entry_labels[of_label] = truth
-        return cls(images, of_label, entry_labels, np.ndim(labels) == 2)
+        entry_labels[entry_indices] = truth
+        return cls(images, entry_indices, entry_labels, np.ndim(labels) == 2)
 
     def reportable_classes(self, num_classes: int, min_patients: int) -> NDArray[np.bool_]:
-        """Return a mask of the classes with enough patients to report, shape (classes,). A finding needs both sides."""
+        """Return a mask of the classes with enough patients to report, shape (classes,).
+
+        A finding needs enough negatives and enough positives.
+        """
         return self.complete_pairs(np.bincount(self.labels, minlength=num_classes) >= min_patients)
 
     def complete_pairs(self, class_mask: NDArray[np.bool_]) -> NDArray[np.bool_]:
@@ -180,10 +191,12 @@ def drop_revealing_labels(
 ) -> tuple[NDArray[np.bool_], Labels]:
     """Drop labels until the per-class feature sums reveal no single patient.
 
-    Every sum must cover a minimum number of patients, k. A multi-label image is in several sums: if one finding is
-    labelled for 21 patients and another for 20 of them, the difference of the sums is the last patient's features. So
-    patients are also dropped if they make up more than 1/k of any linear combination of sums. In squared weights, that
-    fraction is bounded by the sum of their images' leverages.
+    Hospitals upload the sum of their images' features for each class, from which the aggregator fits the classifier
+    head. Every sum must cover a minimum number of patients, k. A multi-label image is in several sums: if one finding
+    is labelled for 21 patients and another for 20 of them, the difference of the sums is the last patient's features.
+    So patients are also dropped if they make up more than 1/k of any linear combination of sums. A patient's fraction
+    is measured by the squared coefficients of the images in the combination. It is at most the sum of the leverages of
+    that patient's images (the diagonal of the hat matrix of the class memberships).
 
     Args:
         patients: the patient ID of each image, "" if unknown.
@@ -212,6 +225,7 @@ def drop_revealing_labels(
         images, truth = known_labels(remaining)
         membership = np.zeros((len(is_reportable), len(remaining)))
         membership[truth, images] = 1
+        # The diagonal of Mᵀ (M Mᵀ)⁺ M, with M = membership.
         leverage = (np.linalg.pinv(membership @ membership.T) @ membership * membership).sum(axis=0)
         patient_leverage = np.bincount(patient_indices[is_labelled], leverage, minlength=len(index_by_patient))
         is_exposed = is_labelled & (patient_leverage[patient_indices] > 1 / min_patients + 1e-9)
@@ -258,22 +272,22 @@ def evaluate_logits(
     group_probabilities = np.take_along_axis(reported_probabilities, group_classes, axis=1)
     group_labels = truth % softmax_size
     predictions = group_classes[np.arange(len(truth)), group_probabilities.argmax(axis=1)]
-    refused = None
+    ood_patients = None
     if is_ood is not None:
         all_patients = np.bincount(full_index.labels, minlength=len(is_reportable))
         in_distribution = np.bincount(index.labels, minlength=len(is_reportable))
-        refused = np.where(is_reportable, all_patients - in_distribution, 0)
-    counts = EvaluationResults(
+        ood_patients = np.where(is_reportable, all_patients - in_distribution, 0)
+    results = EvaluationResults(
         confusion_matrix(truth, predictions, reported_probabilities.shape[1]),
         reliability_bins(group_labels, group_probabilities),
         score_histograms(truth, reported_probabilities, softmax_size),
         index.is_multilabel,
-        ood_patients=refused,
+        ood_patients=ood_patients,
     )
     if index.is_multilabel or (~is_reported).sum() < max(min_patients, 1):
-        return counts
+        return results
     return add_rare_classes(
-        counts, _count_rare_classes(index.labels[~is_reported], probabilities[~is_reported], is_reportable)
+        results, _count_rare_classes(index.labels[~is_reported], probabilities[~is_reported], is_reportable)
     )
 
 
@@ -346,6 +360,7 @@ def evaluate_subgroups(
     softmax_size = _softmax_size(labels, logits)
     probabilities = index.mean(softmax(logits, softmax_size))
     is_reportable = index.reportable_classes(classes, min_patients)
+    # A patient's attributes are taken from the first image of each entry.
     first_images = index.images[np.unique(index.entry_indices, return_index=True)[1]]
     histograms = dict[Subgroup, ScoreHistograms]()
     for trait in dict.fromkeys(name for image_traits in traits for name in image_traits):
@@ -366,10 +381,10 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
     """Sum the results of several hospitals. Optional parts are summed over the hospitals that report them."""
     scores = [result.scores for result in counts if result.scores is not None]
     rare_counts = [vars(result.rare_classes) for result in counts if result.rare_classes]
-    refused = [result.ood_patients for result in counts if result.ood_patients is not None]
-    rest = None
+    ood_patients = [result.ood_patients for result in counts if result.ood_patients is not None]
+    rare_classes = None
     if rare_counts:
-        rest = RareClassCounts(
+        rare_classes = RareClassCounts(
             **{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]}
         )
     return EvaluationResults(
@@ -377,13 +392,15 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
         np.sum([result.bins for result in counts], axis=0),
         np.sum(scores, axis=0) if scores else None,
         counts[0].is_multilabel,
-        rest,
-        np.sum(refused, axis=0) if refused else None,
+        rare_classes,
+        np.sum(ood_patients, axis=0) if ood_patients else None,
     )
 
 
 def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
-    """Sum hospitals' tables, capping each one's weight at the larger of all others' together and UNCAPPED_PATIENTS.
+    """Sum hospitals' tables, scaled so that no hospital dominates.
+
+    A hospital counts as at most as many patients as all others together, or UNCAPPED_PATIENTS if that is more.
 
     Args:
         tables: confusion matrices or histograms, all of one shape.

@@ -2,7 +2,7 @@
 
 Histograms can be summed across hospitals without revealing a patient. All metrics are one-vs-rest: `positives` is the
 score histogram of the patients with the class, and `negatives` that of all others, each of shape (..., SCORE_BINS).
-Counts may be fractional after capping. All intervals are 95% intervals.
+Counts may be fractional, because a very large hospital's are scaled down. All intervals are 95% intervals.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from datavector.labels import competing_classes
 ScoreHistograms = NDArray[np.int64] | NDArray[np.float64]
 
 SCORE_BINS = 100
-# Thresholds between the bins: finer near 0 and 1, and finest near 0, where rare classes have their scores. Over 125
-# models of `bench.accuracy` the AUROC of a class was off by 0.0004 (median) and 0.009 at most; with 50 bins, by 0.033.
+# The edges are evenly spaced in logits, and reach further towards 0, where rare classes have their scores. Over 125
+# models of `bench.accuracy`, binning changed a class's AUROC by 0.0004 (median) and 0.009 at most; 50 bins changed it
+# by up to 0.033.
 BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
-BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # of the bins
+BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # the midpoints of adjacent edges
 
 # The targets of the operating points.
 TARGET_SENSITIVITY = 0.95
 TARGET_SPECIFICITY = 0.90
-RULE_IN_SPECIFICITY = 0.98
-MIN_PATIENTS = 10  # positives, and negatives, that a metric needs
+RULE_IN_SPECIFICITY = 0.98  # so high that a positive result confirms ("rules in") the diagnosis
+MIN_PATIENTS = 10  # a metric needs at least this many positives, and as many negatives
 MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
 MAX_CALIBRATION_ERROR = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
 MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
@@ -58,7 +59,8 @@ def score_histograms(labels: ArrayLike, probabilities: ArrayLike, softmax_size: 
     Args:
         labels: integers, shape (patients,).
         probabilities: shape (patients, classes).
-        softmax_size: the number of classes per softmax group. Negatives are the patients of the group's other classes.
+        softmax_size: the number of classes that share one softmax: all, or 2 for a multi-label model. A class's
+            negatives are the patients of the other classes in its softmax.
     Returns:
         int64, shape (classes, 2, SCORE_BINS).
     """
@@ -81,9 +83,10 @@ def auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> Estimate | 
     if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
         return None
     logit, variance = _delong_logit_auroc(negatives, positives)
-    negatives_below = np.cumsum(negatives) - negatives / 2
+    negatives_below = np.cumsum(negatives) - negatives / 2  # ties within a bin count half
     value = float(positives @ negatives_below / (positives.sum() * negatives.sum()))
     low, high = _logit_interval(logit, _Z_95 * math.sqrt(variance))
+    # The interval is computed from smoothed histograms, so it may need widening to contain the value.
     return Estimate(value, min(low, value), max(high, value))
 
 
@@ -138,9 +141,11 @@ def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> 
     - `specificity98`: the same for 98%; only with MIN_RULE_IN_NEGATIVES negatives, and if any positive reaches it.
     - `screening`, `confirming`: older names of the first two, which clients still use.
 
-    Each threshold is chosen on the positives or on the negatives alone, so the other metric is not biased upwards. For
-    a good model the first would be the highest, so the thresholds are reassigned in ascending order. Each still meets
-    its target, and a later name is never less specific.
+    Each threshold is chosen on the positives or on the negatives alone, so the other metric is not biased upwards.
+
+    A very good model reaches 95% sensitivity at a higher threshold than 90% specificity. The thresholds are therefore
+    sorted, and assigned to the first three names in ascending order. Each still meets its target, and `sensitivity95`
+    is always the most sensitive one.
     """
     if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
         return {}
@@ -165,7 +170,7 @@ def auroc_prediction_interval(hospitals: Sequence[ScoreHistograms]) -> tuple[flo
     """Return the prediction interval for a class's AUROC at a new hospital.
 
     This is Student's t interval on the logit scale, with hospitals weighted equally. None if fewer than four hospitals
-    have an AUROC: three would give an interval from 0 to 1.
+    have an AUROC: with three, the interval would span almost 0 to 1.
 
     Args:
         hospitals: each hospital's histograms of negatives and positives, shape (2, SCORE_BINS).
@@ -175,13 +180,14 @@ def auroc_prediction_interval(hospitals: Sequence[ScoreHistograms]) -> tuple[flo
         return None
     logits = [_delong_logit_auroc(*histograms)[0] for histograms in eligible]
     degrees_of_freedom = len(eligible) - 1
-    factor = (
+    # Beyond the table, 1.96 + 2.65 / df approximates Student's t.
+    t_quantile = (
         _STUDENT_T[degrees_of_freedom - 3]
         if degrees_of_freedom - 3 < len(_STUDENT_T)
         else _Z_95 + 2.65 / degrees_of_freedom
     )
     return _logit_interval(
-        float(np.mean(logits)), factor * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(eligible))
+        float(np.mean(logits)), t_quantile * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(eligible))
     )
 
 
@@ -253,7 +259,7 @@ def _fit_logistic(logits: NDArray[np.float64], scores: ScoreHistograms) -> NDArr
     negatives, positives = np.moveaxis(scores, -2, 0)
     design = np.stack(np.broadcast_arrays(1.0, logits), axis=-1)
     prior_mean = np.array([0.0, 1.0])
-    prior_precision = np.diag([1 / 9, 1.0])
+    prior_precision = np.diag([1 / 9, 1.0])  # standard deviations of 3 for the intercept, and 1 for the slope
     params = np.broadcast_to(prior_mean, (*positives.shape[:-1], 2))
     for _ in range(25):  # Newton's method, in bounded steps
         predicted = _logistic((design * params[..., None, :]).sum(axis=-1))
@@ -282,8 +288,9 @@ def _logistic(logits: ArrayLike) -> NDArray[np.float64]:
 def _delong_logit_auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> tuple[float, float]:
     """Return the logit of the AUROC and its variance (DeLong, doi 10.2307/2531595).
 
-    Half a patient with the other side's score distribution is added to each side, so a small sample never has zero
-    variance. Over 237 models and classes with 5 to 60 positives, coverage was 95%, and 76 to 94% without this.
+    Half a patient with the positives' score distribution is added to the negatives, and vice versa, so a small sample
+    never has zero variance. Over 237 models and classes with 5 to 60 positives, 95% of the intervals contained the true
+    value, against 76 to 94% without this smoothing.
     """
     smoothed_neg = negatives + positives / positives.sum() / 2
     smoothed_pos = positives + negatives / negatives.sum() / 2
@@ -300,7 +307,7 @@ def _delong_logit_auroc(negatives: ScoreHistograms, positives: ScoreHistograms) 
 
 
 def _logit_interval(logit: float, half_width: float) -> tuple[float, float]:
-    """Map the interval `logit` ± `half_width` back to probabilities."""
+    """Map the interval `logit` ± `half_width` back to probabilities. Clipping at ±500 keeps `exp` from overflowing."""
     low, high = (
         1 / (1 + math.exp(-max(min(bound, 500.0), -500.0))) for bound in (logit - half_width, logit + half_width)
     )
