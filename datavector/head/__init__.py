@@ -1,1 +1,1 @@
-"""The classification head, fitted in closed form from feature statistics."""
+"""The classification head (the final linear layer), fitted in closed form from per-class sums of its input features."""

@@ -1,8 +1,12 @@
 """The linear classification head, and the one-vs-rest encoding in which case-level heads are solved.
 
-The features of a case are the mean of its images' features, weighted by their pooling weights (see
-`datavector.case_pooling`). These weights differ by class, so a case has different features for each class. A case-level
-multi-class head is therefore solved one-vs-rest: like a multi-label head, with a pair of rows per class.
+A *case* is a set of images with one label, and a *case-level* model classifies cases. The features of a case are the
+mean of its images' features, weighted by their pooling weights (see `datavector.case_pooling`). These weights differ by
+class, so a case has different features for each class. A case-level multi-class head is therefore solved one-vs-rest:
+like a multi-label head, with a pair of rows (rest, class) per class.
+
+A *softmax group* is a set of mutually exclusive classes: all classes, or one such pair. The *base model* is the
+pretrained classifier that all hospitals fine-tune.
 """
 
 from __future__ import annotations
@@ -81,7 +85,7 @@ class LinearHead:
 
     @classmethod
     def read(cls, file: TensorFile, base: BaseModel) -> LinearHead:
-        """Read the head from a weights file, or the head's delta from a vector file."""
+        """Read the head from a weights file, or the head's change from a vector file (a hospital's weight update)."""
         return cls.from_network(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
     def to_network(self) -> tuple[FloatArray, FloatArray]:
@@ -120,8 +124,8 @@ class LinearHead:
 
         Args:
             penalty: Ridge penalty, in units of the mean feature variance.
-            prior_bias_fraction: Fraction of this head's logits at the feature centroid that is retained in the new
-                bias.
+            prior_bias_fraction: Fraction of this head's logits at the centroid (the mean of the class means) that is
+                retained in the new bias.
         """
         softmax_size = one_vs_rest_classes(self.classes).softmax_size
         weight, bias = solve_head_by_group(
@@ -162,8 +166,8 @@ def fit_bias_offsets(logits: FloatArray, labels: Labels, softmax_size: int) -> F
     """Fit logit offsets with which each class is predicted as often as it occurs, in expectation.
 
     Log-mean-exp pooling gives a lower logit when few images show a class than when many do. A head that was solved from
-    pooled features would therefore predict focal findings too rarely. The offsets are fitted by iterative scaling, with
-    all classes weighted equally.
+    pooled features would therefore too rarely predict findings that appear in only a few slices. The offsets are fitted
+    by iterative scaling, with all classes weighted equally.
 
     Args:
         logits: Case logits `(num_cases, num_classes)`.

@@ -1,8 +1,12 @@
 """Differentially private feature statistics of *guests*: hospitals that upload nothing but noisy sums.
 
-A guest sends per-class patient counts and feature sums (see `datavector.differential_privacy`), but no second moment:
-it borrows that of the aggregator and the other hospitals. Features are first centred and scaled on the aggregator's
-reference set (`ClippingFrame`), so that clipping and noise destroy as little signal as possible.
+A guest sends per-class patient counts and feature sums (see `datavector.differential_privacy`), from which the
+aggregator fits the classifier head. It sends no second moment: the covariance of the other participants is used
+instead. Features are first centred and scaled by constants (`ClippingFrame`) from the *reference set*, the aggregator's
+own labelled images, so that clipping and noise destroy as little signal as possible.
+
+*Features* are the head's inputs, projected to a few dimensions (see `datavector.head.ridge`). A *softmax group* is a
+set of mutually exclusive classes: all classes, or the (negative, positive) pair of one label of a multi-label model.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ from datavector.head.ridge import TINY, FeatureStatistics, class_means
 from datavector.merge.vector_set import DoubleArray
 
 MAX_GUEST_DIMENSIONS = 24  # The leading projection dimensions separate the classes best; each further one adds noise.
-# A patient's unit norm is split between its count and its features. The squares of the two weights sum to 1.
+# A patient's contribution has an L2 norm of at most 1, which is split between the count and the features. The squares
+# of the two weights sum to 1.
 COUNT_WEIGHT = 0.35
 FEATURE_WEIGHT = (1 - COUNT_WEIGHT**2) ** 0.5
 
@@ -59,8 +64,8 @@ class NoisyStatistics:
     """The noisy statistics of one guest, as fixed-point integers. The field names are stored and sent on the wire.
 
     Attributes:
-        counts: Weighted number of patients per class, `(num_classes,)`.
-        sums: Weighted sum of their clipped features, `(num_classes, num_dimensions)`.
+        counts: Number of patients per class, times COUNT_WEIGHT and the fixed-point unit, `(num_classes,)`.
+        sums: Sum of their clipped features, scaled likewise with FEATURE_WEIGHT, `(num_classes, num_dimensions)`.
         noise: Standard deviation of the noise in each value.
     """
 
@@ -111,7 +116,7 @@ def compute_noisy_statistics(
         class_indices: The class of each row.
         patients: The patient of each row.
         softmax_size: Number of mutually exclusive classes in each softmax group.
-        mu: The privacy budget to spend, in Gaussian differential privacy.
+        mu: The privacy budget to spend: the mu of Gaussian differential privacy. A smaller one means more noise.
     """
     num_dimensions = len(frame.centre)
     num_groups = num_classes / softmax_size

@@ -1,13 +1,17 @@
 """Closed-form ridge classifier on a merged backbone's features, solved from sufficient statistics.
 
-Each *participant* (a hospital, or the aggregator with its reference set) computes per-class counts and feature sums,
-and one second moment over all classes. The pooled statistics determine the head, even if participants hold different
-classes. The aggregator can use all features of its own images. Hospitals first project theirs to a few dimensions: a
-second moment with as many dimensions as images would allow membership inference.
+The *features* are the inputs of the classifier head. Each *participant* (a hospital, or the aggregator with its own
+labelled images, the *reference set*) computes per-class counts and feature sums, and one second moment over all
+classes. The pooled statistics determine the head, even if participants hold different classes. The aggregator can use
+its own features in full. Hospitals first project theirs to a few dimensions, because a second moment with as many
+dimensions as images would allow membership inference.
 
 The method is ridge regression on one-hot targets (Hoerl and Kennard, doi 10.1080/00401706.1970.10488634). All classes
 weigh the same, whatever their size, and are assumed to share one within-class covariance. The solution is shrunk
 towards a prior head instead of zero (targeted ridge regression, arXiv 1509.09169).
+
+A *softmax group* is a set of `softmax_size` mutually exclusive classes: all classes, or the (negative, positive) pair
+of one label (*finding*) of a multi-label model.
 """
 
 from __future__ import annotations
@@ -24,9 +28,11 @@ from datavector.evaluation.classification import cap_sample_counts
 from datavector.labels import known_labels
 from datavector.merge.vector_set import DoubleArray
 
-MIN_IMAGES_PER_DIMENSION = 8  # Per projection dimension. docs/privacy.md shows what fewer would reveal.
-MAX_HEAD_DIMENSIONS = 32  # Limits the dimensions taken from heads, so that 256 images are always enough for them.
-MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
+# A hospital needs this many images per projection dimension. docs/privacy.md shows what fewer would reveal.
+MIN_IMAGES_PER_DIMENSION = 8
+# The most dimensions that `choose_projection` takes from the heads' weights, so that 256 images always suffice.
+MAX_HEAD_DIMENSIONS = 32
+MAX_PROJECTION_DIMENSIONS = 100  # Including `extend_projection`. More did not improve the models of large hospitals.
 RANK_TOLERANCE = 1e-6  # Singular values below this fraction of the largest count as zero.
 TINY = 1e-30  # Lower bound for values that must not be zero.
 
@@ -153,12 +159,12 @@ def choose_projection(
 def extend_projection(projection: FloatArray, features: FloatArray, hospital_sizes: Sequence[int]) -> FloatArray:
     """Append the principal components of the reference features that are orthogonal to `projection`.
 
-    Their number is limited so that every hospital with enough images for `projection` also has enough for the result,
-    and so that the reference set has enough for the added dimensions.
+    Each dimension needs MIN_IMAGES_PER_DIMENSION images. Components are added only while every hospital with enough
+    images for `projection` still has enough for the result, and the reference set has enough for the added ones.
 
     Args:
         projection: `(num_dimensions, num_features)` with orthonormal rows.
-        features: Of the reference set, `(num_images, num_features)`.
+        features: The reference set's features, `(num_images, num_features)`.
         hospital_sizes: Number of training images of each hospital.
     """
     hospital_limits = [size // MIN_IMAGES_PER_DIMENSION for size in hospital_sizes]
@@ -173,7 +179,10 @@ def extend_projection(projection: FloatArray, features: FloatArray, hospital_siz
 
 
 def count_head_dimensions(hospital_sizes: Sequence[int], min_dimensions: int) -> int:
-    """Return the most dimensions from heads for which half of the hospitals, and at least two, have enough images.
+    """Return how many dimensions `choose_projection` may take from the heads.
+
+    That is the largest number for which half of the hospitals, and at least two, have enough images. A single hospital
+    decides alone.
 
     Args:
         hospital_sizes: Number of training images of each hospital.
@@ -186,7 +195,7 @@ def count_head_dimensions(hospital_sizes: Sequence[int], min_dimensions: int) ->
 
 
 def _centre_groups(rows: FloatArray, group_size: int) -> DoubleArray:
-    """Subtract the mean from each group of consecutive rows. For a head's softmax groups, predictions do not change."""
+    """Subtract the mean from each group of consecutive rows. Softmax ignores this shift of a head's weights."""
     groups = rows.astype(np.float64).reshape(-1, group_size, rows.shape[1])
     centred: DoubleArray = (groups - groups.mean(axis=1, keepdims=True)).reshape(rows.shape)
     return centred
@@ -292,7 +301,8 @@ def solve_ridge_head(
     ridge_lambda = penalty * (np.trace(covariance) / num_features or 1.0)
     residual = cross_covariance - ridge_target @ covariance
     solution = ridge_target + np.linalg.solve(covariance + ridge_lambda * np.eye(num_features), residual.T).T
-    solution *= num_observed * _least_squares_scale(solution, cross_covariance, covariance)  # Also undoes shrinkage.
+    # To the logit targets; this also undoes the shrinkage of the penalty.
+    solution *= num_observed * _least_squares_scale(solution, cross_covariance, covariance)
 
     # Unobserved classes: the prior's rows, at the scale of the solution.
     prior_variance = _logit_variance(centred_prior[observed], covariance)
