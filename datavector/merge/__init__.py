@@ -1,4 +1,7 @@
-"""Merge data vectors (weight deltas tau) into a model: theta_merged = theta + merge(tau_1, ..., tau_N). NumPy only."""
+"""Merge data vectors into a model, without torch: theta_merged = theta + merge(tau_1, ..., tau_N).
+
+A *data vector* tau (a task vector, in the literature) is a hospital's fine-tuned weights minus its start weights theta.
+"""
 
 import datavector.merge.methods  # noqa: F401  Importing the methods registers them.
 from datavector.merge.engine import MergeInput as MergeInput

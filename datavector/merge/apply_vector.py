@@ -1,4 +1,8 @@
-"""Assemble weights files from a base model, a vector, merged weights or a refitted head."""
+"""Assemble weights files from a base model, a vector, merged weights or a refitted head.
+
+The *base model* is the pretrained classifier that all hospitals fine-tune. A *vector* is a hospital's fine-tuned
+weights minus the weights that it started from.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ from datavector.utils.fs import write_at
 
 
 def replace_tensors(weights: Path, base: BaseModel, tensors: Mapping[str, FloatArray]) -> None:
-    """Overwrite some tensors, such as the head, in place. This is not atomic: the file must not be in use yet."""
+    """Overwrite some tensors, such as the head, in a file of the base model's trainable tensors.
+
+    This happens in place and is not atomic, so the file must not be in use yet.
+    """
     with weights.open("r+b") as file:
         for name, tensor in tensors.items():
             write_at(

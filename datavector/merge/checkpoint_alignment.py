@@ -1,4 +1,8 @@
-"""Decide which tensors of fine-tuned checkpoints correspond to which tensors of their base checkpoint."""
+"""Decide which tensors of fine-tuned checkpoints correspond to which tensors of their base checkpoint.
+
+The *base* is the pretrained checkpoint, and the *models* were fine-tuned from it. Their tensor names may differ by a
+*prefix*, such as `model.backbone.`, and by *wrappers* that training code inserts, such as `module.` of DataParallel.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +115,8 @@ def align(base: Checkpoint, models: Sequence[Checkpoint]) -> Alignment:
             continue
         first_name = first_name_of.setdefault(tuple(match.counterparts[name] for match in matches), name)
         if first_name != name and _is_tied(tensor, merged[first_name]):
-            tied[name] = first_name  # merged once: DARE would otherwise draw two masks, and untie them
+            # Tied weights are merged once. A random method such as DARE would otherwise give them different values.
+            tied[name] = first_name
         else:
             merged[name] = tensor
     unmerged = [name for name, tensor in copied.items() if _is_mergeable(name, tensor) and name not in replaced]
@@ -121,6 +126,7 @@ def align(base: Checkpoint, models: Sequence[Checkpoint]) -> Alignment:
 
 
 def _match_model(base: Checkpoint, model: Checkpoint) -> _ModelMatch:
+    """Match one model's tensors (`actual`) to the base's (`expected`), by their names without the prefixes."""
     base_prefix, model_prefix = _find_prefixes(base, model)
     base_names = _relative_names(base, base_prefix)
     model_names = _relative_names(model, model_prefix)
@@ -183,6 +189,7 @@ def _find_sibling_head(checkpoint: Checkpoint, backbone_prefix: str) -> dict[str
 def _find_prefixes(base: Checkpoint, model: Checkpoint) -> tuple[str, str]:
     """Return the prefixes of the base and of the model under which the two have most names in common."""
     tensor_counts = Counter(prefix for name in base.tensors for prefix in prefixes_of(name))
+    # The base's prefix must cover more than half of its tensors, so that it cannot select a single block.
     candidates = [prefix for prefix, count in tensor_counts.items() if 2 * count > len(base.tensors)]
 
     def score(prefix: str) -> tuple[int, bool]:

@@ -43,12 +43,17 @@ class SafetensorsWriter:
             self._entries[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [offset, end]}
             offset = end
         header = json.dumps({"__metadata__": metadata, **self._entries}, separators=(",", ":")).encode()
+        # The format: the header's length in 8 bytes, the JSON header padded to a multiple of 8, then the data.
         header += b" " * (-len(header) % 8)
         self._data_start = 8 + len(header)
         write_at(self._descriptor, len(header).to_bytes(8, "little") + header, 0)
 
     def write_slice(self, values: FloatArray, tensor: str, start: int) -> None:
-        """Convert values to the tensor's dtype, and write them from its element `start` on."""
+        """Write values into the flattened tensor named `tensor`, from index `start` on, converted to its dtype.
+
+        Raises:
+            ArtifactError: a value is not finite in that dtype.
+        """
         dtype = self._entries[tensor]["dtype"]
         with np.errstate(over="ignore"):
             converted = values.astype(DTYPES[dtype], copy=False)

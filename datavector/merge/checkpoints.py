@@ -1,7 +1,11 @@
 """Merge checkpoints that were fine-tuned from one pretrained checkpoint, outside of any federation.
 
-A model's vector is its difference from the base, computed while the files are read. Inputs are read in slices, and
-safetensors output is written in slices, so models may be larger than memory. Only PyTorch output needs torch.
+The pretrained checkpoint is the *base*. A model's *task vector* is its difference from the base, computed while the
+files are read. Inputs are read in slices, and safetensors output is written in slices, so models may be larger than
+memory. Only PyTorch output needs torch.
+
+The same functions also accept the files of a federation: the folder of a *base model* (with `base.json`), and *data
+vectors*, which are task vectors that hospitals have already computed.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ def merge_checkpoints(
         models: checkpoints that were fine-tuned from `base`, or data vectors of that base model.
         output: the file to write, atomically. It is a PyTorch state dict if the name ends in .pt, .pth, .bin, .ckpt
             or .pth.tar, and otherwise safetensors.
-        method: name of the merge method. Default: the base model's own; for checkpoints, scaled-sum.
+        method: name of the merge method. Default: the one that the base model names; for checkpoints, scaled-sum.
         parameters: the method's parameters, such as {"density": 0.2}.
         samples: number of training images of each model, for weighted methods.
         progress: called with the number of elements merged so far, and their total.
@@ -172,7 +176,7 @@ def _merge_data_vectors(
 ) -> MergeResult:
     method = method or base.recipe.method
     merge_vectors(base, vectors, method, parameters, output, progress=progress)
-    if base.trained:
+    if base.trained:  # only some layers are trainable, so the frozen ones must be added
         write_full_weights(output, base, output)
     return MergeResult(output, method, has_batchnorm=bool(base.batchnorm_layers), notes=())
 

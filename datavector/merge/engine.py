@@ -1,4 +1,8 @@
-"""Streaming merge of vector files. It works block by block, so memory depends on neither model size nor vector count.
+"""Streaming merge of vector files.
+
+A *vector* is a hospital's fine-tuned weights minus the weights theta that it started from. The *base model* is the
+pretrained classifier that all hospitals fine-tune. Vectors are read in *blocks* (the same slice of each), so memory
+depends on neither model size nor vector count, except for methods that need whole tensors.
 
 Floating-point addition is not associative. Vectors are therefore added in the order of their digests: the same set of
 vectors always gives the same bytes, in whatever order it is passed.
@@ -72,8 +76,9 @@ def merge_vectors(
 ) -> None:
     """Write theta + participation * merge(vectors), where theta are the weights that the hospitals started from.
 
-    The file holds only the trainable tensors. If hospitals refit the head, its delta is too large to be scaled or
-    summed, so the merged head is the plain mean of theirs, whatever the method.
+    The file holds only the trainable tensors. If each hospital fits a new classifier head from scratch
+    (`Recipe.refits_head`), the head's change is too large to be scaled or summed. The merged head is then the plain
+    mean of the hospitals' heads, whatever the method and the participation.
 
     Args:
         vectors: Vectors of `base`. Their order does not affect the output.
@@ -85,6 +90,7 @@ def merge_vectors(
         progress: Called with the merged and the total number of elements.
 
     Raises:
+        ConfigError: The method or a parameter is invalid.
         ArtifactError: The merged weights overflow float32.
     """
     configured_method = configure_method(method, parameters)
@@ -155,7 +161,7 @@ def merge_tensors(
 
 
 def gram_matrix(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
-    """Compute the vectors' inner products, `(num_vectors, num_vectors)`, over the tensors that merge methods see."""
+    """Compute the vectors' inner products, `(num_vectors, num_vectors)`, over the tensors of `open_vector_set`."""
     with open_vector_set(base, vectors) as vector_set, threadpool_limits(1, "blas"):
         return vector_set.gram
 
@@ -197,7 +203,7 @@ def _plan_tasks(vectors: VectorSet, *, whole_tensors: bool) -> list[_Task]:
 
 
 def _refitted_head_tensors(base: BaseModel) -> tuple[TensorSpec, ...]:
-    """Return the head's tensors if hospitals refit the head, otherwise none."""
+    """Return the head's tensors if each hospital fits a new head from scratch, otherwise an empty tuple."""
     if not base.recipe.refits_head:
         return ()
     return tuple(base.layout.by_name[name] for name in base.head_tensors)

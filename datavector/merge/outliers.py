@@ -1,4 +1,4 @@
-"""Outlier screening of data vectors, for an operator to review.
+"""Outlier screening of data vectors (hospitals' weight updates), for an operator to review.
 
 Norms and cosine similarities reveal gross faults: extreme values, noise, a flipped sign. They do not reveal a hospital
 that trained on wrong labels.
@@ -16,17 +16,19 @@ MIN_VECTORS_FOR_COSINES = 4  # Of three hospitals, two with similar images would
 MAX_NORM_RATIO = 3.0  # Relative to the median.
 MAX_ROBUST_Z_SCORE = 5.0
 MAD_TO_STD = 1.4826  # Converts a median absolute deviation to the standard deviation of a normal distribution.
-MAX_BATCHNORM_NORM_RATIO = 100.0  # Lenient, because these statistics differ with the hospitals' imaging devices.
-# A vector's mean cosine relative to the median of all. Noise reaches about 0.001, and a flipped sign is negative.
+MAX_BATCHNORM_NORM_RATIO = 100.0  # Lenient, because BatchNorm statistics differ with the imaging devices.
+# A vector's mean cosine to the others, divided by the median of that over all vectors, must reach this. Random noise
+# gives about 0.001, and a flipped sign gives a negative ratio.
 MIN_COSINE_RATIO = 0.1
 
 # Limits for fully fine-tuned backbones, whose honest vectors are nearly orthogonal.
 NORM_GROWTH_EXPONENT = 0.75  # A norm may grow as steps to this power: a random walk has 0.5, a straight line 1.
-MAX_NORM_GROWTH = 5.0  # Caps that growth, because the steps follow from a dataset size that the hospital reports.
+MAX_NORM_GROWTH = 5.0  # Caps that growth, because a hospital could overstate its dataset size, and so its steps.
 MAX_HEAD_NORM_RATIO = 10.0
 MAX_NOISE_COSINE = 0.002  # Ten times the cosine of noise in 21 million dimensions. Honest vectors reach 0.02 or more.
 MIN_PEER_AGREEMENT = 0.02  # A direction is judged only if the other vectors have this mean cosine among themselves.
-# Shorter vectors are exempt from the direction check: that of a hospital with one class is only weight decay.
+# Vectors shorter than this fraction of the median norm are exempt from the direction check. A hospital with a single
+# class learns nothing, so its short vector is only weight decay.
 NEGLIGIBLE_NORM_RATIO = 0.05
 
 
@@ -118,7 +120,7 @@ def _check_norm(norms: DoubleArray, index: int, allowed_growth: float = 1.0) -> 
 
 
 def _check_component_norm(component: str, norms: DoubleArray, index: int, max_ratio: float) -> str:
-    """Return a reason if a component that merge methods do not see is much larger than usual, otherwise ""."""
+    """Return a reason if a part outside the Gram matrix (BatchNorm or head) is unusually large, otherwise ""."""
     median = float(np.median(norms))
     if len(norms) >= MIN_VECTORS_FOR_NORMS and 0 < median < norms[index] / max_ratio:
         return f"the norm of its {component} is {norms[index] / median:.3g} times the median of {len(norms)} vectors"

@@ -1,4 +1,8 @@
-"""Registry of merge methods. A method is a function decorated with `@method(name)`."""
+"""Registry of merge methods. A method is a function decorated with `@method(name)`.
+
+A method combines *vectors*: the hospitals' weight updates. Operators select it by name in a *policy* (the merge rules
+of a model), or on the command line.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ MergeFunction = Callable[[Any], FloatArray | DoubleArray]
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
-REMOVED_METHODS = ("auto", "fisher", "regmean")
+REMOVED_METHODS = ("auto", "fisher", "regmean")  # Older versions had these, so they get an error of their own.
 
 
 @dataclass(frozen=True)
@@ -53,7 +57,7 @@ class Method:
         function: Merges one block, or one tensor.
         prepare: Optional pass over all vectors, whose result is passed to `function`.
         whole: Whether `function` takes whole tensors instead of blocks.
-        exposure: What a merged model exposes of individual vectors; see `method`.
+        exposure: Text for a privacy warning: what a merged model reveals of individual vectors; see `method`.
         parameters: Default value of each parameter.
         ranges: Valid values of each parameter.
     """
@@ -116,7 +120,8 @@ def method(
         prepare: Called with the `VectorSet` before the first block. Its result is the function's second argument.
         whole: If true, the function takes a `WholeTensor` instead, and returns a delta of the tensor's shape.
         exposure: For a privacy warning: how the result exposes individual vectors, worded to complete the sentence
-            "each version ...". Empty if the result is a function of the vectors' sum.
+            "each version ...", where a version is a merged model. Empty if the result is a function of the vectors'
+            sum.
     """
 
     def register(function: FunctionT) -> FunctionT:

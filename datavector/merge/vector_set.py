@@ -1,4 +1,7 @@
-"""The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices."""
+"""The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices.
+
+A *vector* is a hospital's weight update: fine-tuned minus start weights, with the same tensors as the model.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,8 @@ from datavector.utils.cpu_memory import thread_map
 
 DoubleArray = NDArray[np.float64]
 
-MAX_BLOCK_ELEMENTS = 1 << 20  # Of all vectors together.
-MAX_ROW_ELEMENTS = 1 << 17  # Of one vector in a block.
+MAX_BLOCK_ELEMENTS = 1 << 20  # The size of a block, summed over all vectors.
+MAX_ROW_ELEMENTS = 1 << 17  # The size of one vector's row in a block.
 
 
 class TensorSource(Protocol):
@@ -69,7 +72,10 @@ class VectorSet:
         return max(min(MAX_ROW_ELEMENTS, MAX_BLOCK_ELEMENTS // len(self)), 1)
 
     def blocks(self, tensor: TensorSpec, start: int = 0, end: int | None = None) -> Iterator[Block]:
-        """Yield the elements `start:end` of a flattened tensor in blocks. All blocks share one buffer."""
+        """Yield the elements `start:end` of a flattened tensor in blocks.
+
+        All blocks share one buffer, so each is valid only until the next is read.
+        """
         if end is None:
             end = tensor.elements
         buffer = np.empty((len(self), min(self.block_length, end - start)), dtype=FLOAT)

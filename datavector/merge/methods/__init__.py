@@ -1,7 +1,9 @@
 """Merge methods, one per module.
 
+A method combines the hospitals' weight updates (*vectors*, tau_j in formulas) into one.
+
 To add a method, write a module with a function decorated with `@method(name)`, and import it here. The first paragraph
-of its docstring is shown by `datavector merge --methods`.
+of the module's docstring is shown by `datavector merge --methods`.
 """
 
 from datavector.merge.methods import dare as dare

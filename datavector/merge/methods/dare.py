@@ -16,6 +16,7 @@ UINT32_PER_COUNTER_STEP = 8  # Philox yields 256 bits for each value of its coun
 
 
 def get_vector_ids(vectors: VectorSet) -> tuple[str, ...]:
+    """Return the vectors' IDs, which seed their masks: digests, or indices when checkpoints are merged."""
     return vectors.ids
 
 
@@ -28,14 +29,14 @@ def dare(
     seed: Annotated[float, Range(0, 2**31, integers_only=True)] = 0,
     scale: Scale = 1.0,
 ) -> DoubleArray:
-    """Compute scale * sum(mask_j * tau_j) / density, with Bernoulli masks.
+    """Compute scale * sum(mask_j * tau_j) / density, with Bernoulli masks. tau_j is the j-th weight update (vector).
 
-    A mask element depends only on the seed, the vector's digest, the tensor's name and the position in the tensor.
+    A mask element depends only on the seed, the vector's ID, the tensor's name and the position in the tensor.
 
     Args:
         density: Probability of keeping an element: 1 minus the paper's drop rate p.
     """
-    threshold = np.uint32(round(density * 2**32) - 1)
+    threshold = np.uint32(round(density * 2**32) - 1)  # A random uint32 is at most this with probability `density`.
     total = np.zeros(block.rows.shape[1])
     for row, vector_id in zip(block.rows, vector_ids, strict=True):
         stream_name = repr(("dare", int(seed), vector_id, block.tensor))

@@ -16,10 +16,10 @@ MIN_RELATIVE_DISTANCE = 1e-9  # Smoothing: distances are at least this fraction 
 
 
 def weiszfeld_weights(vectors: VectorSet) -> DoubleArray:
-    """Iterate w_j ∝ 1 / |median - tau_j|, with median = sum(w_j * tau_j). The weights sum to 1."""
+    """Iterate w_j ∝ 1 / |median - tau_j|, with median = sum(w_j * tau_j). tau_j is vector j. The weights sum to 1."""
     gram = vectors.gram
     squared_norms = np.diag(gram)
-    min_distance = MIN_RELATIVE_DISTANCE * np.sqrt(squared_norms.mean()) or 1.0
+    min_distance = MIN_RELATIVE_DISTANCE * np.sqrt(squared_norms.mean()) or 1.0  # 1 if all vectors are zero.
     weights = np.full(len(gram), 1 / len(gram))
     for _ in range(MAX_ITERATIONS):
         squared_distances = weights @ gram @ weights - 2 * (gram @ weights) + squared_norms

@@ -34,7 +34,7 @@ def equalize_singular_values(matrix: DoubleArray) -> DoubleArray:
     max_magnitude = max(matrix.max(initial=0.0), -matrix.min(initial=0.0))
     if max_magnitude == 0:
         return matrix
-    normalized = matrix / max_magnitude
+    normalized = matrix / max_magnitude  # So that squaring neither overflows nor underflows.
     eigenvalues, eigenvectors = np.linalg.eigh(normalized @ normalized.T)  # Ascending squared singular values.
     is_nonzero = eigenvalues > MIN_RELATIVE_EIGENVALUE * eigenvalues[-1]
     eigenvalues = eigenvalues[is_nonzero]
