@@ -1,4 +1,7 @@
-"""Free-text fields of the model card and report, from a policy or from a hospital's `about.toml`."""
+"""Free-text fields of the model card and report, which describe a model and the images behind it.
+
+The aggregator's operator writes them in a *policy* (the merge rules of a model), and each hospital in its `about.toml`.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +34,7 @@ class CardFields(Section):
     blinding: Statement = Field(
         default="", description="What the labellers knew of other findings and of a model's predictions."
     )
+    # "Site" is an older name for the aggregator, and its reference set is its own labelled images.
     site: Statement = Field(
         default="",
         description="The source and the labellers of the aggregator's reference set, which is also training data.",

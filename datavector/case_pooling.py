@@ -5,7 +5,7 @@ The model scores each image. A case's logit is the log-mean-exp of its images' l
     pooled = log(mean(exp(r * z_i))) / r,    with r = SHARPNESS.
 
 This is a smooth maximum, so the few slices that show a finding dominate. Multi-label models pool the log-odds of each
-finding: the logit of its positive class minus that of its negative class.
+label (*finding*): the logit of its positive class minus that of its negative class.
 
 The images of all cases are stored consecutively, and a `CaseSizes` gives the number of images in each case.
 """
@@ -26,13 +26,13 @@ CaseSizes = Sequence[int]
 """The number of images in each case, at least 1. Empty if every image has its own label."""
 
 DecisionRule = Callable[[FloatArray], tuple[Sequence[int], object]]
-"""Maps a case's logits to the predicted class indices and to any further decisions, such as alarms."""
+"""Maps a case's logits to the predicted class indices and to any other decisions, such as the thresholds reached."""
 
 
 def pool_logits(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool) -> FloatArray:
     """Pool image logits `(num_images, num_classes)` into case logits `(num_cases, num_classes)`.
 
-    Without cases, return the image logits unchanged.
+    If `case_sizes` is empty, return the image logits unchanged.
     """
     if not len(case_sizes):
         return logits
@@ -80,7 +80,7 @@ def is_case_ood(
         is_image_ood: `(num_images,)`.
         case_logits: Pooled over all images, `(num_classes,)`.
         weights: Pooling weights of the case's images, `(num_images, num_classes)`.
-        decide: The decision to protect.
+        decide: Computes the decision from case logits. It is called with and without the OOD images.
     """
     if not is_image_ood.any():
         return False
@@ -96,14 +96,14 @@ def is_case_ood(
 def flag_ood_cases(
     is_image_ood: NDArray[np.bool_], logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool
 ) -> NDArray[np.bool_]:
-    """Apply `is_case_ood` to every case. The decision is the predicted labels; alarm thresholds are not considered.
+    """Apply `is_case_ood` to every case. The decision is the predicted labels; per-class thresholds are ignored.
 
     Args:
         is_image_ood: Whether each image is out of distribution, `(num_images,)`.
         logits: `(num_images, num_classes)`.
 
     Returns:
-        `(num_cases,)`, or `is_image_ood` itself without cases.
+        `(num_cases,)`, or `is_image_ood` itself if `case_sizes` is empty.
     """
     if not len(case_sizes):
         return is_image_ood

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 # differs little from a continuous one.
 FIXED_POINT_SCALE = 2**20
 DELTA = 1e-5  # The delta at which epsilon is reported.
-MAX_MEANINGFUL_MU = 20  # Above this, epsilon is reported as infinite.
+MAX_MEANINGFUL_MU = 20  # A larger mu gives no protection, so its epsilon is reported as infinite.
 BISECTION_ITERATIONS = 60
 
 _NORMAL = NormalDist()
@@ -80,12 +80,11 @@ def noisy_clipped_sum(
 def _clip_and_quantize(vector: NDArray[np.float64]) -> NDArray[np.int64]:
     """Convert a vector to fixed point. The result's exact L2 norm is at most `FIXED_POINT_SCALE`, for any input."""
     norm = math.hypot(*vector)
-    if not math.isfinite(norm):
+    if not math.isfinite(norm):  # Such a patient contributes nothing. An error would reveal that patient's presence.
         return np.zeros(len(vector), dtype=np.int64)
     quantized = np.trunc(vector / max(norm, 1.0) * FIXED_POINT_SCALE).astype(np.int64)
-    while (
-        int(quantized @ quantized) > FIXED_POINT_SCALE**2
-    ):  # Floating-point rounding can leave the norm slightly too large.
+    # Floating-point rounding can leave the norm slightly too large.
+    while int(quantized @ quantized) > FIXED_POINT_SCALE**2:
         quantized -= np.sign(quantized)
     return quantized
 
@@ -130,6 +129,7 @@ def _bernoulli_exp(numerator: int, denominator: int) -> bool:
         if not _bernoulli_exp(1, 1):
             return False
         numerator -= denominator
+    # For gamma <= 1, the first failing trial has an odd number with probability exp(-gamma) (the paper's algorithm 1).
     trial = 1
     while secrets.randbelow(denominator * trial) < numerator:  # Bernoulli(gamma / trial)
         trial += 1

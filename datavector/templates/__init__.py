@@ -35,7 +35,7 @@ class Script(NamedTuple):
     @classmethod
     def read(cls, path: Path) -> Script:
         text = path.read_text(encoding="utf-8")
-        return cls(Markup(text), b64encode(hashlib.sha256(text.encode()).digest()).decode())  # noqa: S704  our own
+        return cls(Markup(text), b64encode(hashlib.sha256(text.encode()).digest()).decode())  # noqa: S704  our file
 
 
 def render(template: Path, **values: object) -> str:
