@@ -91,8 +91,8 @@ def read_sheets(path: Path) -> Iterator[Sheet]:
 
 
 def _non_empty_rows(rows: Iterator[tuple[int, list[str]]]) -> CellRows:
-    """Return the non-empty rows among the first MAX_ROWS + 1. Raise ValueError if there are over MAX_ROWS."""
-    non_empty = [(row_number, values) for row_number, values in islice(rows, MAX_ROWS + 1) if any(values)]
+    """Return the non-empty rows. Raise ValueError if there are over MAX_ROWS."""
+    non_empty = [*islice(((row_number, values) for row_number, values in rows if any(values)), MAX_ROWS + 1)]
     if len(non_empty) > MAX_ROWS:
         raise ValueError(f"it has more than {MAX_ROWS:,} rows")
     return non_empty
@@ -136,6 +136,8 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
             sheet = book.get_sheet_by_index(sheet_index)
             hidden_rows, merged, hidden_columns = _read_sheet_layout(path, sheet_index)
             rows = [[_format_cell(value) for value in values] for values in islice(sheet.iter_rows(), MAX_ROWS + 1)]
+            if len(rows) > MAX_ROWS:
+                raise ValueError(f"it has more than {MAX_ROWS:,} rows")
             first_column = (sheet.start or (0, 0))[1]
             _fill_merged(rows, sheet.merged_cell_ranges or merged, first_column)
             # If there are many sheets, they may be named after patients, so messages use their numbers.

@@ -614,17 +614,14 @@ def _rescale_parameters(header: Any) -> tuple[float, float]:
 
 
 def _value_range(header: Any) -> NDArray[np.float64]:
-    """Return the two ends of the value range that the file's bit depth allows, after the modality LUT.
-
-    The lower end comes first, unless the rescale slope is negative.
-    """
+    """Return the lowest and the highest value that the file's bit depth allows, after the modality LUT."""
     signed = bool(header.get("PixelRepresentation"))
     if table := _first_lut(header, "ModalityLUTSequence", signed=signed):
         return np.array([0, 2**table.bits - 1], dtype=np.float64)
     bits = int(header.BitsStored)
     stored_range = np.array([0, 2**bits - 1], dtype=np.float64) - (2 ** (bits - 1) if signed else 0)
     slope, intercept = _rescale_parameters(header)
-    return stored_range * slope + intercept
+    return np.sort(stored_range * slope + intercept)  # the slope may be negative
 
 
 def _size_with_square_pixels(header: Any) -> tuple[int, int] | None:

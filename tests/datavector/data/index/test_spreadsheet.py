@@ -210,3 +210,16 @@ def test_merged_cells_and_hidden_lines_of_libreoffice_count_likewise(path: Path)
     write(*rows[:3], rows[3].replace("row>", 'row table:visibility="filter">', 1))
     with pytest.raises(UnreadableData, match="row 4: hidden"):
         read_records(path)
+
+
+@pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
+def test_too_many_rows_are_refused_rather_than_cut_off_after_a_blank_one(tmp_path, monkeypatch, suffix):
+    monkeypatch.setattr("datavector.data.index.spreadsheet.MAX_ROWS", 3)
+    rows = [ROWS[0], ["", "", ""], *([name, "P1", "x"] for name in ("1.png", "2.png", "3.png"))]
+    path = tmp_path / f"long{suffix}"
+    if suffix == ".csv":
+        path.write_text("\n".join(map(",".join, rows)), encoding="utf-8")
+    else:
+        write_xlsx(path, rows)
+    with pytest.raises(UnreadableData, match="more than 3 rows"):
+        read_records(path)

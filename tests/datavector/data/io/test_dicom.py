@@ -362,3 +362,10 @@ read_dicom_info(Path({str(FILES / "MR_small.dcm")!r}))
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert "run: pip install 'datavector[dicom]'" in done.stderr.splitlines()[-1]
+
+
+def test_a_negative_rescale_slope_inverts_the_greys(tmp_path: Path) -> None:
+    ramp = np.arange(256, dtype=np.uint8).reshape(16, 16)
+    plain = decode(write_dicom(tmp_path / "plain", ramp), GREY)
+    inverted = decode(write_dicom(tmp_path / "inverted", ramp, RescaleSlope=-1, RescaleIntercept=255), GREY)
+    np.testing.assert_array_equal(inverted, 255 - plain)
