@@ -178,6 +178,11 @@ def _describe_results(counts: Counts, base: BaseModel) -> Iterator[str]:
         for name, count in zip(base.classes, counts.rest.answers, strict=True):
             if count:
                 yield f"{count:>10,}  taken for {name}"
+    if any(counts.refused):
+        yield "Patients without a prediction, because their images are out of distribution:"
+        for name, count in zip(base.classes, counts.refused, strict=True):
+            if count:
+                yield f"{count:>10,}  {name}"
 
 
 def _format_histograms(scores: Sequence[int], base: BaseModel, population: str) -> Iterator[str]:

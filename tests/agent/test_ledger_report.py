@@ -29,7 +29,7 @@ def state(receiver, small_base, connect, tmp_path):
     upload(client, tau, announce(tau, small_base))
     scores = np.zeros((2, 2, SCORE_BINS), dtype=int)
     scores[:, 0, 5], scores[:, 1, 80] = (2, 7), (7, 2)
-    counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist())
+    counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist(), refused=[0, 5])
     sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
     report = VisitReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
     report.groups.add(trait="sex", value="female", scores=counts.scores)
@@ -55,6 +55,7 @@ def test_each_line_has_a_number_that_shows_what_was_sent(state, small_base, caps
     assert "7  a -> a" in visit
     assert "2  b -> a" in visit
     assert "few  b" in visit
+    assert "5  b" in visit.partition("out of distribution")[2]
     assert visit.count("0       7  a, 0.966 to 0.973") == 2
     assert "Those of them whose sex is female, by their score for each class" in visit
     assert "Dataset description (labels): two readers" in visit
