@@ -94,7 +94,7 @@ class GenerationSettings(FrozenModel):
         ge=0,
         le=100,
         description="Maximum number of generations, that is, of asynchronous rounds in which hospitals retrain from a "
-        "merged model. 0: hospitals train from the base model only. Applies to DINOv2 base models.",
+        "merged model. 0: hospitals train from the base model only. Applies to DINOv2 and timm base models.",
     )
     min_hospitals: int | None = Field(
         default=None,

@@ -165,11 +165,12 @@ class Federation:
         notes: list[str] = []
         state = replace(state, vectors=(*state.vectors, *uploaded))
         state, provisional = _merge(store, state, notes, quarantine=not control)
+        body = provisional.spec.body
+        store.record_release(body, provisional.added_vectors)  # so that the next Job does not screen them again
         visitors = [*provisional.hospitals] if self.settings.visits.enabled else []
         if not control:
             visitors = [name for name in visitors if self._accepts(name, store.weights(provisional.name), notes)]
         self._collect_statistics(store, provisional, visitors)
-        body = provisional.spec.body
         _, final = _merge(store, replace(state, visits={body: store.visits(body)}), notes, quarantine=not control)
         head = final.status.head
         if head is not None and head.kind != "hospitals" and self.base.head:

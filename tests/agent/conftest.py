@@ -19,7 +19,7 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.backbones.factory import build_model, export_tensors
 from datavector.data import DecodedImages, ImageRecord
 from datavector.training.inference import recompute_batchnorm_statistics
-from datavector.utils.log import FORMATTER, PACKAGES
+from datavector.utils.log import FORMATTER
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
 from tests.serving import Serving, announce
@@ -44,17 +44,13 @@ class _PrintHandler(logging.Handler):
 
 @pytest.fixture(autouse=True)
 def _log_to_stdout() -> Iterator[None]:
-    """Send the agent's log to standard output, as the command does, and undo any `configure_logging` afterwards."""
-    levels = {package: logging.getLogger(package).level for package in PACKAGES}
+    """Send the agent's log to standard output, as the command does."""
     handler = _PrintHandler()
     logger = logging.getLogger("agent")
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)
     yield
     logger.removeHandler(handler)
-    FORMATTER.log_format = "text"
-    for package, level in levels.items():
-        logging.getLogger(package).setLevel(level)
 
 
 @pytest.fixture(scope="session")

@@ -141,7 +141,7 @@ def test_a_withdrawal_for_which_the_site_has_no_room_is_told_again_until_it_is_t
     told = capsys.readouterr().out
     assert "did not accept this hospital's withdrawal, which will be sent again: " in told
     assert "the aggregator has confirmed this hospital's withdrawal" in told
-    assert [each.granted for each in site.receiver.records.vectors()] == [False]
+    assert [each.has_consent for each in site.receiver.records.vectors()] == [False]
 
 
 def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_one(
@@ -159,7 +159,7 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
     assert f"the aggregator has withdrawn vector {vector.blob_key[1][:16]}" in capsys.readouterr().out
 
     restored = start_receiver(store=tmp_path / "backup")
-    assert [each.granted for each in restored.records.vectors()] == [True]
+    assert [each.has_consent for each in restored.records.vectors()] == [True]
     with pytest.raises(AlreadyWithdrawn):
         poll_releases(
             Agent(
@@ -169,12 +169,12 @@ def test_a_hospital_remembers_what_the_site_has_taken_back_and_tells_a_restored_
             sent,
             once=True,
         )
-    assert [each.granted for each in restored.records.vectors()] == [False]
+    assert [each.has_consent for each in restored.records.vectors()] == [False]
 
 
 def test_each_restored_site_hears_of_a_withdrawal_at_once_and_a_forgetful_one_ever_less():
     told = []
-    client = SimpleNamespace(withdraw_again=lambda: told.append("again") or True)
+    client = SimpleNamespace(replay_withdrawals=lambda: told.append("again") or True)
     reminder = WithdrawalReplay()
     for lacks in (True, False, True, False, True, True, True):
         reminder.update(is_missing=lacks)

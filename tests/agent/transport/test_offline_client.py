@@ -240,11 +240,11 @@ def test_a_letter_that_is_carried_twice_does_no_harm_and_an_older_one_is_refused
     other = write_random_vector(tmp_path / "other", small_base, seed=2)
     south.send(other, small_base, sequence=2)
     south.journey()
-    assert [vector.granted for vector in receiver.records.vectors()].count(True) == 1
+    assert [vector.has_consent for vector in receiver.records.vectors()].count(True) == 1
     for letter in (old, withdrawal):
         with pytest.raises(Replaced, match="south has written a newer bundle; deliver that one"):
             south.carry(letter)
-    assert [vector.granted for vector in receiver.records.vectors()].count(True) == 1
+    assert [vector.has_consent for vector in receiver.records.vectors()].count(True) == 1
 
 
 def test_a_withdrawal_counts_once_the_site_has_it(south, receiver, small_base, tau):

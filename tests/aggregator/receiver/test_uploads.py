@@ -477,7 +477,7 @@ def test_a_withdrawal_from_one_base_leaves_uploads_for_another(receiver, connect
     assert len(client.withdraw(small_base.digest).vectors) == 1
     running.send(*chunks(data[CHUNK_BYTES:]), final(info))
     assert running.end() is None
-    assert [record.granted for record in receiver.records.vectors()] == [True]
+    assert [record.has_consent for record in receiver.records.vectors()] == [True]
 
 
 # --- Crashes and disks ----------------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ def test_an_older_ready_version_stays_ready_until_one_of_the_same_vectors_takes_
     assert ModelVersion.parse(found.dump()) == found
     world = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(found,), visits={found.spec.body: {}})
     (created,) = plan_policy(world, at(1e6))
-    assert created.version.vectors == found.vector_names
+    assert created.version.vector_names == found.vector_names
 
 
 def test_a_withdrawal_revokes_an_older_version():

@@ -182,7 +182,7 @@ def test_the_directions_of_a_network_are_kept_until_its_visits_are_erased(store)
     store.save_feature_statistics("0ther", "north", some_sums())
     assert np.array_equal(store.load_projection("b0dy"), directions)
     store.erase_visits("b0dy")
-    assert (store.load_projection("b0dy"), store.visits("b0dy"), store.visited()) == (None, {}, {"0ther"})
+    assert (store.load_projection("b0dy"), store.visits("b0dy"), store.visited_backbones()) == (None, {}, {"0ther"})
 
 
 def test_trials_come_back_by_hospital(store):

@@ -37,7 +37,7 @@ def test_a_vector_holds_only_what_was_trained_and_the_rest_stays_as_it_was(base,
     assert result.validation.sum() == 9
     write_vector(tmp_path / "vector", base, result.tensors(base))
     with open_vector(tmp_path / "vector", base) as vector:
-        assert all(vector.read(name).any() for name in base.tuned_layout.by_name)
+        assert all(vector.read(name).any() for name in base.trainable_layout.by_name)
     assert (tmp_path / "vector").stat().st_size < 0.8 * base.layout.size
     merge_vectors(base, [MergeInput(tmp_path / "vector")], "mean", {}, tmp_path / "merged")
     write_full_weights(tmp_path / "whole", base, tmp_path / "merged")

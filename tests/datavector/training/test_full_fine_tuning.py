@@ -132,11 +132,11 @@ def test_the_merged_head_is_the_mean_of_the_trained_heads_in_every_generation(ba
             *(train_vector(start, tmp_path / f"{generation}-{seed}", seed) for seed in (1, 2)), strict=True
         )
         merge_vectors(start, vectors, method, {}, tmp_path / f"merged-{generation}", participation=share)
-        merged = read_all(base.open_tuned(tmp_path / f"merged-{generation}"))
+        merged = read_all(base.open_weights(tmp_path / f"merged-{generation}"))
         for name in base.head_tensors:
             np.testing.assert_allclose(merged[name], (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
         write_local_weights(tmp_path / "own", start, vectors[0].path)
-        for name, values in read_all(base.open_tuned(tmp_path / "own")).items():
+        for name, values in read_all(base.open_weights(tmp_path / "own")).items():
             np.testing.assert_allclose(values, tensors[0][name], atol=1e-6)
         start = base.starting_from(tmp_path / f"merged-{generation}")
 
@@ -151,7 +151,7 @@ def test_the_merged_backbone_moves_as_far_as_the_hospitals_did_whatever_their_he
     squared_lengths = [squared_distance(weights) for weights in tensors]
     np.testing.assert_allclose(np.diag(gram_matrix(base, vectors)), squared_lengths, rtol=1e-4)
     merge_vectors(base, vectors, base.recipe.method, {}, tmp_path / "merged")
-    assert squared_distance(read_all(base.open_tuned(tmp_path / "merged"))) == pytest.approx(
+    assert squared_distance(read_all(base.open_weights(tmp_path / "merged"))) == pytest.approx(
         np.mean(squared_lengths), rel=3e-3
     )
     merge_vectors(base, vectors[::-1], base.recipe.method, {}, tmp_path / "again")
