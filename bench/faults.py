@@ -23,7 +23,7 @@ from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.data import DecodedImages
 from datavector.simulation.federation import Federation, NoModel
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.results import TITLES
+from datavector.simulation.results import METRIC_TITLES
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ def main() -> None:
             variant = train_faulty_vector(run.federation, faulty, name, fault)
             for partners in (honest[:1], honest):
                 rows[f"{name}, {1 + len(partners)} hospitals"] = merge_and_evaluate(variant, [faulty, *partners])
-        print_table(f"{run.name}: mistakes of {faulty}", (*TITLES.values(), "Quarantined"), rows)
+        print_table(f"{run.name}: mistakes of {faulty}", (*METRIC_TITLES.values(), "Quarantined"), rows)
 
 
 def train_faulty_vector(federation: Federation, faulty: str, variant_name: str, fault: Fault) -> Federation:

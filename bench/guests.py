@@ -25,7 +25,7 @@ from datavector.head.ridge import FeatureStatistics
 from datavector.simulation.federation import Federation
 from datavector.simulation.metrics import Array, metrics
 from datavector.simulation.partition import patient_id
-from datavector.simulation.results import TITLES
+from datavector.simulation.results import METRIC_TITLES
 
 NOISE_DRAWS = 5
 BUDGETS = ((0.7, 1), (0.7, 4), (0.6, 1), (0.6, 4))  # the promised AUROC, and the number of queries that share it
@@ -38,7 +38,7 @@ def main() -> None:
             for model, values in evaluate_guest(run.federation, guest):
                 results.setdefault(model, []).append(values)
         rows = {model: [f"{mean:.3f}" for mean in np.mean(values, axis=0)] for model, values in results.items()}
-        print_table(run.name, TITLES.values(), rows)
+        print_table(run.name, METRIC_TITLES.values(), rows)
 
 
 def evaluate_guest(federation: Federation, guest: str) -> Iterator[tuple[str, Array]]:

@@ -15,7 +15,7 @@ from bench.tables import print_table
 from datavector.simulation.experiment import Experiment, merged_name
 from datavector.simulation.metrics import METRICS
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import TITLES, Row, format_difference, format_estimate
+from datavector.simulation.results import METRIC_TITLES, Row, format_difference, format_estimate
 
 NETWORKS = (("dinov2_small", 126), ("dinov2_base", 126), ("dinov2_small", 224), ("dinov2_base", 224))
 
@@ -37,7 +37,7 @@ def main() -> None:
             rows.append(row)
             estimates = [format_estimate(row.bootstrap.estimate(metric)) for metric in METRICS]
             table[f"{architecture}, {size} px"] = [*estimates, format_difference(row.difference(rows[0]))]
-            print_table(f"{name}-{seed}", (*TITLES.values(), "Difference"), table)
+            print_table(f"{name}-{seed}", (*METRIC_TITLES.values(), "Difference"), table)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from bench.tables import format_metrics, print_table
 from datavector.data import DecodedImages
 from datavector.simulation.federation import Federation, NoModel
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.results import TITLES
+from datavector.simulation.results import METRIC_TITLES
 
 
 def main() -> None:
@@ -36,7 +36,7 @@ def main() -> None:
             with patch("aggregator.pipeline.head_refit.find_contradicting_hospitals", side_effect=lambda *_: {}):
                 rows[f"{name}, not screened"] = release_and_evaluate(federation, "not-screened", first)
             rows[f"{name}, screened"] = release_and_evaluate(federation, "screened", first)
-        print_table(run.name, (*TITLES.values(), f"Recall of {classes[first]}", "Notes"), rows)
+        print_table(run.name, (*METRIC_TITLES.values(), f"Recall of {classes[first]}", "Notes"), rows)
 
 
 def scenarios(honest: Federation, first: int, second: int) -> Iterator[tuple[str, Federation]]:

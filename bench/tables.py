@@ -13,7 +13,7 @@ from datavector.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Expe
 from datavector.simulation.federation import Federation
 from datavector.simulation.metrics import METRICS, metrics
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import TITLES, SimulationResult, format_difference, format_table
+from datavector.simulation.results import METRIC_TITLES, SimulationResult, format_difference, format_table
 from datavector.utils.fs import atomic_write
 
 
@@ -65,7 +65,7 @@ def print_saved_models(federation: Federation) -> None:
                 for row in rows
                 if row.kind is not RowKind.ALONE and row is not control
             }
-            print_table(f"Minus {control.model!r}, in points:", TITLES.values(), differences)
+            print_table(f"Minus {control.model!r}, in points:", METRIC_TITLES.values(), differences)
 
 
 def format_metrics(federation: Federation, logits: FloatArray) -> list[str]:
