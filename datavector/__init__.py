@@ -1,23 +1,80 @@
-"""DataVector: asynchronous federated learning for medical image classification."""
+"""DataVector: asynchronous federated learning for medical image classification.
+
+    import datavector
+
+    result = datavector.simulate(["north", "south", "east"])
+    datavector.load_release("simulation/release").predict("image.jpg")
+
+The names in `__all__` are the public API; see docs/python.md. Each is imported on first use, so that importing the
+package loads neither NumPy nor PyTorch.
+"""
 
 import os
 from importlib import import_module
+from typing import TYPE_CHECKING
 
+from datavector.errors import DataVectorError
 from datavector.utils.cpu_memory import available_cores
 
-# Since 1.29 ONNX Runtime tells its makers of every process that loads it, unless this is set before it is imported:
+__all__ = [
+    "DataVectorError",
+    "MergeResult",
+    "Release",
+    "SimulationResult",
+    "__version__",
+    "apply_vector",
+    "compute_vector",
+    "load_release",
+    "merge_checkpoints",
+    "merge_vectors",
+    "simulate",
+]
+
+# Since 1.29, ONNX Runtime sends telemetry from every process that loads it, unless this is set before the import:
 # https://github.com/microsoft/onnxruntime/blob/main/docs/Privacy.md. Only what its ledger lists may leave a hospital.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
-# OpenMP, which torch computes with, reads these variables when it is loaded. Without the first, it starts a thread for
-# each core of the machine, whatever the container may use. Without the second, a waiting thread keeps its core busy for
-# 300 times as long, even if another program needs that core. Beside other work training is so four times as fast (1.10
-# steps a second against 0.29), and alone about a seventh slower (2.00 against 2.32).
+# OpenMP, which torch uses, reads these variables when it is loaded. Without the first, it starts a thread for each core
+# of the machine, regardless of the container's CPU quota. Without the second, an idle thread spins 300 times as long,
+# even if another program needs its core. With it, training is four times as fast next to other work (1.10 steps per
+# second against 0.29), and about a seventh slower alone (2.00 against 2.32).
 os.environ.setdefault("OMP_NUM_THREADS", str(available_cores()))
 os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
+# The module that defines each lazy name, and the requirement that installs its dependencies.
+_LAZY_EXPORTS = {
+    "MergeResult": ("datavector.merge.checkpoints", "datavector[merge]"),
+    "Release": ("datavector.api.release", "datavector"),
+    "SimulationResult": ("datavector.simulation.results", "datavector[simulate]"),
+    "apply_vector": ("datavector.api.vectors", "datavector[merge]"),
+    "compute_vector": ("datavector.api.vectors", "datavector[merge]"),
+    "load_release": ("datavector.api.release", "datavector"),
+    "merge_checkpoints": ("datavector.merge.checkpoints", "datavector[merge]"),
+    "merge_vectors": ("datavector.api.vectors", "datavector[merge]"),
+    "simulate": ("datavector.simulation.api", "datavector[simulate]"),
+}
 
-def __getattr__(name: str) -> object:
-    if name == "simulate":
-        return import_module("datavector.simulation.api").simulate
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if TYPE_CHECKING:
+    from datavector.api.release import Release, load_release
+    from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
+    from datavector.merge.checkpoints import MergeResult, merge_checkpoints
+    from datavector.simulation.api import simulate
+    from datavector.simulation.results import SimulationResult
+
+    __version__: str
+else:  # hidden from type checkers, which would otherwise accept any misspelled name
+
+    def __getattr__(name: str) -> object:
+        if name == "__version__":
+            return import_module("importlib.metadata").version("datavector")
+        if name not in _LAZY_EXPORTS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module_name, requirement = _LAZY_EXPORTS[name]
+        try:
+            return getattr(import_module(module_name), name)
+        except ImportError as error:
+            error.add_note(f"datavector.{name} needs more packages; run: pip install '{requirement}'")
+            raise
+
+    def __dir__() -> list[str]:
+        return sorted(__all__)

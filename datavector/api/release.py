@@ -1,0 +1,72 @@
+"""`datavector.load_release`: load a release once, and classify images with it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from datavector.data import group_paths_by_case
+from datavector.errors import UsageError
+from datavector.release.predict import Model, _classify, _classify_case, adjust_for_prevalence
+from datavector.release.prediction_types import FailedPrediction, Prediction
+from datavector.release.prevalence import Prevalence
+
+
+class Release:
+    """A loaded release. Create it with `load_release`."""
+
+    def __init__(self, model: Model, prevalence: Prevalence | None) -> None:
+        self._model = model
+        self._prevalence = prevalence
+
+    @property
+    def version(self) -> str:
+        """The name of the model version."""
+        return self._model.version
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The names of the classes, or of a multi-label model's findings."""
+        return tuple(self._model.labels)
+
+    def predict(
+        self, images: str | Path | Iterable[str | Path], *, series: str = ""
+    ) -> list[Prediction | FailedPrediction]:
+        """Classify image files, and return one dictionary per image, as `datavector predict` prints it.
+
+        A file that cannot be classified raises no error: its dictionary has the keys "image" and "error". For a
+        case-level model, each folder or multi-frame file is a case, and all single-image files together are one.
+
+        Args:
+            images: one path or several.
+            series: the SeriesDescription to select in each case; by default the series with the most images.
+        """
+        paths = [Path(images)] if isinstance(images, str | os.PathLike) else [Path(image) for image in images]
+        if self._model.classes.is_case_level:
+            predictions = [_classify_case(self._model, case, series) for case in group_paths_by_case(paths)]
+        else:
+            predictions = [_classify(self._model, path) for path in paths]
+        return [
+            prediction if "error" in prediction else adjust_for_prevalence(prediction, self._prevalence)
+            for prediction in predictions
+        ]
+
+
+def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: str | Path | None = None) -> Release:
+    """Load a release for inference, on a GPU if one works.
+
+    Args:
+        path: the release folder.
+        ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+        prevalence: a JSON file with the local number of patients per class, for prevalence-adjusted probabilities.
+            By default the file that `datavector release fetch` puts next to the release, if there is one.
+
+    Raises:
+        DataVectorError: the release is missing or damaged, or its signature is not valid.
+    """
+    folder = Path(path)
+    if not folder.is_dir():
+        raise UsageError(f"{folder} is not a folder", remedy="give the folder of a release, which holds release.json")
+    model = Model.open(folder, None if ca is None else Path(ca))
+    return Release(model, Prevalence.find(folder, None if prevalence is None else Path(prevalence), model.classes))

@@ -1,0 +1,71 @@
+"""What `import datavector` offers, and the examples of docs/python.md."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipfile
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+import torch
+from hatchling.builders.wheel import WheelBuilder
+from PIL import Image
+
+import datavector
+from tests.e2e.pages import ROOT, blocks, page
+from tests.integration.conftest import CLASSES, draw_images
+
+
+def run_python(script: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True)
+
+
+def test_importing_the_package_loads_no_dependency():
+    modules = run_python("import sys, datavector; dir(datavector); print(*sys.modules)").stdout.split()
+    assert "datavector" in modules
+    assert not {"numpy", "torch", "pydantic", "importlib.metadata"} & set(modules)
+
+
+def test_every_public_name_is_listed_and_documented():
+    assert dir(datavector) == sorted(datavector.__all__)
+    for name in datavector.__all__:
+        assert getattr(datavector, name)
+        assert name in page("docs/python.md")
+    assert datavector.__version__ == metadata.version("datavector")
+    assert not hasattr(datavector, "simulator")
+
+
+def test_a_missing_dependency_names_the_extra():
+    process = run_python("import sys, datavector; sys.modules['threadpoolctl'] = None; datavector.merge_vectors")
+    assert "pip install 'datavector[merge]'" in process.stderr
+
+
+def test_the_wheel_has_the_demo_and_the_marker_for_type_checkers(tmp_path: Path):
+    (wheel,) = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
+    with zipfile.ZipFile(wheel) as archive:
+        assert {"datavector/py.typed", "datavector/demo/images/lesions.py"} <= set(archive.namelist())
+    assert Path(wheel).name in page("docs/quickstart.md")
+
+
+@pytest.mark.slow
+def test_the_examples_of_the_page_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+    for seed, name in enumerate(("north", "south", "test")):
+        draw_images(tmp_path / name, seed=seed)
+    Image.open("test/melanoma/00.png").save("image.jpg")
+    for name in ("base", "north", "south"):
+        torch.save(torch.nn.Linear(8, 3).state_dict(), f"{name}.pth")
+    text = page("docs/python.md", {"generations=0)": "generations=0, size=42, blocks=1, epochs=1)"})
+
+    variables: dict[str, object] = {}
+    for language, example in blocks(text):
+        assert language == "python"
+        exec(example, variables)
+
+    assert 0 <= variables["low"] <= variables["value"] <= variables["high"] <= 1
+    assert variables["result"].release == Path("simulation/release")
+    assert variables["prediction"]["label"] in CLASSES
+    assert not torch.equal(variables["model"].weight, variables["north"].weight)
+    assert variables["outcome"].output.is_file()

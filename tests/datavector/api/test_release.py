@@ -1,0 +1,37 @@
+"""A loaded release predicts like `datavector predict`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+from datavector import DataVectorError, load_release
+from datavector.release.predict import predict
+
+
+def test_predictions_equal_those_of_the_command(tiny_release: Path, tmp_path: Path):
+    image = tmp_path / "image.png"
+    Image.new("RGB", (40, 30), "brown").save(image)
+    paths = [image, tmp_path / "missing.png"]
+    release = load_release(str(tiny_release))
+
+    classified, failed = release.predict(map(str, paths))
+
+    assert [classified, failed] == list(predict(tiny_release, paths))
+    assert failed.keys() == {"image", "error"}
+    assert release.predict(image) == release.predict(str(image)) == [classified]
+    assert release.labels == tuple(classified["probabilities"])
+    assert release.version == classified["version"]
+
+
+def test_an_unsigned_release_is_refused_if_a_ca_is_given(tiny_release: Path, authority: Path):
+    with pytest.raises(DataVectorError, match="sign"):
+        load_release(tiny_release, ca=str(authority / "ca.crt"))
+
+
+@pytest.mark.parametrize("name", ["missing", "."])
+def test_a_path_without_a_release_is_refused(tmp_path: Path, name: str):
+    with pytest.raises(DataVectorError):
+        load_release(tmp_path / name)

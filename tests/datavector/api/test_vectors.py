@@ -1,0 +1,102 @@
+"""Task arithmetic in memory gives the same weights as merging files, and refuses what does not fit."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from datavector import apply_vector, compute_vector, merge_checkpoints, merge_vectors
+from datavector.errors import ArtifactError, ConfigError, UsageError, WrongLayout
+from datavector.merge import method_names
+
+SAMPLES = [10, 20, 30, 40, 50]
+
+
+def network(seed: int) -> torch.nn.Module:
+    torch.manual_seed(seed)
+    model = torch.nn.Sequential(torch.nn.Linear(6, 5), torch.nn.BatchNorm1d(5), torch.nn.Linear(5, 3))
+    model.register_parameter("temperature", torch.nn.Parameter(torch.rand(())))
+    model(torch.randn(4, 6))  # changes the BatchNorm statistics
+    return model
+
+
+BASE = network(0).state_dict()
+FINE_TUNED = [network(seed).state_dict() for seed in range(1, 6)]
+VECTORS = [compute_vector(BASE, state_dict) for state_dict in FINE_TUNED]
+
+
+def test_a_vector_is_the_difference_of_the_parameters():
+    assert VECTORS[0].keys() == dict(network(0).named_parameters()).keys()
+    for name, delta in VECTORS[0].items():
+        np.testing.assert_array_equal(delta, (FINE_TUNED[0][name] - BASE[name]).numpy(), strict=True)
+
+
+def test_the_weighted_mean_weights_each_vector_by_its_own_samples():
+    merged = merge_vectors(VECTORS[:2], method="weighted-mean", samples=[40, 60])
+    for name, delta in merged.items():
+        np.testing.assert_allclose(delta, 0.4 * VECTORS[0][name] + 0.6 * VECTORS[1][name], atol=1e-6)
+
+
+@pytest.mark.parametrize("method", [None, *(name for name in method_names() if name != "dare")])  # DARE is random
+def test_merging_in_memory_equals_merging_files(method: str | None, tmp_path: Path):
+    paths = [tmp_path / f"{index}.safetensors" for index in range(6)]
+    for path, state_dict in zip(paths, [BASE, *FINE_TUNED], strict=True):
+        save_file(state_dict, path)
+    result = merge_checkpoints(paths[0], paths[1:], tmp_path / "merged.safetensors", method=method, samples=SAMPLES)
+    merged = apply_vector(BASE, merge_vectors(VECTORS, method=method, samples=SAMPLES))
+    torch.testing.assert_close(merged, load_file(result.output))
+
+
+@pytest.mark.parametrize("method", method_names())
+def test_a_merge_ignores_the_order_and_leaves_its_inputs_unchanged(method: str):
+    originals = copy.deepcopy(VECTORS)
+    forward = merge_vectors(VECTORS, method=method, samples=SAMPLES)
+    np.testing.assert_equal(forward, merge_vectors(VECTORS[::-1], method=method, samples=SAMPLES[::-1]))
+    np.testing.assert_equal(VECTORS, originals)
+
+
+def test_a_transposed_tensor_of_several_blocks_is_merged_element_by_element():
+    weight = np.arange(600 * 500, dtype=np.float32).reshape(600, 500).T
+    merged = merge_vectors([{"weight": weight}, {"weight": 2 * weight}], method="sum")
+    np.testing.assert_array_equal(merged["weight"], 3 * weight)
+
+
+def test_applying_a_vector_keeps_the_types_of_the_base():
+    base = {"torch": torch.ones(2, dtype=torch.bfloat16), "numpy": np.ones(2, np.float16), "steps": torch.tensor(7)}
+    delta = np.array([1, 2], np.float32)
+    applied = apply_vector(base, {"torch": delta, "numpy": delta}, scale=0.5)
+    torch.testing.assert_close(applied["torch"], torch.tensor([1.5, 2], dtype=torch.bfloat16))
+    np.testing.assert_array_equal(applied["numpy"], np.array([1.5, 2], np.float16), strict=True)
+    assert applied["steps"] == 7
+    assert base["torch"].tolist() == base["numpy"].tolist() == [1, 1]
+
+
+@pytest.mark.parametrize("change", [{"0.bias": torch.zeros(1)}, {"extra.weight": torch.zeros(2)}])
+def test_other_names_or_shapes_are_refused(change: dict[str, torch.Tensor]):
+    (name,) = change
+    with pytest.raises(WrongLayout, match=name):
+        compute_vector(BASE, {**BASE, **change})
+    with pytest.raises(WrongLayout, match=name):
+        merge_vectors([VECTORS[0], {**VECTORS[1], **change}])
+    with pytest.raises(WrongLayout, match=name):
+        apply_vector(BASE, {**VECTORS[0], **change})
+
+
+def test_invalid_arguments_are_refused():
+    with pytest.raises(UsageError, match="not a state dict"):
+        compute_vector(network(0), BASE)
+    with pytest.raises(UsageError, match="no floating-point weights"):
+        compute_vector(BASE, {"state_dict": BASE, "epoch": 3})
+    with pytest.raises(ArtifactError, match="temperature"):
+        compute_vector(BASE, {**BASE, "temperature": torch.tensor(torch.nan)})
+    with pytest.raises(UsageError, match="not a list"):
+        merge_vectors(VECTORS[0])
+    with pytest.raises(UsageError, match="samples"):
+        merge_vectors(VECTORS, samples=[1])
+    with pytest.raises(ConfigError, match="ties"):
+        merge_vectors(VECTORS, method="tie")

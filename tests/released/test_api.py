@@ -1,0 +1,90 @@
+"""The public Python API of docs/python.md. A later version may add names and optional parameters, but remove none."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from importlib import import_module
+
+import pytest
+
+import datavector
+
+# Parameters and defaults, without annotations. New optional ones go after the positional parameters listed here.
+SIGNATURES = {
+    "simulate": "data, *, test=None, output='simulation', hospital_column=None, hospitals=None, skew=None, "
+    "aggregator_images=None, rows=None, method='auto', generations=None, policy='simulation', epochs=None, seed=None, "
+    "config=None, settings=None, base=None, labels='one', pictures=1",
+    "load_release": "path, *, ca=None, prevalence=None",
+    "Release.predict": "self, images, *, series=''",
+    "compute_vector": "base, fine_tuned",
+    "merge_vectors": "vectors, *, method=None, parameters=None, samples=()",
+    "apply_vector": "base, vector, *, scale=1.0",
+    "merge_checkpoints": "base, models, output, *, method=None, parameters=None, samples=(), progress=None",
+    "SimulationResult.best_hospital": "self, metric='accuracy'",
+}
+NETWORK_OPTIONS = {"architecture", "weights", "size", "blocks", "mirror", "fit", "values", "window", "percentiles"}
+ATTRIBUTES = {
+    "Release": {"version", "labels", "predict"},
+    "SimulationResult": {"rows", "merged", "best_hospital", "release", "to_dict", "__getitem__"},
+    "MergeResult": {"output", "method", "notes"},
+}
+INFERENCE_IMPORTS = {
+    "Input": "datavector.artifacts.base_model",
+    "decode": "datavector.data.decode",
+    "read_case": "datavector.release.case",
+}
+
+
+def attributes_of(class_: type) -> set[str]:
+    fields = dataclasses.fields(class_) if dataclasses.is_dataclass(class_) else ()
+    return {*dir(class_), *(field.name for field in fields)}
+
+
+def test_every_exported_name_is_pinned():
+    pinned = {name.partition(".")[0] for name in (*SIGNATURES, *ATTRIBUTES)}
+    assert set(datavector.__all__) == pinned | {"DataVectorError", "__version__"}
+
+
+@pytest.mark.parametrize("name", SIGNATURES)
+def test_a_function_keeps_its_parameters_and_defaults(name: str):
+    pinned = inspect.signature(eval(f"lambda {SIGNATURES[name]}: None")).parameters
+    actual = inspect.signature(eval(f"datavector.{name}")).parameters
+    for parameter in pinned.values():
+        assert actual[parameter.name].replace(annotation=parameter.empty) == parameter
+    positional = [parameter.name for parameter in pinned.values() if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
+    assert list(actual)[: len(positional)] == positional
+    for parameter in actual.values():
+        is_optional = parameter.default is not parameter.empty or parameter.kind is parameter.VAR_KEYWORD
+        assert parameter.name in pinned or is_optional
+
+
+def test_simulate_keeps_its_options_for_the_base_model():
+    from datavector.backbones.factory import NetworkOptions
+
+    assert "network" in inspect.signature(datavector.simulate).parameters
+    assert NetworkOptions.__annotations__.keys() >= NETWORK_OPTIONS
+
+
+@pytest.mark.parametrize("name", ATTRIBUTES)
+def test_a_result_keeps_its_attributes(name: str):
+    assert attributes_of(getattr(datavector, name)) >= ATTRIBUTES[name]
+
+
+def test_a_row_of_a_simulation_keeps_its_attributes():
+    from datavector.simulation.results import Estimate, Row
+
+    assert attributes_of(Row) >= {"model", "accuracy", "balanced_accuracy", "auroc", "difference"}
+    assert Estimate._fields == ("value", "low", "high")
+
+
+def test_an_error_has_a_message_and_a_remedy():
+    with pytest.raises(datavector.DataVectorError) as raised:
+        datavector.merge_vectors([])
+    assert raised.value.message
+    assert raised.value.remedy
+
+
+@pytest.mark.parametrize(("name", "module"), INFERENCE_IMPORTS.items())
+def test_the_imports_for_other_runtimes_stay(name: str, module: str):
+    assert callable(getattr(import_module(module), name))
