@@ -23,7 +23,7 @@ test test-all test-oldest test-released e2e-api: export OMP_NUM_THREADS := 1
 .PHONY: demo test test-all test-oldest test-released e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(READY)          ## from images to one merged ONNX model, in minutes
-	$(BIN)/datavector demo --output $(OUT)
+	@$(BIN)/datavector demo --output $(OUT)
 
 test: $(READY)          ## what everybody can run, in minutes: real TLS, real processes, the whole story once
 	$(BIN)/$(TESTS) $(QUICK)
@@ -95,11 +95,15 @@ lock:                   ## the newest versions that pyproject.toml allows, with 
 	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --upgrade --generate-hashes \
 	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
 
+$(READY): INSTALL_LOG := .cache/install.log
 $(READY): pyproject.toml $(LOCK) images/install.sh
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make demo PYTHON=python3.12")'
-	rm -rf $(VENV)
-	PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '.[dev]'
-	touch $(READY)
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make demo PYTHON=python3.12")'
+	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
+	@rm -rf $(VENV)
+	@mkdir -p $(dir $(INSTALL_LOG))
+	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '.[dev]' \
+	  > $(INSTALL_LOG) 2>&1 || { cat $(INSTALL_LOG) >&2; exit 1; }
+	@touch $(READY)
 
 clean:
 	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out

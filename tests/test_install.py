@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 import zipfile
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -87,3 +88,20 @@ def test_the_build_of_torch_suits_the_machine(tmp_path: Path, wanted: str, card:
     assert re.findall(r"--torch-backend (\S+) torch==2 torchvision==3", asked) == [build] * bool(build)
     assert done.returncode == (wanted == "cu126")
     assert ("--constraints" in asked) == (wanted != "cu126")
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_make_shows_the_installers_output_only_if_it_fails(tmp_path: Path, exit_code: int):
+    (tmp_path / "images").mkdir()
+    (tmp_path / "images" / "install.sh").write_text(f'mkdir "$1"; echo resolving; echo warned >&2; exit {exit_code}')
+    (tmp_path / "images" / "requirements.txt").touch()
+    (tmp_path / "pyproject.toml").touch()
+    command = ["make", "--file", IMAGES.parent / "Makefile", f"PYTHON={sys.executable}", ".venv/.ready"]
+
+    process = subprocess.run(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
+
+    has_failed = exit_code != 0
+    assert (process.returncode != 0) == has_failed
+    assert ("resolving\nwarned" in process.stdout + process.stderr) == has_failed
+    assert (tmp_path / ".venv" / ".ready").exists() != has_failed
+    assert (tmp_path / ".cache" / "install.log").read_text() == "resolving\nwarned\n"
