@@ -1,4 +1,4 @@
-"""What pages show can be typed as it stands: settings are valid, docs/aggregator.md "By hand" ends in a release."""
+"""The manual's settings files are valid, and the manual setup of docs/quickstart.md ends in a release."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from datavector.backbones.factory import DEFAULT
 from datavector.card_fields import read_about
 from datavector.config import load_settings
 from datavector.pacs.settings import ArchiveSettings
-from tests.e2e.pages import blocks, typed
+from tests.e2e.pages import blocks, section, typed
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, free_port
 
 pytestmark = pytest.mark.slow
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-PAGE = ROOT / "docs" / "aggregator.md"
-FILES = {"yaml": "policy.yaml", "toml": "north/agent.toml"}  # where a reader of "By hand" puts a block
+PAGE = ROOT / "docs" / "quickstart.md"
+FILE_NAME = re.compile(r"# (\S+\.(?:toml|yaml))\n")  # the first line of a block that the reader saves
 HOSPITALS = ("north", "south")
 
 
@@ -53,7 +53,7 @@ def test_every_policy_and_every_configuration_file_that_a_page_shows_is_valid(pa
 
 
 def test_the_policy_and_the_commands_by_hand_name_the_same_base_model(tmp_path: Path):
-    text = by_hand()
+    text = manual_setup()
     (policy,) = [block for language, block in blocks(text) if language == "yaml"]
     (tmp_path / "policy.yaml").write_text(policy)
     (shown,) = load_policies(tmp_path / "policy.yaml")
@@ -66,12 +66,11 @@ def test_the_steps_by_hand_end_in_a_release(tmp_path: Path, running: ExitStack):
     manifests = {name: demo / "sites" / name / "manifest.csv" for name in HOSPITALS} | {"site": demo / "site.csv"}
     for seed, (name, manifest) in enumerate(manifests.items()):
         give_images(demo / "images" / name, manifest, seed=seed)
-    settings = next(text for language, text in blocks(PAGE.read_text()) if language == "toml")  # at the page's top
     folder, port, printed = tmp_path, free_port(), {}
     aggregator: Aggregator | None = None
-    for language, text in blocks(quick(by_hand(), port)):
-        if language in FILES:
-            (folder / FILES[language]).write_text(text)
+    for language, text in blocks(quick(manual_setup(), port)):
+        if language != "console":
+            (folder / FILE_NAME.match(text)[1]).write_text(text)
             continue
         for line in typed(text):
             words = shlex.split(line, comments=True)
@@ -81,8 +80,6 @@ def test_the_steps_by_hand_end_in_a_release(tmp_path: Path, running: ExitStack):
             if words[1] == "status":
                 assert aggregator is not None
                 aggregator.wait_for("Ready", *HOSPITALS)
-            if words[1] == "aggregator":
-                (folder / "aggregator.toml").write_text(settings)
             if words[1] == "withdraw":
                 words.append("--yes")  # nobody is there to be asked
             process = Process(words[1:], folder / f"{len(printed)}.log")
@@ -111,11 +108,8 @@ def running() -> Iterator[ExitStack]:
         yield stack
 
 
-def by_hand() -> str:
-    """The section's text."""
-    _, heading, rest = PAGE.read_text().partition("\n## By hand")
-    assert heading
-    return rest.partition("\n## ")[0]
+def manual_setup() -> str:
+    return section(PAGE.read_text(), "Manual setup")
 
 
 def quick(text: str, port: int) -> str:
