@@ -19,29 +19,33 @@ def _warn_about_controls(requested: bool) -> None:
 @app.command(rich_help_panel=ANYWHERE_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
-    data: Annotated[Path | None, typer.Option(help="Folder with a manifest.csv. Default: images are drawn.")] = None,
+    data: Annotated[
+        Path | None, typer.Option(help="Folder with a manifest.csv of your own images. Default: synthetic images.")
+    ] = None,
     split_column: Annotated[str, typer.Option(help="Column that names the hospital of an image.")] = "hospital",
     site: Annotated[
-        str,
-        typer.Option(help="Value of that column for the aggregation site's images. Default: those without a value."),
+        str, typer.Option(help="Value of that column for the aggregator's images. Default: rows without a value.")
     ] = "",
     values: Annotated[
-        PixelValues, typer.Option(help="What a pixel is. Measured values are seen through percentiles 1 and 99.")
+        PixelValues, typer.Option(help="Kind of pixel values. Measured ones are windowed to percentiles 1 and 99.")
     ] = "colour",
-    hospitals: Annotated[int, typer.Option(min=2, max=26, help="At most so many hospitals take part.")] = 4,
-    images: Annotated[int, typer.Option(min=8, help="At most so many images of each hospital are used.")] = 100,
+    hospitals: Annotated[int, typer.Option(min=2, max=26, help="Maximum number of hospitals.")] = 4,
+    images: Annotated[int, typer.Option(min=8, help="Maximum number of training images per hospital.")] = 100,
     epochs: Annotated[int, typer.Option(min=1, help="Epochs of each training.")] = 5,
-    seed: Annotated[int, typer.Option(min=0, help="Seed of everything.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of the images and of training.")] = 0,
     architecture: Annotated[
-        str, typer.Option(help="Network to start from, as in `datavector base create`. Default: dinov2_small.")
+        str, typer.Option(help="Pretrained network, as in `datavector base create`. Default: dinov2_small.")
     ] = "",
-    method: Annotated[str, typer.Option(help="Merge method of the policy.")] = "auto",
+    method: Annotated[str, typer.Option(help="Merge method; auto is the base model's.")] = "auto",
+    withdrawal: Annotated[
+        bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
+    ] = False,
     _: Annotated[  # accepted for scripts that were written for older versions
         bool, typer.Option("--with-controls", hidden=True, is_eager=True, callback=_warn_about_controls)
     ] = False,
 ) -> None:
-    """Runs an aggregation site and several hospitals on this machine, from images to merged ONNX models."""
-    from datavector.demo.options import DemoOptions, check
+    """Run an aggregator and several hospitals on this machine, from synthetic images to a released model."""
+    from datavector.demo.options import DemoOptions, validate
 
     options = DemoOptions(
         output=output,
@@ -55,9 +59,10 @@ def demo(
         seed=seed,
         architecture=architecture,
         method=method,
+        withdrawal=withdrawal,
     )
-    given = check(options)
+    user_images = validate(options)
     from datavector.demo.story import run_demo  # torch takes seconds to import
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then ends all processes of the demo
-    run_demo(options, given)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes
+    run_demo(options, user_images)

@@ -1,4 +1,4 @@
-"""Runs the aggregation site and the hospitals, each as a process with a configuration file of its own."""
+"""Run an aggregator and hospitals' agents as local processes, each with its own configuration file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
@@ -18,16 +18,22 @@ from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from datavector.errors import DataVectorError, NotReady
 from datavector.utils.child_python import python_module
 
-LISTENING = "listening on "  # the aggregator logs this, and its address
-START_SECONDS, READY_SECONDS = 120, 600  # longest waits for the aggregator's start, and for a merged model
+LISTENING = "listening on "  # precedes the address in the aggregator's log
+MAX_START_SECONDS = 120
+MAX_MERGE_SECONDS = 600
+MAX_STOP_SECONDS = 30
+POLL_SECONDS = 0.05
+QUOTED_LOG_LINES = 3
+
+Result = TypeVar("Result")
 
 
 class LocalDeployment:
-    """Starts processes. Each has a folder in `folder`, and writes `folder`/<name>.log.
+    """Starts the processes. Each has its files in `folder/<name>/`, and its log in `folder/<name>.log`.
 
     Attributes:
-        certificates: folder with the certificates of all sites.
-        address: host:port of the aggregator, once it runs.
+        certificates: the folder with all certificates and keys.
+        address: the aggregator's host:port, once it runs.
     """
 
     def __init__(self, folder: Path, certificates: Path) -> None:
@@ -37,7 +43,7 @@ class LocalDeployment:
 
     @contextmanager
     def aggregator(self, base: Path, policy: Mapping[str, Any]) -> Iterator[Path]:
-        """Runs an aggregator on a free port of this machine while the block runs. Yields its store's folder."""
+        """Run an aggregator on a free loopback port while the block runs. Yields the folder of its store."""
         folder = self.folder / "aggregator"
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "policy.yaml").write_text(json.dumps(policy, indent=2), encoding="utf-8")  # JSON is also YAML
@@ -62,7 +68,7 @@ class LocalDeployment:
             yield folder / "store"
 
     def write_agent(self, hospital: str, data: Path, training: Mapping[str, Any], about: Mapping[str, str]) -> None:
-        """Writes the configuration of a hospital's agent, and what is said of its images."""
+        """Write a hospital's agent.toml, and the about.toml that describes its images."""
         folder = self.folder / hospital
         write_toml(folder / "about.toml", about)
         write_toml(
@@ -70,7 +76,7 @@ class LocalDeployment:
             {
                 "hospital": hospital,
                 "aggregator": self.address,
-                "state": folder / "state",
+                "state": self.state_folder(hospital),
                 "about": folder / "about.toml",
                 "tls": self._tls(hospital),
                 "data": {"path": data},
@@ -79,7 +85,7 @@ class LocalDeployment:
         )
 
     def run(self, hospitals: Collection[str], *command: str) -> None:
-        """Runs a command of `datavector` with each hospital's configuration, all at once, and waits for their ends."""
+        """Run a `datavector` command for each hospital, concurrently, and wait until all have succeeded."""
         with ExitStack() as running:
             processes = {}
             for hospital in hospitals:
@@ -88,10 +94,20 @@ class LocalDeployment:
                 processes[hospital] = running.enter_context(started)
             for hospital, process in processes.items():
                 if process.wait() != 0:
-                    last = " ".join(self._log(hospital).read_text(encoding="utf-8").strip().splitlines()[-3:])
+                    log = self._log(hospital)
                     raise DataVectorError(
-                        f"{hospital}: `{' '.join(command)}` failed: {last}", remedy=f"see {self._log(hospital)}"
+                        f"{hospital}: `{' '.join(command)}` failed: {_tail(log)}", remedy=f"see {log}"
                     )
+
+    def state_folder(self, hospital: str) -> Path:
+        return self.folder / hospital / "state"
+
+    def last_log_line(self, hospital: str) -> str:
+        """Return the hospital's name with the last line of its agent's log, without the timestamp."""
+        log = self._log(hospital)
+        line = _tail(log, num_lines=1) if log.is_file() else ""
+        _, _, message = line.partition(" ")
+        return f"{hospital}: {message or 'starting'}"
 
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
@@ -104,54 +120,57 @@ class LocalDeployment:
         }
 
 
-def wait_for_model(registry: SqliteRegistry, wanted: Callable[[ModelVersion], bool]) -> ModelVersion:
-    """Waits until the aggregator has a merged model for which `wanted` is true, but at most READY_SECONDS."""
-    found = list[ModelVersion]()
+def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion], bool]) -> ModelVersion:
+    """Wait until the aggregator has a Ready version for which `is_wanted` is true."""
 
-    def is_ready() -> bool:
-        versions = [*filter(wanted, registry.versions())]
-        if failed := next((each for each in versions if each.status.phase is Phase.FAILED), None):
-            raise NotReady(failed.status.message, remedy="see the aggregator's log")
-        found[:] = [version for version in versions if version.status.phase is Phase.READY]
-        return bool(found)
+    def find_ready_version() -> ModelVersion | None:
+        versions = [version for version in registry.versions() if is_wanted(version)]
+        for version in versions:
+            if version.status.phase is Phase.FAILED:
+                raise NotReady(version.status.message, remedy="see the aggregator's log")
+        return next((version for version in versions if version.status.phase is Phase.READY), None)
 
-    _wait(is_ready)
-    return found[0]
+    return _poll(find_ready_version)
 
 
-def wait_for_company(registry: SqliteRegistry, hospitals: Collection[str]) -> tuple[ModelVersion | None, PolicyStatus]:
-    """Waits until each of these hospitals is in the newest model, or waits for company.
+def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tuple[ModelVersion | None, PolicyStatus]:
+    """Wait until each of these hospitals is in the newest model, or its vector is held for lack of a cohort.
 
     Returns:
-        The newest model, if there is one; and the policy's status, which says who waits.
+        The newest model, if there is one, and the policy's status, which lists the held vectors.
     """
 
     def is_settled() -> bool:
-        (policy,), versions = registry.policies(), registry.versions()
-        newest, pending = newest_ready(versions), any(each.status.phase is Phase.PENDING for each in versions)
-        there = {*(newest.hospitals if newest else ()), *policy.status.alone, *policy.status.parted}
-        return not pending and there >= {*hospitals}
+        (policy,) = registry.policies()
+        versions = registry.versions()
+        if any(version.status.phase is Phase.PENDING for version in versions):
+            return False
+        newest = newest_ready(versions)
+        merged = newest.hospitals if newest else ()
+        return set(hospitals) <= {*merged, *policy.status.alone, *policy.status.parted}
 
-    _wait(is_settled)
-    (policy,) = registry.policies()
+    _poll(is_settled)
+    (policy,) = registry.policies()  # read again: the first status may be older than the versions
     return newest_ready(registry.versions()), policy.status
 
 
-def _wait(condition: Callable[[], object]) -> None:
-    """Waits until a condition is true, but at most READY_SECONDS."""
-    deadline = time.monotonic() + READY_SECONDS
-    while not condition():
-        if time.monotonic() > deadline:
-            raise NotReady(f"there was no such model in {READY_SECONDS} s", remedy="see the aggregator's log")
-        time.sleep(0.05)
+def _poll(find: Callable[[], Result | None]) -> Result:
+    """Call `find` until it returns a true value, for at most MAX_MERGE_SECONDS."""
+    deadline = time.monotonic() + MAX_MERGE_SECONDS
+    while time.monotonic() < deadline:
+        result = find()
+        if result:
+            return result
+        time.sleep(POLL_SECONDS)
+    raise NotReady(f"the expected model was not ready after {MAX_MERGE_SECONDS} s", remedy="see the aggregator's log")
 
 
 @contextmanager
 def _running(arguments: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a command of `datavector` while the block runs, and ends it then."""
+    """Run a `datavector` command while the block runs, and stop it afterwards."""
     process = None
     try:
-        with log.open("a", encoding="utf-8") as output, _signals_later():
+        with log.open("a", encoding="utf-8") as output, _deferred_signals():
             process = subprocess.Popen(
                 [*python_module("datavector"), *arguments], stdout=output, stderr=subprocess.STDOUT
             )
@@ -160,50 +179,56 @@ def _running(arguments: Sequence[str], log: Path) -> Iterator[subprocess.Popen[b
         if process:
             process.terminate()
             try:
-                process.wait(timeout=30)
+                process.wait(timeout=MAX_STOP_SECONDS)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
 
 
 @contextmanager
-def _signals_later() -> Iterator[None]:
-    """Delays Ctrl-C and SIGTERM until the block ends. During `Popen` they would leave a process that nobody ends."""
-    came: list[int] = []
-    handlers = {
-        number: signal.signal(number, lambda number, _frame: came.append(number))
+def _deferred_signals() -> Iterator[None]:
+    """Defer Ctrl-C and SIGTERM until the block ends. During `Popen` they would leave an orphaned process."""
+    received: list[int] = []
+    previous_handlers = {
+        number: signal.signal(number, lambda number, _frame: received.append(number))
         for number in (signal.SIGINT, signal.SIGTERM)
     }
     try:
         yield
     finally:
-        for known, handler in handlers.items():
-            signal.signal(known, handler)
-        for number in came:
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)
+        for number in received:
             signal.raise_signal(number)
 
 
 def write_toml(path: Path, content: Mapping[str, Any]) -> None:
-    """Writes settings, which may have one level of tables. Paths become relative to the file."""
+    """Write settings with at most one level of tables. Paths become relative to the file."""
 
-    def line(name: str, value: Any) -> str:
-        value = os.path.relpath(value, path.parent) if isinstance(value, Path) else value
-        return f"{name} = {json.dumps(value, ensure_ascii=False)}"  # texts, numbers and lists are the same in TOML
+    def format_setting(name: str, value: Any) -> str:
+        if isinstance(value, Path):
+            value = os.path.relpath(value, path.parent)
+        return f"{name} = {json.dumps(value, ensure_ascii=False)}"  # JSON's strings, numbers and lists are valid TOML
 
-    lines = [line(*item) for item in content.items() if not isinstance(item[1], Mapping)]
-    for name, table in content.items():
+    lines = [format_setting(name, value) for name, value in content.items() if not isinstance(value, Mapping)]
+    for table_name, table in content.items():
         if isinstance(table, Mapping):
-            lines += ["", f"[{name}]", *(line(*item) for item in table.items())]
+            lines += ["", f"[{table_name}]"]
+            lines += [format_setting(name, value) for name, value in table.items()]
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def _wait_for_address(process: subprocess.Popen[bytes], log: Path) -> str:
-    deadline = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + MAX_START_SECONDS
     while time.monotonic() < deadline and process.poll() is None:
         for line in log.read_text(encoding="utf-8").splitlines():
             if LISTENING in line:
                 return line.partition(LISTENING)[2].split()[0]
-        time.sleep(0.05)
-    last = log.read_text(encoding="utf-8").strip().splitlines()[-3:]
-    raise DataVectorError(f"the aggregator did not start: {' '.join(last)}", remedy=f"see {log}")
+        time.sleep(POLL_SECONDS)
+    raise DataVectorError(f"the aggregator did not start: {_tail(log)}", remedy=f"see {log}")
+
+
+def _tail(log: Path, num_lines: int = QUOTED_LOG_LINES) -> str:
+    """Return the last lines of a log, joined into one."""
+    return " ".join(log.read_text(encoding="utf-8", errors="replace").strip().splitlines()[-num_lines:])

@@ -1,104 +1,85 @@
-"""Shows how good each model of the demo is: as a table, as a picture, and in report.json."""
+"""Compare the demo's models on the test set, with the evaluator, the table and the chart of `datavector simulate`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
-from rich.console import Console
-from rich.table import Table
-
-from datavector.evaluation.classification import (
-    Confusion,
-    accuracy,
-    accuracy_margins,
-    balanced_accuracy,
-    format_with_margin,
-)
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.data import ImageDataset
+from datavector.demo.sources import DemoImages
+from datavector.demo.steps import Step
+from datavector.merge.apply_vector import write_local_weights
+from datavector.simulation.chart import draw_chart
+from datavector.simulation.evaluator import Evaluator
+from datavector.simulation.experiment import BASE, alone_name
+from datavector.simulation.options import RowKind
+from datavector.simulation.results import Row, SimulationResult, format_difference
+from datavector.training.device import choose_device
 from datavector.utils.fs import write_json
 
-SITE, HOSPITAL, MERGED = "site", "hospital", "merged"
-_COLOURS = {SITE: "#c9b458", HOSPITAL: "#8fa3b5", MERGED: "#1f6f54"}
-TIE = 0.03  # a smaller difference of balanced accuracy counts as a tie
+JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged"}  # `kind` in report.json
 
 
-@dataclass(frozen=True)
-class Row:
-    """The result of a model on the test images.
+def compare_models(
+    base: BaseModel, images: DemoImages, vectors: Mapping[str, Path], merged_models: Mapping[str, Path], folder: Path
+) -> SimulationResult:
+    """Evaluate the base model, each hospital's local model and the merged models on the common test set.
 
-    Attributes:
-        kind: who made the model: SITE, HOSPITAL or MERGED.
+    Args:
+        vectors: each hospital's vector file.
+        merged_models: weights files by their name in the table. The last one is the released model.
+        folder: for temporary files.
     """
+    test = ImageDataset(images.test, base.classes).decode(base.input)
+    with tempfile.TemporaryDirectory(dir=folder) as temporary:
+        evaluator = Evaluator(base, test, Path(temporary), choose_device("auto"))
 
-    kind: str
-    label: str
-    confusion: Confusion
+        def evaluate(kind: RowKind, model: str, weights: Path) -> Row:
+            return evaluator.row(kind, model, evaluator.test_logits(weights))
 
-    @property
-    def accuracy(self) -> float:
-        return accuracy(self.confusion)
+        rows = []
+        if images.reference:  # without them, the base model's head is random
+            rows.append(evaluate(RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
+        for hospital, vector in vectors.items():
+            local_weights = Path(temporary) / f"{hospital}.safetensors"
+            write_local_weights(local_weights, base, vector)
+            rows.append(evaluate(RowKind.ALONE, alone_name(hospital), local_weights))
+        for model, weights in merged_models.items():
+            rows.append(evaluate(RowKind.MERGED, model, weights))
+    return SimulationResult(rows, len(test), len(set(evaluator.test_patients)))
 
-    @property
-    def balanced_accuracy(self) -> float:
-        return balanced_accuracy(self.confusion)
 
-
-def verdict(rows: Sequence[Row]) -> str:
-    """A sentence that compares the released model, which is the last one, with the best of a hospital alone."""
-    merged = [row for row in rows if row.kind == MERGED][-1]
-    alone = max((row for row in rows if row.kind == HOSPITAL), key=lambda row: row.balanced_accuracy)
-    gain = merged.balanced_accuracy - alone.balanced_accuracy
-    if abs(gain) < TIE:
-        return f"The released model is as good as the best hospital's own ({gain:+.1%} balanced accuracy: a tie)."
-    than = f"than the best hospital's own, by {100 * abs(gain):.1f} points of balanced accuracy"
+def verdict(result: SimulationResult) -> str:
+    """Compare the released model with the best single hospital. A difference whose interval includes 0 is a tie."""
+    released = result.merged
+    best = result.best_hospital("balanced_accuracy")
+    assert released is not None and best is not None  # noqa: S101, PT018  `compare_models` evaluates both
+    difference = released.difference(best, "balanced_accuracy")
+    if difference.low > 0:
+        outcome = "is better than"
+    elif difference.high < 0:
+        outcome = "is worse than"
+    else:
+        outcome = "ties with"
     return (
-        f"The released model is better {than}." if gain > 0 else f"The released model is WORSE {than}: do not use it."
+        f"The released model {outcome} the best hospital's own model ({best.model}):\n"
+        f"{format_difference(difference)} points of balanced accuracy."
     )
 
 
-def show(rows: Sequence[Row], seconds: Mapping[str, float], folder: Path) -> None:
-    """Prints the table, and writes report.json and report.png into `folder`."""
-    images = int(rows[0].confusion.sum())
-    content = [
-        {"model": row.label, "kind": row.kind, "accuracy": row.accuracy, "balanced_accuracy": row.balanced_accuracy}
-        for row in rows
+def write_report(result: SimulationResult, seconds: Mapping[Step, float], folder: Path) -> None:
+    """Write report.json and report.png."""
+    models = [
+        {
+            "model": row.model,
+            "kind": JSON_KINDS[row.kind],
+            "accuracy": row.accuracy.value,
+            "balanced_accuracy": row.balanced_accuracy.value,
+        }
+        for row in result.rows
     ]
-    rounded = {stage: round(each, 1) for stage, each in seconds.items()}
-    write_json(folder / "report.json", {"models": content, "test_images": images, "seconds": rounded})
-    _draw(rows, folder / "report.png")
-    table = Table("model", "accuracy", "balanced", title=f"On {images} test images that nobody trained on")
-    for row in rows:
-        errors = accuracy_margins(row.confusion)
-        style = "bold green" if row.kind == MERGED else ""
-        table.add_row(
-            row.label,
-            format_with_margin(row.accuracy, errors[0]),
-            format_with_margin(row.balanced_accuracy, errors[1]),
-            style=style,
-        )
-    console = Console()
-    console.print(table)
-    console.print(verdict(rows))
-    stages = ", ".join(f"{stage} {each:.0f} s" for stage, each in seconds.items())
-    console.print(f"Time: {stages}; {sum(seconds.values()):.0f} s in all")
-
-
-def _draw(rows: Sequence[Row], path: Path) -> None:
-    import matplotlib as mpl
-
-    mpl.use("agg")
-    from matplotlib import pyplot as plt
-
-    rows = rows[::-1]
-    figure, axes = plt.subplots(figsize=(8, 0.4 * len(rows) + 1.2), layout="constrained")
-    bars = axes.barh(
-        [row.label for row in rows],
-        [100 * row.balanced_accuracy for row in rows],
-        color=[_COLOURS[row.kind] for row in rows],
-    )
-    axes.bar_label(bars, fmt="%.1f", padding=3)
-    axes.set(xlim=(0, 105), xlabel="balanced accuracy on the common test images, %")
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.savefig(path, dpi=120)
-    plt.close(figure)
+    durations = {step.value: round(duration, 1) for step, duration in seconds.items()}
+    write_json(folder / "report.json", {"models": models, "test_images": result.test_images, "seconds": durations})
+    draw_chart(result, folder / "report.png")

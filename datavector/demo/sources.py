@@ -1,10 +1,8 @@
-"""Divides images among the demo's hospitals and the aggregation site: drawn ones, or those of a table."""
+"""Divide images among the demo's hospitals, its aggregator and the test set: synthetic ones, or a manifest's."""
 
 from __future__ import annotations
 
-import re
-import unicodedata
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,136 +11,162 @@ import numpy as np
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import RecordsWithRows, read_manifest
-from datavector.demo.images.synthetic import hospital_name, synthesise
+from datavector.demo.images.lesions import LABELS
+from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
 from datavector.errors import UsageError
-from datavector.utils.console import ProgressCallback, format_list, print_line
+from datavector.simulation.partition import hospital_names
+from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
 
-RESERVED = ("aggregator", "ca")  # names of other certificates
+# The division of synthetic images. No party can learn all classes well alone, which is when merging matters.
+CLASSES_PER_HOSPITAL = 3
+REFERENCE_IMAGES = 40
+TEST_IMAGES_PER_HOSPITAL = 80
 
 
 @dataclass(frozen=True)
-class Source:
+class DemoImages:
     """All images of a demo.
 
     Attributes:
-        site: images that the aggregation site may use; may be empty.
-        hospitals: images by hospital, in the order in which the hospitals take part. Those of the split "test" only
-            try models.
-        test: images on which nobody trains.
+        reference: the aggregator's labelled images; may be empty.
+        hospitals: each hospital's images, in the order in which the hospitals train. A hospital evaluates models on
+            those of the split "test", which are part of `test` too.
+        test: the common test set.
+        notes: messages about hospitals that were renamed or left out.
     """
 
     classes: tuple[str, ...]
-    site: Sequence[ImageRecord]
+    reference: Sequence[ImageRecord]
     hospitals: Mapping[str, Sequence[ImageRecord]]
     test: Sequence[ImageRecord]
+    notes: Sequence[str] = ()
+
+    def training_images(self, hospital: str) -> list[ImageRecord]:
+        """Return the images on which a hospital trains and validates."""
+        return [record for record in self.hospitals[hospital] if record.split != "test"]
 
 
-def draw_source(folder: Path, *, hospitals: int, images: int, seed: int, progress: ProgressCallback) -> Source:
-    """Draws skin lesions into `folder`."""
-    manifest = synthesise(
-        folder, hospitals=hospitals + 1, images=images, seed=seed, processes=available_cores(), progress=progress
-    )
-    site = hospital_name(hospitals)  # one more clinic, whose images the site may use
-    return from_manifest(manifest, column="hospital", site=site, hospitals=hospitals, images=images, seed=seed)
+def generate_images(folder: Path, *, num_hospitals: int, images_per_hospital: int, seed: int) -> DemoImages:
+    """Generate skin lesions in `folder`. Each hospital gets only some classes; the test set has all, equally often."""
+    groups = [ImageGroup("train", num_hospitals, REFERENCE_IMAGES, equal_shares(LABELS))]  # from one more clinic
+    for number in range(num_hospitals):
+        groups.append(ImageGroup("train", number, images_per_hospital, equal_shares(_classes_of_hospital(number))))
+        groups.append(ImageGroup("test", number, TEST_IMAGES_PER_HOSPITAL, equal_shares(LABELS)))
+    rows = read_manifest(generate_groups(folder, groups, seed=seed, processes=available_cores()), ManifestOptions())
+    records_by_clinic = by_column(rows, "hospital")
+
+    hospitals = {}
+    for number in range(num_hospitals):
+        name = hospital_name(number)
+        hospitals[name] = [record for record in records_by_clinic[name] if record.label in _classes_of_hospital(number)]
+    reference = [replace(record, split="") for record in records_by_clinic[hospital_name(num_hospitals)]]
+    return DemoImages(LABELS, reference, hospitals, _test_images(rows))
 
 
-def from_manifest(path: Path, *, column: str, site: str, hospitals: int, images: int, seed: int) -> Source:
-    """Reads a table `file,label,split,<column>`, whose last column names the hospital of each image.
+def _classes_of_hospital(number: int) -> list[str]:
+    """Return consecutive classes that begin with the previous hospital's last, so that two hospitals cover all."""
+    first = number * (CLASSES_PER_HOSPITAL - 1)
+    return [LABELS[(first + offset) % len(LABELS)] for offset in range(CLASSES_PER_HOSPITAL)]
 
-    Prints which hospitals get another name, and which cannot take part.
+
+def divide_manifest(
+    path: Path, *, column: str, aggregator_value: str, max_hospitals: int, max_images: int, seed: int
+) -> DemoImages:
+    """Divide the images of a manifest by the column that names their hospital.
 
     Args:
-        site: the value in `column` of images that the aggregation site may use; "" for those without a hospital.
-        hospitals: at most so many take part, the first by name.
-        images: at most so many training images of each are used, and as many test images, drawn by `seed`.
+        aggregator_value: the value in `column` that marks the aggregator's images; "" for rows without a value.
+        max_hospitals: the first hospitals by name take part, up to this number.
+        max_images: limits each hospital's training images, and its held-out images. `seed` draws the sample.
     """
     rows = read_manifest(path, ManifestOptions())
-    found = by_column(rows, column)
-    drawn = {value: _draw(records, images, seed) for value, records in _by_hospital(rows, column).items()}
-    public = [record for record in found.get(site, ()) if record.split != "test"]
-    if site and not public:
-        message = f"{path}: no image has {site!r} in column {column!r}"
+    records_by_value = by_column(rows, column)
+    reference = [record for record in records_by_value.get(aggregator_value, ()) if record.split != "test"]
+    if aggregator_value and not reference:
+        message = f"{path}: no image has {aggregator_value!r} in column {column!r}"
         raise UsageError(message, remedy="give one of its values to --site")
-    able, unable = list[str](), list[str]()
-    for value, records in drawn.items():
-        if value == site:
+    reference = [replace(record, split="") for record in _sample(reference, max_images, seed)]
+    if len(reference) < MIN_REFERENCE_IMAGES or not _has_several_classes(reference):
+        reference = []  # not enough to train a base model
+
+    training_images: dict[str, list[ImageRecord]] = {}
+    single_class_hospitals = []
+    for value, records in _training_images_by_hospital(rows, column).items():
+        if value == aggregator_value or len(training_images) == max_hospitals:
             continue
-        if len(able) < hospitals:
-            (able if _can_train(records) else unable).append(value)
-    if len(able) < 2:
-        raise _wrong_column(path, rows, column)
-    test = sorted(record for record, _ in rows if record.split == "test")
+        sample = _sample(records, max_images, seed)
+        if _has_several_classes(sample):
+            training_images[value] = sample
+        else:
+            single_class_hospitals.append(value)
+    if len(training_images) < 2:
+        raise _wrong_column_error(path, rows, column)
+    test = _test_images(rows)
     if not test:
-        raise UsageError(f"{path} has no test image", remedy="mark some with test in its column split")
-    if unable:
-        print_line(
-            f"left out, as their chosen images are of one class: {format_list(unable)}; --images may choose more"
-        )
-    names = hospital_names(able)
-    if renamed := [f"{name} for {value!r}" for value, name in names.items() if name != value]:
-        print_line(f"hospitals are called {', '.join(renamed)}")
+        raise UsageError(f"{path} has no test image", remedy="set the column split to test for some images")
+
+    names = hospital_names(training_images)
+    hospitals = {}
+    for value, records in training_images.items():
+        held_out = [record for record in records_by_value[value] if record.split == "test"]
+        hospitals[names[value]] = [*records, *_sample(held_out, max_images, seed)]
     classes = tuple(sorted({record.label for record, _ in rows}))
-    known = [replace(record, split="") for record in _draw(public, images, seed)]
-    if len(known) < MIN_REFERENCE_IMAGES or not _can_train(known):
-        known = []  # no base model can be taught with these
-    tried = {value: [record for record in found[value] if record.split == "test"] for value in able}
-    own = {names[value]: [*drawn[value], *_draw(tried[value], images, seed)] for value in able}
-    return Source(classes, known, own, test)
-
-
-def hospital_names(values: Iterable[str]) -> dict[str, str]:
-    """A name for each value that a certificate may have. `Site A` becomes site-a, or site-a-2 if that is taken."""
-    names: dict[str, str] = {}
-    for value in sorted(values, key=lambda value: value != _plain(value)):
-        name, number = _plain(value), 2
-        while name in RESERVED or name in names.values():
-            name, number = f"{_plain(value)}-{number}", number + 1
-        names[value] = name
-    return names
-
-
-def _plain(value: str) -> str:
-    letters = unicodedata.normalize("NFKD", value.casefold()).encode("ascii", "ignore").decode()
-    return re.sub("[^a-z0-9]+", "-", letters).strip("-")[:60].strip("-") or "hospital"
+    return DemoImages(classes, reference, hospitals, test, _notes(names, single_class_hospitals))
 
 
 def by_column(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
-    """Records by their value in a column, "" if they have none; values and records sorted."""
-    found: dict[str, list[ImageRecord]] = {}
+    """Group records by their value in a column, or "" if they have none. Values and records are sorted."""
+    groups: dict[str, list[ImageRecord]] = {}
     for record, row in rows:
-        found.setdefault(row.get(column, ""), []).append(record)
-    return {value: sorted(found[value]) for value in sorted(found)}
+        groups.setdefault(row.get(column, ""), []).append(record)
+    return {value: sorted(groups[value]) for value in sorted(groups)}
 
 
-def _by_hospital(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
-    """The training images by the value of a column."""
-    found = {
-        value: [record for record in records if record.split == "train"]
-        for value, records in by_column(rows, column).items()
-    }
-    return {value: records for value, records in found.items() if value and records}
+def _test_images(rows: RecordsWithRows) -> list[ImageRecord]:
+    return sorted(record for record, _ in rows if record.split == "test")
 
 
-def _can_train(records: Sequence[ImageRecord]) -> bool:
+def _training_images_by_hospital(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
+    training_rows = [(record, row) for record, row in rows if record.split == "train" and row.get(column)]
+    return by_column(training_rows, column)
+
+
+def _has_several_classes(records: Sequence[ImageRecord]) -> bool:
     return len({record.label for record in records}) > 1
 
 
-def _wrong_column(path: Path, rows: RecordsWithRows, column: str) -> UsageError:
-    """The error if a column does not name two hospitals. It suggests columns that do."""
-    columns = [name for name in rows[0][1] if name]
-    fitting = [name for name in columns if sum(map(_can_train, _by_hospital(rows, name).values())) > 1]
-    what = "is missing"
+def _sample(records: Sequence[ImageRecord], max_images: int, seed: int) -> list[ImageRecord]:
+    indices = np.random.default_rng(seed).permutation(len(records))[:max_images]
+    return sorted(records[index] for index in indices)
+
+
+def _notes(names: Mapping[str, str], single_class_hospitals: Sequence[str]) -> list[str]:
+    notes = []
+    if single_class_hospitals:
+        left_out = format_list(single_class_hospitals)
+        notes.append(f"Left out, because their sampled images have one class: {left_out}; a larger --images may help")
+    renamed = [f"{name} for {value!r}" for value, name in names.items() if name != value]
+    if renamed:
+        notes.append(f"Hospital names: {', '.join(renamed)}")
+    return notes
+
+
+def _wrong_column_error(path: Path, rows: RecordsWithRows, column: str) -> UsageError:
+    """Build the error for a column that does not name two hospitals. Its remedy suggests columns that do."""
+
+    def names_two_hospitals(name: str) -> bool:
+        return sum(map(_has_several_classes, _training_images_by_hospital(rows, name).values())) > 1
+
+    _, first_row = rows[0]
+    columns = [name for name in first_row if name]
+    suitable_columns = [name for name in columns if names_two_hospitals(name)]
+    problem = "is missing"
     if column in columns:
-        what = "names fewer than two hospitals whose training images are of several classes"
+        problem = "names fewer than two hospitals whose training images have several classes"
     remedy = "add a column that names the hospital of each training image, and name it with --split-column"
-    if column in fitting:
-        remedy = "use more images of each with --images"
-    elif fitting:
-        remedy = f"give --split-column {' or '.join(fitting)}"
-    return UsageError(f"{path}: column {column!r} {what}; there are {format_list(columns, 12)}", remedy=remedy)
-
-
-def _draw(records: Sequence[ImageRecord], images: int, seed: int) -> list[ImageRecord]:
-    chosen = np.random.default_rng(seed).permutation(len(records))[:images]
-    return sorted(records[index] for index in chosen)
+    if column in suitable_columns:
+        remedy = "use more images per hospital with --images"
+    elif suitable_columns:
+        remedy = f"give --split-column {' or '.join(suitable_columns)}"
+    return UsageError(f"{path}: column {column!r} {problem}; the columns are {format_list(columns, 12)}", remedy=remedy)

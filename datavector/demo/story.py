@@ -1,274 +1,282 @@
-"""The demo's story: DataVector's main job, from images to released models. `run_demo` tells it from top to bottom.
+"""The demo from images to a released model. `run_demo` has the steps in order.
 
-The aggregation site and the hospitals are processes of their own with real certificates, as they are in real life, but
-all run on this machine.
+The aggregator and the hospitals' agents are separate processes that talk over mutual TLS, as in a real deployment.
 """
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
+import sys
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from datavector.backbones.factory import DEFAULT, DEFAULT_TRAINABLE_BLOCKS
-from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights
-from datavector.data import ImageDataset, ImageRecord
+from datavector.api.release import Release, load_release
+from datavector.data import ImageRecord
 from datavector.data.index.manifest import write_manifest
-from datavector.demo import report
-from datavector.demo.clock import TRAINING, Clock
-from datavector.demo.deployment import LocalDeployment, wait_for_company, wait_for_model
+from datavector.demo import preparation, report
+from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_for_model
 from datavector.demo.options import DemoOptions
-from datavector.demo.report import HOSPITAL, MERGED, SITE, Row
-from datavector.demo.sources import Source, draw_source
-from datavector.errors import BaseModelError
-from datavector.evaluation.classification import confusion_matrix
-from datavector.merge.apply_vector import write_local_weights
-from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.release.onnx_graph import embed, extract_features
-from datavector.release.predict import predict
-from datavector.training.create_base import create_and_warm_start
-from datavector.utils.console import print_line
+from datavector.demo.sources import DemoImages, generate_images
+from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.utils.console import format_count, format_list
 
 SHOWN_PREDICTIONS = 3
-PURPOSE = "A demonstration on one machine, not for use with patients."
-DRAWN = {  # about hospitals' images
-    "patients": "nobody: a program made these images",
-    "labels": "the same program",
+ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
+    "patients": "none: the images are synthetic",
+    "labels": "set by the image generator",
     "devices": "none",
 }
 
 
-def run_demo(options: DemoOptions, given: Source | None) -> None:
-    """Runs the demo, and leaves a release, report.json and report.png in the output folder.
+def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
+    """Run the demo, and leave a release, report.json and report.png in the output folder.
 
     Args:
-        options: as `datavector.demo.options.check` has checked them.
-        given: the user's images; None draws some.
+        user_images: the images of `--data`. None generates synthetic ones.
     """
-    output, clock = options.output, Clock(options.output / "sites")
-    with clock.stage("images"):
-        source = given or draw_source(
-            output / "images",
-            hospitals=options.hospitals,
-            images=options.images,
-            seed=options.seed,
-            progress=clock.advance,
-        )
-        hospitals = source.hospitals
-        held = f"{len(source.site)} images of the aggregation site" if source.site else "no images at the site"
-        print_line(f"images: {len(hospitals)} hospitals, {held}, {len(source.test)} test images")
-    count = len(hospitals)
-    clock.work = {  # in epochs of one hospital, as measured on two cores
-        TRAINING: count * (options.epochs + 2.5), "first model": 1, "withdrawal": 1.5, "visits": count + 1,
-        "better model": count + 2, "release": 1.5, "test": count + 1,
-    }  # fmt: skip
+    output = options.output
+    steps = Steps(skipped=() if options.withdrawal else [Step.WITHDRAWAL])
+    _print_introduction(options, user_images)
 
-    # The aggregation site makes the base model, from which all hospitals start, and issues certificates.
-    with clock.stage("base model"):
-        base = _make_base(options, source)
-        certificates = _issue_certificates(output / "certs", list(hospitals))
+    with steps.run(Step.IMAGES, "Dividing the images" if user_images else "Generating images"):
+        images = user_images or _generate_images(options)
+        _print_division(images)
+    hospitals = list(images.hospitals)
 
-    sites, models = LocalDeployment(output / "sites", certificates), dict[str, Path]()
+    with steps.run(Step.BASE_MODEL, "Preparing the base model and certificates"):
+        base = preparation.create_base_model(options, images)
+        preparation.issue_certificates(output / "certs", hospitals)
+
+    deployment = LocalDeployment(output / "sites", output / "certs")
     with (
-        sites.aggregator(base.path, _policy(options, base)) as folder,
-        closing(SqliteRegistry(folder / REGISTRY_FILE)) as registry,
+        deployment.aggregator(base.path, preparation.merge_policy(options, base)) as store_folder,
+        closing(SqliteRegistry(store_folder / REGISTRY_FILE)) as registry,
     ):
-        store = Store(folder, read_only=True)
+        consortium = Consortium(options, deployment, registry, Store(store_folder, read_only=True))
+        with steps.run(
+            Step.TRAINING, f"Local training, one hospital at a time, {format_count(options.epochs, 'epoch')}"
+        ):
+            for hospital in hospitals:
+                consortium.train(hospital, images)
+        with steps.run(Step.MERGE, "Merging"):
+            model = consortium.merge(hospitals, f"Merged, {len(hospitals)} hospitals")
+        if options.withdrawal:
+            leaving, *hospitals = hospitals
+            with steps.run(Step.WITHDRAWAL, f"Withdrawal: {leaving} takes its data vector back"):
+                consortium.withdraw(leaving, hospitals)
+                model = consortium.merge(hospitals, f"Merged, after {leaving} withdrew")
+        with steps.run(Step.EVALUATION, "Federated evaluation"):
+            consortium.evaluate(hospitals)
+            print_detail("The hospitals connected again and evaluated the merged model on their own images")
+        with steps.run(Step.HEAD_REFIT, "Refitting the classification head"):
+            model = consortium.refit_head(model, hospitals)
+        with steps.run(Step.RELEASE, "Release"):
+            consortium.fetch(model, hospitals[-1])
+            release = load_release(output / "release", ca=output / "certs" / "ca.crt")
+            _print_predictions(release, images.test)
+            example = _find_correctly_classified(release, images.test)
 
-        # Each hospital trains on its own images, sends only its data vector, and leaves before the next one starts.
-        with clock.stage(TRAINING):
-            for hospital in clock.each(hospitals):
-                manifest = output / "sites" / hospital / "manifest.csv"
-                write_manifest(manifest, hospitals[hospital], folder=output)
-                # Training on from the merged model would take each hospital as long again.
-                training = {"epochs": options.epochs, "seed": options.seed, "again": False}
-                sites.write_agent(hospital, manifest, training, DRAWN if given is None else {})
-                taught = sum(record.split != "test" for record in hospitals[hospital])
-                print_line(f"{hospital}: trains on its {taught} images, then sends its vector and stops")
-                sites.run([hospital], "agent", "--once", "--set", "visits.enabled=false")  # it comes by later
-
-        # The site merges the vectors. No hospital is needed for that, unless one is left without company.
-        with clock.stage("first model"):
-            first = _join(sites, registry, [*hospitals])
-            print_line(
-                f"{first.name}: there is a model, {_seconds_to_merge(registry, first):.0f} s after the last vector"
-            )
-            models["merged at once"] = _copy(store, first, output)
-
-        # A hospital may withdraw its vector at any time. The site then merges as many of the others as do not give it
-        # away, and the rest when they have come by.
-        leaving, *staying = hospitals
-        with clock.stage("withdrawal"):
-            if len(staying) > 1:
-                sites.run([leaving], "withdraw", "--yes")
-                newest, status = wait_for_company(registry, staying)
-                rest = (
-                    f"{newest.name} of {', '.join(newest.hospitals)} is ready without it" if newest else "none is left"
-                )
-                print_line(f"{leaving}: withdrew, which ends all models with its vector; {rest}")
-                if status.parted:
-                    print_line(f"{', '.join(status.parted)}: in no model now, as that would give {leaving} away")
-                first = _join(sites, registry, staying)
-                models[f"after {leaving} withdrew"] = _copy(store, first, output)
-            else:
-                staying = [*hospitals]
-
-        # Hospitals that run their agents again try the model on their own patients, and leave sums that improve it.
-        with clock.stage("visits"):
-            print_line(f"{', '.join(staying)}: come by, and look at the model with their own images")
-            sites.run(staying, "agent", "--once")
-        with clock.stage("better model"):
-            released, left = first, set(store.visits(first.spec.body))  # hospitals with few images leave no sums
-            if len(left) > 1:
-                released = wait_for_model(
-                    registry, lambda version: {each.hospital for each in version.spec.visits} == left
-                )
-                print_line(f"{released.name}: the next one, with what {len(left)} hospitals left")
-                models["after hospitals came by"] = _copy(store, released, output)
-                sites.run(staying, "agent", "--once")
-                print_line(f"{released.name}: they have tried it, too, so its report says what it misses")
-
-        # Clients get no model without alarms in place of one with them. The trials give it the thresholds for alarms.
-        with clock.stage("release"):
-            wait_for_model(registry, lambda version: version.name == released.name and version.is_served)
-            reader = staying[-1]
-            sites.run([reader], "release", "fetch", "--output", str(output / "release"))
-            print_line(f"{reader}: fetched and verified the release")
-            _show_predictions(output / "release", source.test, certificates / "ca.crt")
-
-        with clock.stage("test"):
-            rows = _compare(output, base, source, models)
-    report.show(rows, clock.seconds, output)
-    print_line(f"release: {output / 'release'}; table: {output / 'report.json'}; picture: {output / 'report.png'}")
-    print_line(
-        f"is it better for the patients of {reader}? See {output / 'sites' / reader / 'state' / 'evaluation.html'}"
-    )
-    use = ["datavector", "predict", "--ca", certificates / "ca.crt", output / "release", source.test[0].path]
-    print_line(f"use it: {shlex.join(map(str, use))}")
+    with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
+        vectors = {hospital: deployment.state_folder(hospital) / "vector.safetensors" for hospital in images.hospitals}
+        with spinner(lambda: "evaluating"):
+            result = report.compare_models(base, images, vectors, consortium.merged_models, output)
+        print_detail(str(result))
+    report.write_report(result, steps.seconds, output)
+    print_text(f"\n{report.verdict(result)}")
+    _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
+    if example is not None:
+        _print_predict_command(output, example)
 
 
-def _join(sites: LocalDeployment, registry: SqliteRegistry, hospitals: Sequence[str]) -> ModelVersion:
-    """The model that all these hospitals are in. If one has no company, hospitals come by and train once more."""
-    while True:
-        newest, status = wait_for_company(registry, hospitals)
-        if newest and {*newest.hospitals} >= {*hospitals}:
-            return newest
-        others = [name for name in hospitals if name not in (*status.parted, *status.alone)]
-        teaching = [*status.parted, *others][:2] if status.parted else others[:1]
-        print_line(f"{', '.join(teaching)}: come by, and train once more, so that nobody is in a model alone")
-        sites.run(teaching, "agent", "--once", "--set", "training.again=true")
+@dataclass(frozen=True)
+class Consortium:
+    """The running aggregator and its hospitals. Each method performs one part of the demo, and prints the outcome.
 
+    Attributes:
+        merged_models: a copy of each merged model's weights, by its name in the final table.
+    """
 
-def _make_base(options: DemoOptions, source: Source) -> BaseModel:
-    """The base model: a pretrained network, taught with the site's images if it has any."""
-    folder, images = options.output, None
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "classes.txt").write_text("".join(f"{label}\n" for label in source.classes), encoding="utf-8")
-    if source.site:
-        images = folder / "site.csv"
-        write_manifest(images, source.site, folder=folder)
-    architecture = options.architecture or _best_architecture()
-    blocks = DEFAULT_TRAINABLE_BLOCKS if architecture in DINOV2_CONFIGS else None
-    if blocks:
-        print_line(
-            f"to finish in minutes, hospitals train only the last {blocks} blocks; the default is full fine-tuning"
+    options: DemoOptions
+    deployment: LocalDeployment
+    registry: SqliteRegistry
+    store: Store
+    merged_models: dict[str, Path] = field(default_factory=dict)
+
+    def train(self, hospital: str, images: DemoImages) -> None:
+        """Configure a hospital's agent, and run it once: it fine-tunes the base model and uploads its vector."""
+        options = self.options
+        manifest = self.deployment.folder / hospital / "manifest.csv"
+        write_manifest(manifest, images.hospitals[hospital], folder=options.output)
+        # Without `again`, hospitals do not retrain from the merged model, which would double the training time.
+        training = {"epochs": options.epochs, "seed": options.seed, "again": False}
+        about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
+        self.deployment.write_agent(hospital, manifest, training, about)
+        with spinner(partial(self.deployment.last_log_line, hospital)):
+            self.deployment.run([hospital], "agent", "--once", "--set", "visits.enabled=false")
+        megabytes = (self.deployment.state_folder(hospital) / "vector.safetensors").stat().st_size / 1e6
+        print_detail(
+            f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
         )
-    return create_and_warm_start(
-        folder / "base",
-        architecture=architecture,
-        blocks=blocks,
-        classes=folder / "classes.txt",
-        images=images,
-        seed=options.seed,
-        epochs=options.epochs,
-        values=options.values,
-        percentiles=(1, 99) if options.values == "measured" else None,
-        mirror="none" if options.data else "both",  # a mirrored drawing still shows the same kind of lesion
-    )
 
+    def merge(self, hospitals: Sequence[str], row_name: str) -> ModelVersion:
+        """Wait for the model of all these hospitals. If a vector is held for lack of a cohort, let others retrain."""
+        while True:
+            with spinner(lambda: "the aggregator is merging"):
+                model, status = wait_for_cohorts(self.registry, hospitals)
+            if model and set(model.hospitals) >= set(hospitals):
+                break
+            merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
+            retraining = [*status.parted, *merged][:2] if status.parted else merged[:1]
+            with spinner(lambda: "retraining"):
+                self.deployment.run(retraining, "agent", "--once", "--set", "training.again=true")
+            print_detail(f"{' and '.join(retraining)} retrained, because vectors enter a model only in cohorts of two")
+        print_detail(f"Model {model.name} ({', '.join(model.hospitals)}) is ready")
+        self._keep_weights(model, row_name)
+        return model
 
-def _best_architecture() -> str:
-    """The usual architecture. Without a way to huggingface.co, it is one whose weights come with a package."""
-    try:
-        find_weights(DEFAULT, None)
-    except BaseModelError as error:
-        print_line(
-            f"{error.message}; so the demo takes {EFFICIENTNET_LITE0}, which needs no download and recognises less"
+    def withdraw(self, leaving: str, remaining: Sequence[str]) -> None:
+        """Withdraw a hospital's vector. The aggregator then merges the remaining vectors that do not reveal it."""
+        with spinner(lambda: "withdrawing"):
+            self.deployment.run([leaving], "withdraw", "--yes")
+            _, status = wait_for_cohorts(self.registry, remaining)
+        print_detail(f"Revoked every model that contains {leaving}'s vector")
+        if status.parted:
+            print_detail(f"Removed {', '.join(status.parted)} too: dropping only {leaving}'s vector would reveal it")
+
+    def evaluate(self, hospitals: Sequence[str]) -> None:
+        """Run the agents again: each evaluates the newest model, and uploads results and feature statistics."""
+        with spinner(lambda: "the hospitals are evaluating"):
+            self.deployment.run(hospitals, "agent", "--once")
+
+    def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
+        """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
+        contributors = set(self.store.visits(model.spec.body))
+        if len(contributors) < 2:
+            print_detail("Skipped: fewer than two hospitals have enough images to upload feature statistics")
+            return model
+
+        def has_all_statistics(version: ModelVersion) -> bool:
+            return {visit.hospital for visit in version.spec.visits} == contributors
+
+        with spinner(lambda: "the aggregator is refitting"):
+            refitted = wait_for_model(self.registry, has_all_statistics)
+        print_detail(
+            f"Model {refitted.name} is ready, with a head fitted to {len(contributors)} hospitals' feature statistics"
         )
-        return EFFICIENTNET_LITE0
-    return DEFAULT
+        self._keep_weights(refitted, "Merged, head refitted")
+        self.evaluate(hospitals)  # the new model needs decision thresholds before it replaces one that has them
+        print_detail("The hospitals evaluated this model too; the results are in its report")
+        return refitted
+
+    def fetch(self, model: ModelVersion, hospital: str) -> None:
+        """Wait until the aggregator serves a model, and download its release with a hospital's certificate."""
+        with spinner(lambda: "downloading"):
+            wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
+            self.deployment.run([hospital], "release", "fetch", "--output", str(self.options.output / "release"))
+        print_detail(f"{hospital} downloaded {model.name} and verified its signature")
+
+    def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
+        """Copy a model's weights for the final table, because the aggregator may delete them before that."""
+        folder = self.options.output / "models"
+        folder.mkdir(exist_ok=True)
+        self.merged_models[row_name] = folder / f"{model.name}.safetensors"
+        shutil.copy(self.store.weights(model.name), self.merged_models[row_name])
 
 
-def _issue_certificates(folder: Path, hospitals: list[str]) -> Path:
-    init_authority(folder)
-    issue_aggregator(folder, server_names=["localhost", "127.0.0.1"])
-    issue_releases(folder)
-    for hospital in hospitals:
-        issue_hospital(folder, hospital)
-    print_line(f"certificates: an authority, an aggregator, {', '.join(hospitals)} in {folder}")
-    return folder
+def _generate_images(options: DemoOptions) -> DemoImages:
+    with spinner(lambda: "generating"):
+        return generate_images(
+            options.output / "images",
+            num_hospitals=options.hospitals,
+            images_per_hospital=options.images,
+            seed=options.seed,
+        )
 
 
-def _policy(options: DemoOptions, base: BaseModel) -> dict[str, object]:
-    about = {"purpose": PURPOSE}
-    if options.data is None:
-        drawn = f"{PURPOSE} A program drew these images, and no patient is behind them."
-        about = {"purpose": drawn, "critical": "melanoma", "site": "nobody's: the same program made them"}
-    return {
-        "apiVersion": "datavector.dev/v1alpha1",
-        "kind": "MergePolicy",
-        "metadata": {"name": "demo"},
-        "spec": {
-            "baseModelRef": base.name,
-            "about": about,
-            "method": {"name": options.method},
-            "trigger": {"minHospitals": 2, "quietPeriodSeconds": 1, "maxWaitSeconds": 60},
-        },
+def _print_introduction(options: DemoOptions, user_images: DemoImages | None) -> None:
+    num_hospitals = len(user_images.hospitals) if user_images else options.hospitals
+    print_text(f"DataVector demo: {num_hospitals} hospitals and 1 aggregator, as local processes with mutual TLS.")
+    if user_images is None:
+        print_text("The images are synthetic skin lesions, divided so that no hospital sees all classes.")
+
+
+def _print_division(images: DemoImages) -> None:
+    parts = {hospital: images.training_images(hospital) for hospital in images.hospitals}
+    parts["aggregator"] = list(images.reference)
+    parts["test set"] = list(images.test)
+    name_width = max(map(len, parts))
+    for name, records in parts.items():
+        labels = sorted({record.label for record in records})
+        has_all_classes = len(labels) == len(images.classes)
+        classes = f"all {len(labels)} classes" if has_all_classes else format_list(labels)
+        print_detail(f"{name:<{name_width}}  {len(records):>4} images   {classes}")
+    for note in images.notes:
+        print_detail(note)
+
+
+def _print_predictions(release: Release, test: Sequence[ImageRecord]) -> None:
+    """Classify a few test images, evenly spaced in the test set."""
+    records = [test[index * len(test) // SHOWN_PREDICTIONS] for index in range(SHOWN_PREDICTIONS)]
+    name_width = max(len(record.path.name) for record in records)
+    for record in records:
+        (prediction,) = release.predict([record.path])
+        if "error" in prediction:
+            print_detail(prediction["error"])
+            continue
+        outcome = "correct" if prediction["label"] == record.label else f"wrong, it is {record.label}"
+        if prediction["unfamiliar"]:
+            outcome += "; flagged as out-of-distribution"
+        score = prediction["probability"]
+        print_detail(f"{record.path.name:<{name_width}}  predicted {prediction['label']} ({score:.2f}): {outcome}")
+
+
+def _find_correctly_classified(release: Release, test: Sequence[ImageRecord]) -> ImageRecord | None:
+    for record in test:
+        (prediction,) = release.predict([record.path])
+        if "error" not in prediction and prediction["label"] == record.label:
+            return record
+    return None
+
+
+def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
+    minutes, remainder = divmod(round(seconds), 60)
+    print_text(f"\nFinished in {minutes} min {remainder} s.")
+    paths = {
+        "Model and model card": output / "release",
+        "Model report": output / "release" / "report.html",
+        "A hospital's evaluation": agent_state / "evaluation.html",
+        "The table as JSON": output / "report.json",
+        "The table as a chart": output / "report.png",
     }
+    for title, path in paths.items():
+        if path.exists():
+            print_text(f"  {title:<26}{path}")
 
 
-def _seconds_to_merge(registry: SqliteRegistry, version: ModelVersion) -> float:
-    """The time from the arrival of a version's last vector until the version was ready."""
-    last = max(vector.arrived_at for vector in registry.vectors() if vector.name in version.vector_names)
-    assert version.status.ready_at  # noqa: S101  `wait_for_model` has waited for it
-    return (version.status.ready_at - last).total_seconds()
+def _print_predict_command(output: Path, example: ImageRecord) -> None:
+    paths = (output / "certs" / "ca.crt", output / "release", example.path)
+    command = shlex.join([*_program(), "predict", "--ca", *map(_short_path, paths)])
+    print_text(f"\nTry the model on a test image that it classifies correctly ({example.label}):\n  {command}")
 
 
-def _copy(store: Store, version: ModelVersion, output: Path) -> Path:
-    """Copies a version's weights, because the site deletes them after a withdrawal."""
-    (output / "models").mkdir(exist_ok=True)
-    return Path(shutil.copy(store.weights(version.name), output / "models" / f"{version.name}.safetensors"))
+def _program() -> list[str]:
+    """Return the shortest command that starts this installation, whose environment may not be activated."""
+    script = Path(sys.executable).with_name("datavector")
+    if not script.is_file():
+        return [sys.executable, "-m", "datavector"]
+    if shutil.which("datavector") == str(script):
+        return ["datavector"]
+    return [_short_path(script) if script.parent != Path.cwd() else str(script)]
 
 
-def _show_predictions(release: Path, test: Sequence[ImageRecord], ca: Path) -> None:
-    chosen = [test[index * len(test) // SHOWN_PREDICTIONS] for index in range(SHOWN_PREDICTIONS)]
-    for record, result in zip(chosen, predict(release, [record.path for record in chosen], ca), strict=True):
-        answer = result["error"] if "error" in result else f"{result['label']}, score {result['probability']:.2f}"
-        strange = ", though the image is unlike all that the site knows" if result.get("unfamiliar") else ""
-        print_line(f"predict {record.path.name}: {answer}{strange}; the label is {record.label}")
-
-
-def _compare(output: Path, base: BaseModel, source: Source, merged: dict[str, Path]) -> list[Row]:
-    """Tests every model on the same images. In real life no site has the weights of all of them."""
-    test = ImageDataset(source.test, base.classes).decode(base.input)
-    seen, labels = embed(base, test.images.permute(0, 2, 3, 1).numpy()), test.labels.numpy()
-
-    def row(kind: str, label: str, weights: Path) -> Row:
-        with base.open_weights(weights) as file:
-            weight, bias = (file.read(f"{base.head}.{name}") for name in ("weight", "bias"))
-        answers = (extract_features(base, weights, seen) @ weight.T + bias).argmax(axis=1)
-        return Row(kind, label, confusion_matrix(labels, answers, len(base.classes)))
-
-    rows = [row(SITE, "the site's images alone", base.path / "base.safetensors")] if source.site else []
-    for hospital in source.hospitals:
-        own = output / "sites" / hospital / "own.safetensors"
-        write_local_weights(own, base, output / "sites" / hospital / "state" / "vector.safetensors")
-        rows.append(row(HOSPITAL, f"{hospital} alone", own))
-    return [*rows, *(row(MERGED, label, weights) for label, weights in merged.items())]
+def _short_path(path: Path) -> str:
+    """Return a path relative to the working directory if it lies within it."""
+    return os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path)

@@ -1,4 +1,4 @@
-"""What is wrong with a demo's options, and with a table of images, is said before anything starts."""
+"""Errors in the demo's options and manifest are reported before anything starts."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from datavector.demo.options import DemoOptions, check
-from datavector.demo.sources import Source, hospital_names
+from datavector.demo.options import DemoOptions, validate
+from datavector.demo.sources import DemoImages
 from datavector.errors import UsageError
+from datavector.simulation.partition import hospital_names
 
 HEADER = "file,label,split,site,clinic"
 
@@ -30,19 +31,19 @@ def two_sites(folder: Path, *sites: str) -> Path:
     return table(folder, *lines, "test.png,a,test,,")
 
 
-def checked(folder: Path, **options: object) -> Source | None:
+def checked(folder: Path, **options: object) -> DemoImages | None:
     given = {"output": folder / "out", "data": None, "split_column": "site", "hospitals": 4, "images": 99, "epochs": 1}
     given |= {"site": "", "values": "colour", "seed": 0, "architecture": "", "method": "auto"}
-    return check(DemoOptions(**{**given, **options}))  # type: ignore[arg-type]
+    return validate(DemoOptions(**{**given, **options}))  # type: ignore[arg-type]
 
 
-def test_hospitals_get_names_that_certificates_may_have_and_both_are_shown(tmp_path: Path, capsys):
+def test_hospitals_get_names_that_certificates_may_have_and_both_are_shown(tmp_path: Path):
     source = checked(tmp_path, data=two_sites(tmp_path / "data", "Köln Süd", "vidir_modern", "3", "north"))
     assert source is not None
     assert {name: len(records) for name, records in source.hospitals.items()} == {
         "3": 4, "koln-sud": 4, "north": 4, "vidir-modern": 4,
     }  # fmt: skip
-    printed = capsys.readouterr().out
+    (printed,) = source.notes
     assert "koln-sud for 'Köln Süd'" in printed
     assert "vidir-modern for 'vidir_modern'" in printed
     assert "north" not in printed
@@ -59,7 +60,7 @@ def test_names_that_become_equal_are_told_apart():
     }
 
 
-def test_a_hospital_with_images_of_one_class_is_left_out(tmp_path: Path, capsys):
+def test_a_hospital_with_images_of_one_class_is_left_out(tmp_path: Path):
     data = two_sites(tmp_path / "data")
     with (data / "manifest.csv").open("a") as file:
         file.write("\nx-0.jpg,a,train,lone,")
@@ -67,12 +68,13 @@ def test_a_hospital_with_images_of_one_class_is_left_out(tmp_path: Path, capsys)
     source = checked(tmp_path, data=data)
     assert source is not None
     assert list(source.hospitals) == ["x", "y"]
-    assert "left out" in (printed := capsys.readouterr().out)
-    assert "lone" in printed
+    (note,) = source.notes
+    assert "Left out" in note
+    assert "lone" in note
 
 
 @pytest.mark.parametrize("site", ["", "public"])
-def test_the_aggregation_site_has_the_images_of_no_hospital_or_of_the_one_that_is_named(tmp_path: Path, site: str):
+def test_the_aggregator_has_the_images_of_no_hospital_or_of_the_one_that_is_named(tmp_path: Path, site: str):
     data = two_sites(tmp_path / "data", "x", "y")
     with (data / "manifest.csv").open("a") as file:
         for number in range(20):
@@ -81,11 +83,11 @@ def test_the_aggregation_site_has_the_images_of_no_hospital_or_of_the_one_that_i
     source = checked(tmp_path, data=data, site=site)
     assert source is not None
     assert list(source.hospitals) == ["x", "y"]
-    assert {record.path.name[:2] for record in source.site} == {"p-"}
-    assert len(source.site) == 20
+    assert {record.path.name[:2] for record in source.reference} == {"p-"}
+    assert len(source.reference) == 20
     few = checked(tmp_path, data=data, site=site, images=19)
     assert few is not None
-    assert few.site == []  # too few to teach a base model
+    assert few.reference == []  # too few to train a base model
 
 
 def test_a_site_that_no_image_names_is_refused(tmp_path: Path):
@@ -119,7 +121,8 @@ def test_every_other_wrong_option_is_refused_and_nothing_is_written(tmp_path: Pa
     file.touch()
     for message, options in {
         "is not empty": {"output": tmp_path},
-        "file is no folder": {"output": file / "out"},
+        "file is not a folder": {"output": file / "out"},
+        "a merge needs two": {"withdrawal": True, "hospitals": 2},
         "did you mean 'sum'": {"method": "sun"},
         "absent does not exist": {"data": tmp_path / "absent"},
         "manifest.csv does not exist": {"data": tmp_path},

@@ -12,6 +12,7 @@ from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset
 from datavector.data.decode import decode
 from datavector.data.index.loader import read_records
+from datavector.demo import sources
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import hospital_look, hospital_name, synthesise
 from datavector.errors import UsageError
@@ -102,3 +103,18 @@ def test_progress_is_told_for_every_image(tmp_path: Path) -> None:
 def test_what_cannot_be_drawn_is_refused(tmp_path: Path, wrong: dict[str, int]) -> None:
     with pytest.raises(UsageError, match="cannot be drawn"):
         synthesise(tmp_path, **wrong)
+
+
+def test_two_hospitals_have_all_classes_only_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sources, "TEST_IMAGES_PER_HOSPITAL", 5)
+    monkeypatch.setattr(sources, "REFERENCE_IMAGES", 5)
+    monkeypatch.setattr(sources, "available_cores", lambda: 1)
+    images = sources.generate_images(tmp_path, num_hospitals=2, images_per_hospital=6, seed=0)
+
+    north, south = (images.training_images(name) for name in ("north", "south"))
+    assert Counter(record.label for record in north) == dict.fromkeys(LABELS[:3], 2)
+    assert Counter(record.label for record in south) == dict.fromkeys(LABELS[2:], 2)
+    assert Counter(record.label for record in images.reference) == dict.fromkeys(LABELS, 1)
+    assert Counter(record.label for record in images.test) == dict.fromkeys(LABELS, 2)
+    paths = [record.path for record in (*north, *south, *images.reference, *images.test)]
+    assert len(set(paths)) == len(paths)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +21,7 @@ from pydicom.pixels import apply_modality_lut
 from datavector.release.predict import predict
 from tests.dicom import write_dicom
 from tests.integration.conftest import draw_images
-from tests.integration.processes import Process, members, until
+from tests.integration.processes import ENVIRONMENT, Process, members, until
 
 SITES = {"north": "north", "south": "south_bank", "west": "west"}  # how the table calls them
 PATIENT = "0815"  # the begin of all patients' ids
@@ -35,39 +37,43 @@ def ended(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]
     demo = Process(
         [
             "tests.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
-            "--values", "measured", "--epochs", "1", "--output", "out",
+            "--values", "measured", "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",
     )  # fmt: skip
     try:
         yield folder, demo.succeed()
     finally:
-        demo.terminate()  # it ends its sites
+        demo.terminate()  # it stops its child processes
 
 
 def test_the_demo_ends_with_a_verified_release_and_its_report(ended: tuple[Path, str]):
     folder, printed = ended
     report = json.loads((folder / "out" / "report.json").read_text())
     assert {row["model"]: row["kind"] for row in report["models"]} == {
-        "the site's images alone": "site",
+        "Base model": "site",
         **{f"{name} alone": "hospital" for name in ("north", "south-bank", "west")},
-        **dict.fromkeys(("merged at once", "after hospitals came by", "after north withdrew"), "merged"),
+        **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew", "Merged, head refitted"), "merged"),
     }
     assert all(0 <= row[figure] <= 1 for row in report["models"] for figure in ("accuracy", "balanced_accuracy"))
     assert report["test_images"] == len(list((folder / "images" / "test").rglob("*.dcm")))
     assert report["seconds"]
     assert all(seconds >= 0 for seconds in report["seconds"].values())
     for name in ("north", "south-bank", "west"):
-        assert f"{name}: trains on its 24 images, then sends its vector and stops" in printed
+        assert re.search(rf"^ +{name} +24 images", printed, re.MULTILINE)
+        assert f"{name} fine-tuned the base model, uploaded a " in printed
+    assert re.findall(r"^\[(\d)/9\]", printed, re.MULTILINE) == list("123456789")
+    assert "synthetic" not in printed
     assert (folder / "out" / "release" / "1" / "model.onnx").is_file()
     assert (folder / "out" / "report.png").stat().st_size > 1000
-    assert "fetched and verified the release" in printed
-    (newest,) = (line.split()[1] for line in printed.splitlines() if "they have tried it, too" in line)
+    assert "verified its signature" in printed
+    (newest,) = re.findall(r"Model (\S+) is ready, with a head", printed)
     release = json.loads((folder / "out" / "release" / "release.json").read_text())
-    assert release["version"] == newest.removesuffix(":"), "clients get the model that the hospitals improved"
+    assert release["version"] == newest, "clients get the model that the hospitals improved"
     assert release["about"] == {"purpose": "A demonstration on one machine, not for use with patients."}
-    (command,) = (line.partition(" use it: datavector ")[2] for line in printed.splitlines() if " use it: " in line)
-    assert '"label": ' in Process(shlex.split(command), folder / "predict.log").succeed()
+    ((label, command),) = re.findall(r"classifies correctly \((\w+)\):\n(.+)", printed)
+    prediction = json.loads(subprocess.check_output(shlex.split(command), cwd=folder, env=ENVIRONMENT))
+    assert prediction["label"] == label == Path(prediction["image"]).parent.name
     logs = "".join(log.read_text() for log in folder.rglob("*log"))
     assert "Traceback" not in logs
     assert PATIENT not in logs
@@ -114,7 +120,7 @@ def test_ctrl_c_ends_all_processes_of_the_demo(tmp_path: Path):
     write_images(tmp_path / "images", site=False)
     demo = Process(["demo", "--data", "images", "--split-column", "site", "--output", "out"], tmp_path / "log")
     try:
-        demo.wait_for("north: trains on its 36 images")
+        demo.wait_for("Local training")
         until(lambda: (tmp_path / "out/sites/north.log").is_file(), "the agent", process=demo)
         os.kill(demo.pid, signal.SIGINT)
         assert demo.wait() == 1
@@ -131,7 +137,7 @@ def write_images(folder: Path, *, site: bool) -> None:
     They are 12-bit DICOM files with a patient's id.
 
     Args:
-        site: whether there are some of no hospital, which the aggregation site may use.
+        site: whether there are some of no hospital, which the aggregator may use.
     """
     lines = ["file,label,split,site"]
     for seed, place in enumerate((*SITES, "test", *(["site"] if site else []))):

@@ -1,1 +1,1 @@
-"""Draws images to try DataVector with. Nothing else depends on them: any labelled images serve as well."""
+"""Synthetic skin lesions for the demo and the benchmarks."""

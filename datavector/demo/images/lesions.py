@@ -1,4 +1,4 @@
-"""Draws one skin lesion (`draw_lesion`), and makes the photograph of it that a hospital's camera would (`photograph`).
+"""Draw one synthetic skin lesion (`draw_lesion`), and simulate a hospital's camera on it (`photograph`).
 
 A lesion is a shape with a colour, and layers of structures painted over it. "Depth" is where a pixel lies in the shape:
 1 in the centre, 0 on the border, negative outside.
@@ -20,7 +20,7 @@ from PIL import Image, ImageDraw, ImageFilter
 FloatArray = NDArray[np.float32]
 Colour = tuple[float, float, float]
 
-ATYPICAL = 0.45  # an image may have up to this share of another class's traits; a larger one makes classes harder
+MAX_ATYPICAL_SHARE = 0.45  # of another class's traits in an image; a larger share makes the classes overlap more
 
 LABELS: Final = ("dermatofibroma", "keratosis", "melanoma", "nevus", "vascular")
 TRAITS: Final[Mapping[str, Sequence[float | Colour]]] = {  # averages of each of LABELS, around which images vary
@@ -58,7 +58,7 @@ TRAITS: Final[Mapping[str, Sequence[float | Colour]]] = {  # averages of each of
 
 @dataclass(frozen=True)
 class Look:
-    """A hospital's patients and equipment."""
+    """The appearance of a hospital's images, which depends on its patients and equipment."""
 
     tone: float  # mean skin tone, 0 light .. 1 dark
     gains: Colour  # white balance
@@ -75,12 +75,12 @@ class Look:
 
 
 def draw_lesion(label: str, look: Look, rng: Generator, size: int) -> FloatArray:
-    """A lesion on the skin of a hospital's patient.
+    """Draw a lesion of the class `label` on the skin of a hospital's patient.
 
     Returns:
         float32, shape (size, size, 3), RGB about 0..1.
     """
-    traits = _individual(label, rng)
+    traits = _sample_traits(label, rng)
     image = _skin(look, rng, size)
     depth, angle = _shape(traits, look, rng, size)
     inside = 0.5 + 0.5 * np.tanh(depth * np.float32(3 + 18 * traits["sharpness"]))
@@ -88,7 +88,7 @@ def draw_lesion(label: str, look: Look, rng: Generator, size: int) -> FloatArray
     bulk = _rgb(traits["pigment"]) + patches[..., None] * (_rgb(traits["second"]) - _rgb(traits["pigment"]))
     image += (inside * (0.45 + 0.5 * traits["density"]))[..., None] * (bulk * (1.12 - 0.5 * look.tone) - image)
 
-    _paint(image, inside * traits["veil"] * _above(_noise(rng, size, 4), 0.55), (0.50, 0.55, 0.66), 0.75)
+    _paint(image, inside * traits["veil"] * _soft_threshold(_noise(rng, size, 4), 0.55), (0.50, 0.55, 0.66), 0.75)
     lines = _honeycomb(rng, size) * np.clip(1.2 - 1.1 * np.abs(depth - 0.25), 0, 1)
     _paint(image, inside * traits["network"] * lines, (0.22, 0.13, 0.09), 0.7)
     _paint(image, inside * traits["scar"] * np.clip(1.6 * depth - 0.65, 0, 1), (0.90, 0.80, 0.76), 0.8)
@@ -102,7 +102,7 @@ def draw_lesion(label: str, look: Look, rng: Generator, size: int) -> FloatArray
 
 
 def photograph(image: FloatArray, look: Look, rng: Generator) -> Image.Image:
-    """Adds hairs and a ruler, and what a hospital's light, lens and sensor change."""
+    """Add hairs, a ruler, and the effects of a hospital's lighting, lens and sensor."""
     size = image.shape[0]
     _paint(image, _curves(rng, size, rng.poisson(look.hairs), 0.9, 2), (0.13, 0.09, 0.07), 0.85)
     if rng.random() < look.ruler:
@@ -121,15 +121,15 @@ def _as_image(image: NDArray[np.floating]) -> Image.Image:
     return Image.fromarray((np.clip(image, 0, 1) * 255 + 0.5).astype(np.uint8))
 
 
-def _individual(label: str, rng: Generator) -> dict[str, Any]:
-    """Traits of one lesion: those of its class, mixed with some of another class, and varied at random."""
-    kind = LABELS.index(label)
-    other = (kind + rng.integers(1, len(LABELS))) % len(LABELS)
-    share = ATYPICAL * rng.random()
+def _sample_traits(label: str, rng: Generator) -> dict[str, Any]:
+    """Sample one lesion's traits: those of its class, mixed with another class's, and varied at random."""
+    class_index = LABELS.index(label)
+    other_index = (class_index + rng.integers(1, len(LABELS))) % len(LABELS)
+    share = MAX_ATYPICAL_SHARE * rng.random()
     traits: dict[str, Any] = {}
     for name, values in TRAITS.items():
         table = np.array(values)
-        mean = (1 - share) * table[kind] + share * table[other]
+        mean = (1 - share) * table[class_index] + share * table[other_index]
         traits[name] = mean + rng.normal(0, 0.035, 3) if mean.ndim else float(mean * rng.uniform(0.35, 1.65))
     return traits
 
@@ -153,16 +153,17 @@ def _noise(rng: Generator, size: int, cells: int) -> FloatArray:
     return fine
 
 
-def _above(noise: FloatArray, level: float) -> FloatArray:
-    above: FloatArray = np.clip(4 * (noise - level), 0, 1)
-    return above
+def _soft_threshold(noise: FloatArray, level: float) -> FloatArray:
+    """A mask that rises from 0 to 1 where `noise` exceeds `level`."""
+    mask: FloatArray = np.clip(4 * (noise - level), 0, 1)
+    return mask
 
 
-def _paint(image: FloatArray, cover: FloatArray, colour: Colour, strength: float) -> None:
-    """Paints a colour on the image, in place, as strongly as `cover` says: shape (size, size), from 0 to 1."""
-    if not cover.any():
+def _paint(image: FloatArray, mask: FloatArray, colour: Colour, strength: float) -> None:
+    """Blend a colour into the image in place, with the opacity `strength * mask`. The mask has shape (size, size)."""
+    if not mask.any():
         return
-    image += np.clip(strength * cover, 0, 1).astype(np.float32)[..., None] * (_rgb(colour) - image)
+    image += np.clip(strength * mask, 0, 1).astype(np.float32)[..., None] * (_rgb(colour) - image)
 
 
 def _skin(look: Look, rng: Generator, size: int) -> FloatArray:
@@ -179,15 +180,16 @@ def _skin(look: Look, rng: Generator, size: int) -> FloatArray:
 def _shape(traits: Mapping[str, Any], look: Look, rng: Generator, size: int) -> tuple[FloatArray, FloatArray]:
     """The depth of each pixel, and its direction from the lesion's centre."""
     x, y = _grid(size)
-    x, y = x - rng.normal(0, 0.09), y - rng.normal(0, 0.09)
+    x = x - rng.normal(0, 0.09)
+    y = y - rng.normal(0, 0.09)
     tilt = rng.uniform(0, math.pi)
     along = (x * math.cos(tilt) + y * math.sin(tilt)) * (1 - min(traits["elongation"], 0.5))
     across = y * math.cos(tilt) - x * math.sin(tilt)
     angle = np.arctan2(across, along)
     radius = look.zoom * math.exp(rng.normal(0, 0.16))
-    turn = np.linspace(-np.pi, np.pi, 181)
-    waves = [rng.normal(0, 0.9) / k**0.8 * np.cos(k * turn + rng.uniform(0, 2 * np.pi)) for k in range(2, 8)]
-    bumps = np.interp(angle, turn, np.sum(waves, axis=0)).astype(np.float32) + 0.25 * _noise(rng, size, 12)
+    angles = np.linspace(-np.pi, np.pi, 181)
+    waves = [rng.normal(0, 0.9) / k**0.8 * np.cos(k * angles + rng.uniform(0, 2 * np.pi)) for k in range(2, 8)]
+    bumps = np.interp(angle, angles, np.sum(waves, axis=0)).astype(np.float32) + 0.25 * _noise(rng, size, 12)
     border = radius * np.clip(1 + traits["irregularity"] * bumps, 0.35, 1.7)
     depth: FloatArray = 1 - np.hypot(along, across) / border
     return depth, angle
@@ -196,21 +198,24 @@ def _shape(traits: Mapping[str, Any], look: Look, rng: Generator, size: int) -> 
 def _honeycomb(rng: Generator, size: int) -> FloatArray:
     """The lines of a slightly bent honeycomb."""
     x, y = _grid(size)
-    pitch, turn = rng.uniform(32, 48), rng.uniform(0, math.pi)
-    x, y = x + 0.022 * _noise(rng, size, 7), y + 0.022 * _noise(rng, size, 7)
-    ways = [turn + way * 2 * math.pi / 3 for way in range(3)]
-    waves = [np.cos(pitch * math.cos(way) * x + pitch * math.sin(way) * y) for way in ways]
+    frequency = rng.uniform(32, 48)
+    rotation = rng.uniform(0, math.pi)
+    x = x + 0.022 * _noise(rng, size, 7)
+    y = y + 0.022 * _noise(rng, size, 7)
+    angles = [rotation + index * 2 * math.pi / 3 for index in range(3)]
+    waves = [np.cos(frequency * math.cos(angle) * x + frequency * math.sin(angle) * y) for angle in angles]
     return np.clip(0.35 - 0.6 * (waves[0] + waves[1] + waves[2]), 0, 1).astype(np.float32)
 
 
 def _canvas(size: int) -> tuple[Image.Image, ImageDraw.ImageDraw]:
+    """An empty mask at twice the resolution, for antialiasing."""
     canvas = Image.new("L", (2 * size, 2 * size))
     return canvas, ImageDraw.Draw(canvas)
 
 
-def _cover(canvas: Image.Image) -> FloatArray:
-    cover: FloatArray = np.asarray(canvas.reduce(2), np.float32) / np.float32(255)
-    return cover
+def _to_mask(canvas: Image.Image) -> FloatArray:
+    mask: FloatArray = np.asarray(canvas.reduce(2), np.float32) / np.float32(255)
+    return mask
 
 
 def _dots(rng: Generator, size: int, depth: FloatArray, mean: float, radius: float) -> FloatArray:
@@ -220,19 +225,22 @@ def _dots(rng: Generator, size: int, depth: FloatArray, mean: float, radius: flo
         x, y = rng.uniform(0.1, 0.9, 2)
         r = 2 * size * radius * rng.uniform(0.5, 1.4) / 2
         if depth[int(y * size), int(x * size)] > 0.1:
-            x, y, shade = 2 * size * x, 2 * size * y, int(rng.uniform(140, 255))
+            x *= 2 * size
+            y *= 2 * size
+            shade = int(rng.uniform(140, 255))
             draw.ellipse((x - r, y - r * rng.uniform(0.7, 1), x + r, y + r), fill=shade)
-    return _cover(canvas)
+    return _to_mask(canvas)
 
 
 def _streaks(rng: Generator, size: int, depth: FloatArray, angle: FloatArray, strength: float) -> FloatArray:
     """Dark fingers across the border, on one side of the lesion."""
-    count, phase = rng.uniform(14, 30), rng.uniform(0, 2 * np.pi)
-    fingers = _above(np.cos(count * angle + 2 * _noise(rng, size, 8)), 0.45)
+    count = rng.uniform(14, 30)
+    phase = rng.uniform(0, 2 * np.pi)
+    fingers = _soft_threshold(np.cos(count * angle + 2 * _noise(rng, size, 8)), 0.45)
     side = np.clip(0.5 + 1.2 * np.cos(angle - phase), 0, 1)
     across = np.clip(1 - np.abs(depth - 0.02) / 0.22, 0, 1)
-    cover: FloatArray = np.float32(strength) * fingers * side * across
-    return cover
+    mask: FloatArray = np.float32(strength) * fingers * side * across
+    return mask
 
 
 def _curves(rng: Generator, size: int, mean: float, length: float, width: int) -> FloatArray:
@@ -240,12 +248,13 @@ def _curves(rng: Generator, size: int, mean: float, length: float, width: int) -
     canvas, draw = _canvas(size)
     t = np.linspace(0, 1, 9)[:, None]
     for _ in range(rng.poisson(mean) if length < 0.5 else int(mean)):
-        start, turn = rng.uniform(0, 1, 2), rng.uniform(0, 2 * np.pi)
-        reach = length * rng.uniform(0.4, 1.2) * np.array([np.cos(turn), np.sin(turn)])
+        start = rng.uniform(0, 1, 2)
+        direction = rng.uniform(0, 2 * np.pi)
+        reach = length * rng.uniform(0.4, 1.2) * np.array([np.cos(direction), np.sin(direction)])
         bend = start + reach / 2 + rng.normal(0, 0.12 * length**0.5, 2)
         points = 2 * size * ((1 - t) ** 2 * start + 2 * t * (1 - t) * bend + t**2 * (start + reach))
         draw.line([(float(x), float(y)) for x, y in points], fill=int(rng.uniform(150, 255)), width=width)
-    return _cover(canvas)
+    return _to_mask(canvas)
 
 
 def _ruler(rng: Generator, size: int) -> FloatArray:
@@ -253,6 +262,6 @@ def _ruler(rng: Generator, size: int) -> FloatArray:
     canvas, draw = _canvas(size)
     step = 2 * size * rng.uniform(0.04, 0.08)
     for tick in range(int(2 * size / step) + 1):
-        long = 0.07 if tick % 5 == 0 else 0.04
-        draw.line((tick * step, 0, tick * step, 2 * size * long), fill=230, width=2)
-    return np.rot90(_cover(canvas), int(rng.integers(4)))
+        length = 0.07 if tick % 5 == 0 else 0.04
+        draw.line((tick * step, 0, tick * step, 2 * size * length), fill=230, width=2)
+    return np.rot90(_to_mask(canvas), int(rng.integers(4)))

@@ -1,7 +1,7 @@
-"""Draws the demo's data set: skin lesions of five classes, as several hospitals would photograph them.
+"""Generate a synthetic data set: skin lesions of five classes, as several hospitals would photograph them.
 
 Classes differ in what dermatologists look for, such as colours, border, streaks and vessels (Argenziano et al., J Am
-Acad Dermatol 2003; 48: 679-693), but they overlap, so no model can be right about every image. Hospitals differ in
+Acad Dermatol 2003; 48: 679-693), but they overlap, so no model can classify every image correctly. Hospitals differ in
 their patients and cameras. A model trained on these images knows nothing about real skin.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import csv
 import io
 import multiprocessing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -27,9 +27,35 @@ from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, translate_disk_full
 
 HOSPITALS: Final = ("north", "south", "east", "west")
-SEEDS: Final = {"train": 0, "test": 2}  # images of different splits are drawn from different random numbers
-CLINIC: Final = 3  # west, where most patients have a naevus; the others see who is referred
+SPLIT_SEEDS: Final = {"train": 0, "test": 2}  # each split has its own random stream
+SCREENING_CLINIC: Final = 3  # west, where most patients have a nevus; the other hospitals see referred patients
 COLUMNS: Final = ("file", "label", "split", "hospital")
+DEFAULT_SIZE_PIXELS: Final = 160
+
+
+@dataclass(frozen=True)
+class ImageGroup:
+    """The images of one hospital in one split.
+
+    Attributes:
+        hospital: the hospital's number, which determines its name and its `Look`.
+        class_shares: the share of each of LABELS among the images.
+    """
+
+    split: str
+    hospital: int
+    num_images: int
+    class_shares: Sequence[float]
+
+
+def equal_shares(labels: Collection[str]) -> list[float]:
+    """Return class shares that are equal for `labels`, and 0 for the other classes."""
+    return [1 / len(labels) if label in labels else 0 for label in LABELS]
+
+
+def hospital_name(number: int) -> str:
+    """Return north, south, east, west, hospital-5, hospital-6 and so on, for numbers from 0."""
+    return HOSPITALS[number] if number < len(HOSPITALS) else f"hospital-{number + 1}"
 
 
 def synthesise(
@@ -39,42 +65,60 @@ def synthesise(
     images: int = 120,
     test_images: int = 100,
     seed: int = 0,
-    size: int = 160,
+    size: int = DEFAULT_SIZE_PIXELS,
     processes: int = 1,
     progress: ProgressCallback | None = None,
 ) -> Path:
-    """Draws JPEG images into `output/<split>/<label>/`, and lists them in `output/manifest.csv`.
-
-    Training and test images of a hospital have the same shares of each class. The same arguments always give the same
-    files, with the same versions of numpy and Pillow.
+    """Generate a data set in which every hospital has all classes, in the shares of its `Look`. Returns the manifest.
 
     Args:
-        images, test_images: of each hospital.
+        images, test_images: the number of training and test images per hospital.
         size: side of the square images in pixels, at least 32.
-        processes: the number of processes that draw at the same time.
-        progress: called with the number of images drawn and of all.
-    Returns:
-        The manifest: columns file, label, split, hospital.
     """
     if hospitals < 1 or images < 1 or size < 32 or test_images < 0:
         raise UsageError(
             f"{images} images of {size} pixels for each of {hospitals} hospitals cannot be drawn",
             remedy="ask for at least one hospital, one image and 32 pixels",
         )
-    plans = [*_plan(seed, "train", hospitals, images), *_plan(seed, "test", hospitals, test_images)]
+    groups = [
+        ImageGroup(split, hospital, num_images, hospital_look(seed, hospital).weights)
+        for split, num_images in (("train", images), ("test", test_images))
+        for hospital in range(hospitals)
+    ]
+    return generate_groups(output, groups, seed=seed, size=size, processes=processes, progress=progress)
+
+
+def generate_groups(
+    output: Path,
+    groups: Sequence[ImageGroup],
+    *,
+    seed: int,
+    size: int = DEFAULT_SIZE_PIXELS,
+    processes: int = 1,
+    progress: ProgressCallback | None = None,
+) -> Path:
+    """Write JPEG images into `output/<split>/<label>/`, and list them in `output/manifest.csv`, which is returned.
+
+    The same arguments always give the same files, with the same versions of NumPy and Pillow.
+
+    Args:
+        processes: the number of worker processes.
+        progress: called with the number of finished images and their total.
+    """
+    plans = [plan for group in groups for plan in _plan_images(group, seed)]
     with translate_disk_full(output):
         for split, label in {(plan.split, plan.label) for plan in plans}:
             (output / split / label).mkdir(parents=True, exist_ok=True)
-        with _mapper(processes) as mapper:
-            for done, _ in enumerate(mapper(_draw, plans, repeat(output), repeat(size)), start=1):
+        with _parallel_map(processes) as parallel_map:
+            for finished, _ in enumerate(parallel_map(_write_image, plans, repeat(output), repeat(size)), start=1):
                 if progress:
-                    progress(done, len(plans))
+                    progress(finished, len(plans))
     return _write_manifest(output / "manifest.csv", plans)
 
 
 @dataclass(frozen=True)
 class _Plan:
-    """An image to draw. It depends only on these values."""
+    """The values that determine one image."""
 
     seed: int
     split: str
@@ -87,32 +131,26 @@ class _Plan:
         return f"{self.split}/{self.label}/{hospital_name(self.hospital)}-{self.index:05}.jpg"
 
 
-def hospital_name(number: int) -> str:
-    """north, south, east, west, hospital-5, hospital-6, ..."""
-    return HOSPITALS[number] if number < len(HOSPITALS) else f"hospital-{number + 1}"
-
-
-def _plan(seed: int, split: str, hospitals: int, images: int) -> Iterator[_Plan]:
-    for hospital in range(hospitals):
-        edges = np.cumsum(hospital_look(seed, hospital).weights)
-        for index in range(images):
-            kind = int(np.searchsorted(edges, (index + 0.5) / images))
-            yield _Plan(seed, split, hospital, index, LABELS[min(kind, len(LABELS) - 1)])
+def _plan_images(group: ImageGroup, seed: int) -> Iterator[_Plan]:
+    cumulative_shares = np.cumsum(group.class_shares)
+    for index in range(group.num_images):
+        class_index = int(np.searchsorted(cumulative_shares, (index + 0.5) / group.num_images))
+        yield _Plan(seed, group.split, group.hospital, index, LABELS[min(class_index, len(LABELS) - 1)])
 
 
 def _write_manifest(path: Path, plans: list[_Plan]) -> Path:
     text = io.StringIO()
-    lines = csv.writer(text, lineterminator="\n")
-    lines.writerow(COLUMNS)
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(COLUMNS)
     for plan in sorted(plans, key=lambda plan: plan.file):
-        lines.writerow((plan.file, plan.label, plan.split, hospital_name(plan.hospital)))
+        writer.writerow((plan.file, plan.label, plan.split, hospital_name(plan.hospital)))
     with atomic_write(path) as file:
         file.write(text.getvalue().encode())
     return path
 
 
 @contextmanager
-def _mapper(processes: int) -> Iterator[Callable[..., Iterator[None]]]:
+def _parallel_map(processes: int) -> Iterator[Callable[..., Iterator[None]]]:
     if processes < 2:
         yield map
         return
@@ -121,8 +159,8 @@ def _mapper(processes: int) -> Iterator[Callable[..., Iterator[None]]]:
         yield lambda function, *arguments: pool.map(function, *arguments, chunksize=16)
 
 
-def _draw(plan: _Plan, output: Path, size: int) -> None:
-    rng = np.random.default_rng([plan.seed, SEEDS[plan.split], plan.hospital, plan.index])
+def _write_image(plan: _Plan, output: Path, size: int) -> None:
+    rng = np.random.default_rng([plan.seed, SPLIT_SEEDS[plan.split], plan.hospital, plan.index])
     look = hospital_look(plan.seed, plan.hospital)
     image = photograph(draw_lesion(plan.label, look, rng, size), look, rng)
     image.save(output / plan.file, "JPEG", quality=look.quality)
@@ -130,7 +168,7 @@ def _draw(plan: _Plan, output: Path, size: int) -> None:
 
 @lru_cache(maxsize=1024)
 def hospital_look(seed: int, hospital: int) -> Look:
-    """The look of a hospital. Hospitals are spread evenly over all possible looks, so that even two of them differ."""
+    """Return a hospital's look. Hospitals are spread evenly over all possible looks, so that any two differ."""
     offset = np.random.default_rng([seed, 7919]).random(10)
     steps = np.sqrt([2, 3, 5, 7, 11, 13, 19, 23, 29, 31])  # a Kronecker sequence, which fills a cube evenly
     tone, warm, green, light, contrast, vignette, blur, noise, quality, zoom = (
@@ -138,7 +176,7 @@ def hospital_look(seed: int, hospital: int) -> Look:
     ).tolist()
     rng = np.random.default_rng([seed, 7919, hospital])
     weights = np.exp(0.25 * rng.standard_normal(len(LABELS)))
-    if hospital == CLINIC:
+    if hospital == SCREENING_CLINIC:
         weights = np.array([12, 17, 17, 42, 12])
     return Look(
         tone=0.2 + 0.2 * tone,

@@ -1,0 +1,35 @@
+"""The demo reports the result that it gets, also a tie or a loss."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from datavector.demo.report import verdict
+from datavector.simulation.metrics import bootstrap
+from datavector.simulation.options import RowKind
+from datavector.simulation.results import Row, SimulationResult
+
+LABELS = np.arange(100) % 2
+
+
+def row(kind: RowKind, model: str, num_errors: int) -> Row:
+    predictions = np.concatenate([1 - LABELS[:num_errors], LABELS[num_errors:]])
+    return Row(kind, model, bootstrap(np.eye(2)[predictions], LABELS, [str(index) for index in range(100)]))
+
+
+@pytest.mark.parametrize(
+    ("num_errors", "outcome", "points"),
+    [(10, "is better than", "+20.0"), (29, "ties with", "+1.0"), (50, "is worse than", "-20.0")],
+)
+def test_the_last_merged_model_is_compared_with_the_best_hospital(num_errors: int, outcome: str, points: str):
+    rows = [
+        row(RowKind.ALONE, "north alone", 40),
+        row(RowKind.ALONE, "south alone", 30),
+        row(RowKind.MERGED, "first", 0),
+        row(RowKind.MERGED, "released", num_errors),
+    ]
+    text = verdict(SimulationResult(rows, 100, 100))
+    assert outcome in text
+    assert "south alone" in text
+    assert points in text
