@@ -22,7 +22,7 @@ theme:
   font: false  # system fonts
   icon: {logo: material/call-merge}
   features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
-  palette: {primary: blue grey, accent: teal}
+  palette: {primary: blue grey, accent: indigo}
 extra: {generator: false}
 
 plugins:
