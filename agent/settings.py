@@ -1,6 +1,6 @@
 """A hospital's settings: agent.toml, DATAVECTOR_AGENT_* environment variables, flags.
 
-`make values` copies the descriptions below to docs/agent.md and to the chart's values.
+`make values reference` copies the descriptions below to the chart's values and to docs/reference.md.
 
 Terms in the descriptions:
 

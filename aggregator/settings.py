@@ -2,7 +2,7 @@
 
 In Kubernetes the aggregator is two processes. The receiver (the gRPC server that hospitals call) reads
 DATAVECTOR_RECEIVER_*, and the operator (the control loop) reads DATAVECTOR_OPERATOR_*. `make values` copies the
-descriptions below to docs/aggregator.md and to the Helm chart's values.
+descriptions below to the Helm chart's values, and `make reference` to docs/reference.md.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class ClusterReceiverSettings(ReceiverSettings):
 class AggregatorSettings(ClusterReceiverSettings):
     """Settings of the embedded aggregator, which runs receiver and reconciler in one process without Kubernetes."""
 
-    policy: Path = Field(description="YAML file with MergePolicy documents, see docs/policy.md.")
+    policy: Path = Field(description="YAML file with MergePolicy documents, see docs/aggregator.md#merge-policy.")
     base: Path | None = Field(default=None, description="Base model to import into the store at start.")
     restore_from: str | None = Field(
         default=None, description="Target of `datavector backup`, from which an empty store is restored at start."

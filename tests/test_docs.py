@@ -39,8 +39,11 @@ PAGE_NAMES = [str(page.relative_to(ROOT)) for page in PAGES]
 
 SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveSettings, PolicySpec
 # What looks like a setting, and is none.
-FILE = re.compile(r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|py|safetensors|sig|sqlite|toml|txt|yaml)")
-OTHER = re.compile(r"datavector\.|merge\.example\.org|resources\.|spec\.")
+FILE = re.compile(
+    r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|png|py|safetensors|sig|sqlite|toml|txt|yaml)"
+)
+OTHER = re.compile(r"datavector\.|merge\.example\.org|resources\.|spec\.|torch\.")
+PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL
 SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "demo", "images", "proto"
 SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
 
@@ -69,7 +72,7 @@ def test_every_page_and_anchor_that_code_charts_or_alerts_name_exists():
     mentions = [
         (str(path.relative_to(ROOT)), page, anchor)
         for path in (*files, *ROOT.glob("Dockerfile.*"), ROOT / "Makefile")
-        for page, anchor in re.findall(r"(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?", path.read_text())
+        for page, anchor in PAGE_MENTION.findall(path.read_text())
     ]
     assert any(source == "charts/aggregator/rules.yaml" and anchor for source, _, anchor in mentions)
     broken = [
@@ -132,6 +135,7 @@ def test_every_setting_that_a_page_names_exists(page: Path):
     known = {name for schema in SETTINGS for name, _ in fields(schema)}
     known |= set(field_paths(PolicySpec))  # with its groups, such as gate.demands
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
+    known |= {f"bench.{module.stem}" for module in (ROOT / "bench").glob("*.py")}
     assert named - known == set()
 
 

@@ -54,7 +54,7 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
         return ""
     return (
         "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
-        "with spec.gate.approved (see docs/policy.md)"
+        "with spec.gate.approved (see docs/aggregator.md#release-gate)"
     )
 
 

@@ -96,23 +96,23 @@ base: ""
 
 # How the base model is fine-tuned.
 training:
-  # Passes over the training images; 0 is as many as the base model says, and more at a hospital too small for its
-  # minimum number of steps.
+  # Passes over the training images. 0 uses the base model's default, with extra passes if the dataset is too small to
+  # reach the base model's minimum number of steps.
   epochs: 0
-  # Images a step, over all GPUs together; a quarter as many cases.
+  # Images per step, summed over all GPUs. Case-level models use a quarter as many cases.
   batchSize: 16
-  # Peak learning rate of AdamW; 0 is the one that the base model says. Above 0.001 vectors no longer add up, so more is
-  # refused. A base model may have a lower limit, to which the rate is lowered.
+  # Peak learning rate of AdamW. 0 uses the base model's default. Values above 0.001 are rejected, because the vectors
+  # would no longer merge well. The base model may cap the rate at a lower limit.
   learningRate: 0
-  # Weight decay; norms and biases have none.
+  # Weight decay of AdamW. Not applied to biases and normalization layers.
   weightDecay: 0.01
-  # Seed of data order, augmentation and the validation split.
+  # Seed for the data order, augmentation and validation split.
   seed: 0
-  # Has no effect any more: images need no processes of their own.
+  # No longer has any effect: training uses no data loader workers.
   workers: 0
-  # Where to train: auto takes a GPU, else the CPU; cuda demands a GPU.
+  # Training device. auto uses a GPU if one is available, otherwise the CPU; cuda requires a GPU.
   device: "auto"
-  # Training processes; 0 is one, or one GPU for each 16 images of a step.
+  # Number of data-parallel training processes. 0 uses one on the CPU, or one GPU per 16 images of the batch.
   processes: 0
   # Train and upload vectors. false: only evaluate releases, on all images if it has never trained.
   enabled: true

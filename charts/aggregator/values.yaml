@@ -45,7 +45,7 @@ denied: []
 # Optional BaseModel resources, as a map from name to the spec that `datavector base import` prints.
 baseModels: {}
 
-# MergePolicy resources, as a map from name to spec; see docs/policy.md.
+# MergePolicy resources, as a map from name to spec; see docs/aggregator.md#merge-policy.
 policies: {}
 
 # The volume with base models, vectors, versions and releases. Back it up, and encrypt it. Uninstalling keeps it.

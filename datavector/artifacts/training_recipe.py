@@ -138,7 +138,7 @@ CNN_HEAD_RIDGE = 0.1
 
 
 def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
-    """Return the recipe that trains all blocks of a vision transformer. docs/measurements.md has the evidence.
+    """Return the recipe that trains all blocks of a vision transformer. docs/benchmarks.md has the evidence.
 
     Args:
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.

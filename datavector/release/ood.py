@@ -17,7 +17,7 @@ from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
-# The threshold, in standard deviations above the mean distance. bench/README.md compares other values.
+# The threshold, in standard deviations above the mean distance. docs/benchmarks.md#guards has the error rates.
 THRESHOLD_STDS = 3.0
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about

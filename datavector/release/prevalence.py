@@ -171,7 +171,7 @@ class Prevalence:
         Returns:
             The square roots of the counts, shape (classes,), or (images, classes) with `leave_out`. Using the counts
             themselves gave no better accuracy, was overconfident, and almost never predicted a rare class
-            (bench/README.md).
+            (docs/benchmarks.md#prevalence-adjustment).
         """
         counts = np.array([self.patients[label] for label in classes], dtype=np.float64)
         if leave_out is not None:

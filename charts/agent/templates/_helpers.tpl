@@ -90,7 +90,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end -}}
 
-{{/* The environment: the settings of docs/agent.md. A new setting in data, training or visits needs no line here. */}}
+{{/* The environment: the settings of docs/reference.md. A new setting in data, training or visits needs no line here. */}}
 {{- define "agent.env" -}}
 {{- $root := .root -}}
 {{- with $root.Values -}}

@@ -167,7 +167,7 @@ spec:
                   most:
                     description: 'Maximum number of generations, that is, of asynchronous rounds in which hospitals
                       retrain from a merged model. 0: hospitals train from the base model only. Applies to DINOv2
-                      base models.'
+                      and timm base models.'
                     type: integer
                     minimum: 0
                     maximum: 100
