@@ -45,7 +45,7 @@ def measure(federation: Federation, rows: Collection[str]) -> None:
     kinds = {ROWS[row] for row in rows}
     experiment.run(kinds)
     if RowKind.MERGED in kinds:
-        for generation in range(last_generation + 1):
+        for generation in range(experiment.federation.last_generation + 1):
             evaluate_provisional_head(experiment, generation)
 
 

@@ -3,7 +3,7 @@
     python -m bench.guards ../shared/data --output RESULTS knee-0 skin-0 brain-0
 
 The first table has the merged model's distance from the base model as a multiple of each hospital's own distance. The
-second has the share of images that the release of generation 1 flags: its test images, and those of other data sets.
+second has the share of images that the last generation's release flags: its test images, and those of other data sets.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FOREIGN_IMAGES = 60  # of each other data set
 def main() -> None:
     for run in open_runs(create_runs_parser(__doc__).parse_args()):
         experiment = Experiment(run.federation)
-        generations = [experiment.generation(number) for number in (0, 1)]
+        generations = [experiment.generation(number) for number in range(run.federation.last_generation + 1)]
         print_distances(run.federation, generations)
         print_ood_rates(run, generations[-1])
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from bench.runs import Run, create_runs_parser, open_runs, with_generations
+from bench.runs import Run, create_runs_parser, open_runs
 from bench.tables import load_logits, print_table
 from datavector.evaluation.patient_counts import softmax
 from datavector.evaluation.roc import operating_points, score_histograms
@@ -24,7 +24,6 @@ from datavector.simulation.metrics import Array, _resamples
 from datavector.simulation.options import RowKind
 
 LOCAL = "Local model"
-RELEASE = merged_name(1)
 ADJUSTED = ", adjusted"
 OPERATING_POINTS = ("sensitivity95", "specificity90")
 FIGURES = ("Accuracy", "Log loss", "Rarest class: sensitivity", "False positive rate")
@@ -48,7 +47,7 @@ class Population(NamedTuple):
 def main() -> None:
     for run in open_runs(create_runs_parser(__doc__).parse_args()):
         kinds = {RowKind.ALONE, RowKind.MERGED, RowKind.ZERO, RowKind.RANDOM}
-        Experiment(with_generations(run.federation, 1)).run(kinds)
+        Experiment(run.federation).run(kinds)
         figures = compute_figures(run)
         rows = {}
         for model, samples in figures.items():
@@ -82,13 +81,14 @@ def predictions(run: Run, population: Population) -> Iterator[tuple[str, Array, 
     classes = federation.base.classes
     labels = federation.evaluator.test.labels.numpy()
     adjustment = np.log(population.prevalence.weights(classes))
-    for model in (LOCAL, merged_name(0), RELEASE, RANDOM_VECTORS, ZERO_VECTORS):
+    releases = [merged_name(number) for number in range(federation.last_generation + 1)]
+    for model in (LOCAL, *releases, RANDOM_VECTORS, ZERO_VECTORS):
         logits = load_logits(federation, alone_name(population.hospital) if model == LOCAL else model).astype(float)
         plain = softmax(logits, len(classes))
         adjusted = softmax(logits + adjustment, len(classes))
         yield model, plain, plain.argmax(axis=1) == population.rarest_class
         yield model + ADJUSTED, adjusted, adjusted.argmax(axis=1) == population.rarest_class
-        for point in OPERATING_POINTS if model == RELEASE else ():
+        for point in OPERATING_POINTS if model == releases[-1] else ():
             yield f"{model}, threshold {point}", plain, exceeds_threshold(labels, plain, population.rarest_class, point)
 
 
