@@ -283,7 +283,7 @@ def _round_up(number: int, step: int) -> int:
 
 def send_report(client: Client, report: VisitReport, base: BaseModel) -> str:
     """Upload a report, and return the text of the aggregator's reply."""
-    return client.complete_visit(report, base).said  # the protobuf field with the reply's text
+    return client.complete_visit(report, base).said  # a released name
 
 
 def read_projection(offer: BeginVisitReply, base: BaseModel) -> FloatArray:

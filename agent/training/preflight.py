@@ -296,6 +296,10 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
 def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
     """Load the policy's base model, downloading it if needed, and describe it."""
     base, source = load_or_fetch_base(StateFolder(settings.state), client, policy)
+    if base.timm is not None:
+        from datavector.backbones.factory import build_model  # imports torch, which takes seconds
+
+        build_model(base)  # fails here, before any image is decoded, if timm is missing or builds another network
     noun = "findings" if base.classes.is_multilabel else "classes"
     detail = f"{base.architecture}, {len(base.classes.output_names)} {noun}, {base.digest[:19]}, {source}"
     if base.origin.licence_warning:

@@ -120,7 +120,7 @@ class OfflineClient(Client):
             return reply if reply.committed else BeginUploadReply()  # type: ignore[return-value]
         if method == "CompleteVisit":
             self._spool.mark_handled("version")  # do not evaluate this release again
-            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # `said` is the reply's text
+            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # a released name
             return acknowledgement  # type: ignore[no-any-return]
         return _reply_type()
 

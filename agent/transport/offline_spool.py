@@ -466,7 +466,7 @@ def _describe_reply(part: Part) -> str:
     if part.method == "Upload":
         return f"it has {UploadReply.FromString(part.message).vector}"
     if part.method == "CompleteVisit":
-        return VisitReply.FromString(part.message).said  # the protobuf field with the reply's text
+        return VisitReply.FromString(part.message).said  # a released name
     reply = WithdrawReply.FromString(part.message)
     vectors = format_list(reply.vectors) or "nothing"
     versions = format_list(reply.revoked_versions) or "nothing"

@@ -1,14 +1,17 @@
 """Generations: asynchronous rounds in which hospitals retrain from a merged model.
 
-Vectors of generation 0 are trained from the base model. Once enough hospitals have contributed to a merged model,
-hospitals that connect retrain from it, and their vectors belong to the next generation.
+A *vector* (data vector) is a hospital's fine-tuned weights minus the weights that it started from. A *version* is one
+merged model (a ModelVersion). Vectors of generation 0 are trained from the base model. Once enough hospitals have
+contributed to a version, hospitals that connect retrain from it, and their vectors belong to the next generation.
 
-A version's *start model* is the newest merged model that a hospital has retrained from, or else the base model. The
-version adds each hospital's newest vector, unless the start model already contains it. A hospital that has not
-retrained counts as a zero vector, so no hospital gains influence by connecting more often.
+A version's *start model* is the model that its vectors are added to: the base model in generation 0, and later an
+earlier version (see `Generations.start`). The version adds each hospital's newest vector, unless the start model
+already contains it. A hospital that has not retrained still counts in the mean, with a zero update, so those that
+retrain early get no extra weight.
 
-After the last generation, a hospital retrains only to complete another hospital's cohort (see `anonymity_cohorts`).
-That starts no new generation: such a vector has the generation of the model that it was trained from.
+After the last generation, a hospital retrains only to complete a *cohort* (an anonymity set, see `anonymity_cohorts`),
+so that another hospital's new vector is not released alone. That starts no new generation: such a vector has the
+generation of the model that it was trained from.
 """
 
 from __future__ import annotations
@@ -22,10 +25,11 @@ from datavector.artifacts.base_model import BaseModel
 
 
 def last_generation(policy: MergePolicy, base: BaseModel) -> int:
-    """Return the number of a policy's last generation.
+    """Return the highest generation that a policy allows: its setting `generations.most`, or 0.
 
-    It is 0 for base models of which every tensor is trained, such as torchvision's CNNs. They have BatchNorm
-    statistics, or change too much, to be retrained from a merged model. In timm's CNNs the statistics are frozen.
+    It is 0 if every tensor is trainable, as in torchvision's CNNs; `base.trained`, the list of trainable modules, is
+    then empty. Such models are not retrained from a merged model, because they have BatchNorm statistics or change too
+    much. This does not apply to timm's CNNs, whose statistics are frozen.
     """
     return policy.spec.generations.most if base.trained else 0
 
@@ -39,8 +43,9 @@ class Generations:
         vectors: The newest mergeable vector of each hospital, policy and generation.
 
     Attributes:
-        max_generation: The number of the last generation. With 0, hospitals train from the base model only.
-        min_hospitals: How many hospitals must have contributed to a model's latest generation before it is retrained.
+        max_generation: The highest generation allowed. With 0, hospitals train from the base model only.
+        min_hospitals: How many hospitals must have contributed to a version's own generation before hospitals may
+            retrain from that version.
         versions: The versions of this policy and base model.
         vectors: The vectors that were trained from the base model or from one of these versions that is not Revoked.
     """
@@ -56,7 +61,7 @@ class Generations:
             if version.spec.policy_ref == policy.name and version.spec.base_model_ref == base.digest
         ]
         self._unrevoked_names = {version.name for version in self.versions if version.status.phase is not Phase.REVOKED}
-        self.vectors = [vector for vector in vectors if self._has_valid_start(vector)]
+        self.vectors = [vector for vector in vectors if self._has_valid_start_model(vector)]
 
     def can_retrain_from(self, version: ModelVersion) -> bool:
         """Whether hospitals may train the next generation from a version."""
@@ -74,35 +79,39 @@ class Generations:
     @property
     def start(self) -> ModelVersion | None:
         """The version that vectors are currently added to; None for the base model."""
-        starts = {(vector.spec.start, vector.spec.generation) for vector in self.vectors}
+        start_generation_pairs = {(vector.spec.start, vector.spec.generation) for vector in self.vectors}
         # Versions that a hospital retrained from within the same generation, to complete a cohort.
-        candidates = [version for version in self.versions if (version.name, version.spec.generation) in starts]
-        generation_start = self._latest_generation_start()
+        candidates = [
+            version for version in self.versions if (version.name, version.spec.generation) in start_generation_pairs
+        ]
+        generation_start = self._start_of_current_generation()
         if generation_start:
             candidates.append(generation_start)
         return newest_ready(candidates)
 
-    def _latest_generation_start(self) -> ModelVersion | None:
-        """Return the version that the latest generation builds on, or None if no hospital has retrained."""
+    def _start_of_current_generation(self) -> ModelVersion | None:
+        """Return the version that the current generation builds on, or None if no hospital has retrained."""
         generations = {vector.spec.generation for vector in self.vectors}
-        retrained_from = [
+        eligible_starts = [
             version
             for version in self.versions
             if version.spec.generation + 1 in generations and self.can_retrain_from(version)
         ]
-        latest = max((version.spec.generation for version in retrained_from), default=0)
-        candidates = {version.name: version for version in retrained_from if version.spec.generation == latest}
-        # A generation keeps its start model, even if the previous generation has newer versions by now.
-        successor = newest_ready(version for version in self.versions if version.spec.start in candidates)
-        if successor and successor.spec.start:
-            return candidates[successor.spec.start]
+        start_generation = max((version.spec.generation for version in eligible_starts), default=0)
+        candidates = {
+            version.name: version for version in eligible_starts if version.spec.generation == start_generation
+        }
+        # Once a version is built on a start model, keep that start model, even if newer candidates exist by now.
+        built_on_candidate = newest_ready(version for version in self.versions if version.spec.start in candidates)
+        if built_on_candidate and built_on_candidate.spec.start:
+            return candidates[built_on_candidate.spec.start]
         return newest_ready(candidates.values())
 
     def vectors_to_add(self, start: ModelVersion | None) -> list[DataVector]:
         """Return each hospital's newest vector that can be added to `start`, unless `start` already contains it."""
         inherited = start.vector_names if start else frozenset[str]()
         candidates = [vector for vector in self.vectors if vector.spec.generation <= _max_addable_generation(start)]
-        candidates.sort(key=lambda vector: vector.spec.sequence)
+        candidates.sort(key=lambda vector: vector.spec.sequence)  # each hospital's upload order
         newest = {vector.spec.hospital: vector for vector in candidates}
         return [vector for vector in newest.values() if vector.name not in inherited]
 
@@ -110,22 +119,23 @@ class Generations:
         """Whether a vector can be added to `start`, regardless of whether a newer vector has replaced it."""
         if start and vector.name in start.vector_names:
             return False
-        return self._has_valid_start(vector) and vector.spec.generation <= _max_addable_generation(start)
+        return self._has_valid_start_model(vector) and vector.spec.generation <= _max_addable_generation(start)
 
     def version_to_retrain_from(self, hospital: str, *, is_needed_for_cohort: bool = False) -> ModelVersion | None:
         """Return the newest version that a hospital should retrain from.
 
-        Returns None if the hospital has no vector of generation 0, or has already retrained since that vector.
+        Returns None if the hospital has no vector of generation 0, or nothing new to retrain from. It retrains once
+        per generation, counted from its newest vector of generation 0, unless a cohort needs another vector.
 
         Args:
             is_needed_for_cohort: Whether a cohort needs a new vector from this hospital, even after the last
                 generation.
         """
         specs = [vector.spec for vector in self.vectors if vector.spec.hospital == hospital]
-        initial_sequence = max((spec.sequence for spec in specs if spec.generation == 0), default=None)
-        if initial_sequence is None:
+        generation_0_sequence = max((spec.sequence for spec in specs if spec.generation == 0), default=None)
+        if generation_0_sequence is None:
             return None
-        trained_generations = {spec.generation for spec in specs if spec.sequence >= initial_sequence}
+        trained_generations = {spec.generation for spec in specs if spec.sequence >= generation_0_sequence}
         newest = newest_ready(self.versions)
         for version in (newest, self.start):
             if version and self.can_retrain_from(version) and version.spec.generation + 1 not in trained_generations:
@@ -137,7 +147,7 @@ class Generations:
         has_retrained_from_newest = any(spec.start == newest.name for spec in specs)
         return None if has_retrained_from_newest else newest
 
-    def _has_valid_start(self, vector: DataVector) -> bool:
+    def _has_valid_start_model(self, vector: DataVector) -> bool:
         return vector.spec.start is None or vector.spec.start in self._unrevoked_names
 
 

@@ -526,8 +526,8 @@ class Receiver:
         receipt = visits.complete(call.hospital, version, base, report)
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
         # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.
-        call.add_log_fields(said=receipt)
-        return VisitReply(said=receipt)
+        call.add_log_fields(said=receipt)  # a released name
+        return VisitReply(said=receipt)  # a released name
 
     async def _list_tasks(self, _: ListTasksRequest, __: Call) -> ListTasksReply:
         """Answer the poll of the oldest agents. There are never any tasks."""

@@ -6,9 +6,8 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from datavector.data import group_paths_by_case
 from datavector.errors import UsageError
-from datavector.release.predict import Model, _classify, _classify_case, adjust_for_prevalence
+from datavector.release.predict import Model, predict_with_model
 from datavector.release.prediction_types import FailedPrediction, Prediction
 from datavector.release.prevalence import Prevalence
 
@@ -43,14 +42,7 @@ class Release:
             series: the SeriesDescription to select in each case; by default the series with the most images.
         """
         paths = [Path(images)] if isinstance(images, str | os.PathLike) else [Path(image) for image in images]
-        if self._model.classes.is_case_level:
-            predictions = [_classify_case(self._model, case, series) for case in group_paths_by_case(paths)]
-        else:
-            predictions = [_classify(self._model, path) for path in paths]
-        return [
-            prediction if "error" in prediction else adjust_for_prevalence(prediction, self._prevalence)
-            for prediction in predictions
-        ]
+        return list(predict_with_model(self._model, paths, self._prevalence, series))
 
 
 def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: str | Path | None = None) -> Release:

@@ -1,8 +1,8 @@
 """The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
 
-The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals use the same one. Formats
-up to datavector-base/6 store only BASIC_FIELDS, and their base models train with the defaults of the other fields.
-All field names are keys of `base.json`. Do not rename them.
+The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals get the same defaults. A
+*vector* is a hospital's weight update. Formats 6 and older of `base.json` store only BASIC_FIELDS, and their base
+models train with the defaults of the other fields. All field names are keys of `base.json`. Do not rename them.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from typing import Any
 from datavector.errors import UsageError
 
 MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their vectors to be merged
-MIN_STEPS_LIMIT = 100_000  # the aggregator writes the recipe, and must not be able to occupy a GPU indefinitely
+# The upper bound of `min_steps`. The aggregator writes the recipe, and must not be able to occupy a GPU indefinitely.
+MIN_STEPS_LIMIT = 100_000
 DEFAULT_BATCH_SIZE = 16
-BASIC_FIELDS = ("epochs", "learning_rate", "method")
+BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of the older file formats
 
 
 @dataclass(frozen=True)
 class Augmentation:
-    """The ranges of random training augmentation. Flips are set by the base model's `Input.mirror`.
+    """The ranges of random training augmentation. Flips are set by the base model's preprocessing setting `mirror`.
 
     Attributes:
         degrees: maximum rotation, in either direction.
@@ -48,7 +49,9 @@ class Augmentation:
 
 @dataclass(frozen=True)
 class Recipe:
-    """The defaults for training and merging a base model. A hospital's settings and a policy override the first three.
+    """The defaults for training and merging a base model.
+
+    A hospital's settings may override `epochs` and `learning_rate`. A merge policy may override `method`.
 
     Attributes:
         epochs: passes over a hospital's training images.
@@ -60,9 +63,11 @@ class Recipe:
         head_rate_factor: the head's learning rate, as a multiple of the last block's.
         max_gradient_norm: gradients are clipped to this norm; 0 disables clipping.
         patch_dropout: fraction of each image's patches dropped in a training step (arXiv 2208.07220).
-        head_scale: if not 0, training starts from a ridge head fitted on the hospital's data and multiplied by this.
-            An unscaled head is overconfident, and collapses the features.
-        head_ridge: ridge strength of the released head, in units of the mean feature variance.
+        head_scale: 0 fine-tunes the shared head. Above 0, each hospital initialises its own head by ridge regression on
+            its data, and multiplies that head's weights by this factor. An unscaled head is overconfident, and
+            fine-tuning from it degrades the backbone's features.
+        head_ridge: ridge strength of the released head, in units of the mean feature variance. Case-level models (one
+            label for a set of images) ignore it.
         augmentation: applied to training images, except when training on cached activations.
     """
 
@@ -76,7 +81,7 @@ class Recipe:
     max_gradient_norm: float = 0.0
     patch_dropout: float = 0.0
     head_scale: float = 0.0
-    head_ridge: float = 0.3  # with two trained blocks, 0.1 to 3 differ by less than 2 points
+    head_ridge: float = 0.3  # with two trained blocks, values from 0.1 to 3 score within 2 percentage points
     augmentation: Augmentation = Augmentation()
 
     def __post_init__(self) -> None:
@@ -123,13 +128,17 @@ class Recipe:
 
     @property
     def refits_head(self) -> bool:
-        """True if each hospital fits its own head from scratch, rather than fine-tuning the shared one."""
+        """True if each hospital fits its own head from scratch, rather than fine-tuning the shared one.
+
+        Only the recipe for full fine-tuning does so. This is unrelated to the aggregator's refit of the merged head.
+        """
         return self.head_scale > 0
 
 
 # Recipes for training only the last blocks of a vision transformer.
 LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean")
-# A few images determine a case's logits, which makes training unstable at the higher learning rate.
+# For cases (sets of images with one label). Pooling lets only a few images of a case drive its loss, which makes
+# training unstable at the higher learning rate.
 LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
 
 # For timm's CNNs. With ResNet-18, 1e-3 is no better, and a ridge strength of 0.01 costs 2 to 4 points.

@@ -42,8 +42,8 @@ class ServedNetwork(nn.Module):
     """A network wrapped with its preprocessing and its softmax or sigmoid.
 
     Args:
-        classes: the network's classes. A multi-label model outputs one logit per (negative, positive) pair. For a
-            case-level model, a batch is one case.
+        classes: the network's classes. A multi-label model outputs one logit per (negative, positive) pair. A
+            case-level model pools its whole batch (a case, such as a CT study) into one prediction.
     """
 
     def __init__(self, network: nn.Module, input: Input, classes: Classes = UNNAMED_CLASSES) -> None:
@@ -56,7 +56,8 @@ class ServedNetwork(nn.Module):
         """Preprocess images as in training, and classify them.
 
         Args:
-            images: uint8 RGB, shape (batch, height, width, 3); for measured values float32, (batch, height, width).
+            images: uint8 RGB, shape (batch, height, width, 3); for "measured" values such as Hounsfield units, float32
+                of shape (batch, height, width).
         Returns:
             One tensor per name in `output_names(classes)`. Logits and probabilities are float32, of shape (batch,
                 classes) or (batch, findings). The pixels are the resized input: float32 from 0 to 255, shape (batch, 3,
@@ -186,7 +187,7 @@ def _export_to_onnx(served: ServedNetwork, opset: int) -> ir.Model:
                 served,
                 (example,),
                 dynamo=True,
-                optimize=False,  # would fold weights into others
+                optimize=False,  # would fuse weight tensors, which could then no longer be replaced by name
                 opset_version=opset,
                 input_names=["images"],
                 output_names=output_names(served.classes),
@@ -240,9 +241,8 @@ def _check_parity_with_torch(served: ServedNetwork, graph: Path) -> None:
     expected = torch_logits(served, probes)
     parity = compare_logits(expected, onnx_logits(open_model(graph), probes))
     largest = max(float(np.abs(logits).max()) for logits in expected)
-    allowed = max(
-        parity.allowed, FLOAT32_RELATIVE_TOLERANCE * max(1.0, largest)
-    )  # logits of random weights hardly depend on the image
+    # With random weights the logits hardly depend on the image, so `parity.allowed` alone would be too strict.
+    allowed = max(parity.allowed, FLOAT32_RELATIVE_TOLERANCE * max(1.0, largest))
     if not parity.max_abs_difference <= allowed:
         raise ReleaseError(
             f"ONNX Runtime differs from torch by {parity.max_abs_difference:.1e} in a logit, more than {allowed:.1e}",

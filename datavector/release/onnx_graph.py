@@ -1,7 +1,8 @@
 """`graph.onnx`: a base model's ONNX graph, used as a template into which other weights are filled.
 
-The file refers to `base.safetensors` for every weight, so it is small but runnable. `datavector.release.export` writes
-it once. A release's model is a copy with the merged weights embedded. This module needs onnx, but not torch.
+The *base model* is the pretrained classifier that all hospitals fine-tune. The file refers to `base.safetensors` for
+every weight, so it is small but runnable. `datavector.release.export` writes it once. A release's model is a copy with
+the merged weights embedded. This module needs onnx, but not torch.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
     Args:
         weights: a safetensors file of the trainable tensors; the frozen ones come from the base model.
     Raises:
-        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed.
+        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed. A retry
+            succeeds once the graph has been exported on another machine.
     """
     model = _read_graph(base)
     with base.open() as pretrained, base.open_weights(weights) as tuned:
@@ -59,18 +61,20 @@ def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
 def _fold_layer_scale(graph: onnx.GraphProto) -> None:
     """Multiply each LayerScale into the linear layer before it, and remove its node from the graph."""
     weights = {tensor.name: tensor for tensor in graph.initializer}
-    layers = scaled_layers(weights)
-    for scale, layer in layers.items():
+    layer_by_scale = scaled_layers(weights)
+    for scale, layer in layer_by_scale.items():
         factors = numpy_helper.to_array(weights[scale])
         for tensor in (weights[f"{layer}.weight"], weights[f"{layer}.bias"]):
             tensor.raw_data = (numpy_helper.to_array(tensor).T * factors).T.tobytes()
         graph.initializer.remove(weights[scale])
-    products = [node for node in graph.node if layers.keys() & set(node.input)]
-    unscaled = {node.output[0]: next(name for name in node.input if name not in layers) for node in products}
-    for node in products:
+    scale_nodes = [node for node in graph.node if layer_by_scale.keys() & set(node.input)]
+    input_by_scaled_output = {
+        node.output[0]: next(name for name in node.input if name not in layer_by_scale) for node in scale_nodes
+    }
+    for node in scale_nodes:
         graph.node.remove(node)
     for node in graph.node:
-        node.input[:] = [unscaled.get(name, name) for name in node.input]
+        node.input[:] = [input_by_scaled_output.get(name, name) for name in node.input]
 
 
 def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
@@ -79,7 +83,8 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
     Args:
         images: uint8, shape (images, size, size, 3).
     Returns:
-        float16, shape (images, tokens, width); the images themselves, if the base model caches no tokens.
+        The frozen layers' activations: float16, shape (images, tokens, width). Unless `base.caches_activations`, the
+        images are returned unchanged.
     """
     if not base.caches_activations:
         return images
@@ -110,7 +115,10 @@ def feature_tensor_name(model: onnx.ModelProto, base: BaseModel) -> str:
 
 
 def add_ood_score(model: onnx.ModelProto, features: str, detector: OodDetector) -> None:
-    """Add the out-of-distribution score to a graph: float32, shape (batch, 1). Its tensor names are a format.
+    """Add the out-of-distribution score to a graph: float32, shape (batch, 1).
+
+    For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)). The tensor names are part of
+    the released file format; do not rename them.
 
     Args:
         features: the name of the head's input tensor, of shape (batch, features).
@@ -118,17 +126,17 @@ def add_ood_score(model: onnx.ModelProto, features: str, detector: OodDetector) 
     prefix = f"{OOD_SCORE}."
     constants: dict[str, NDArray[Any]] = {
         "mean": detector.mean,
-        "directions": np.ascontiguousarray(detector.components.T),
+        "directions": np.ascontiguousarray(detector.components.T),  # the scaled principal components
         "scale": np.array(detector.scale, dtype=FLOAT),
         "axis": np.array([1], dtype=np.int64),
     }
     steps = (
-        ("Sub", [features, prefix + "mean"], prefix + "apart"),
-        ("ReduceSumSquare", [prefix + "apart", prefix + "axis"], prefix + "length"),
-        ("Mul", [prefix + "length", prefix + "scale"], prefix + "everywhere"),
-        ("MatMul", [prefix + "apart", prefix + "directions"], prefix + "along"),
-        ("ReduceSumSquare", [prefix + "along", prefix + "axis"], prefix + "usual"),
-        ("Sub", [prefix + "everywhere", prefix + "usual"], prefix + "left"),
+        ("Sub", [features, prefix + "mean"], prefix + "apart"),  # f - mean
+        ("ReduceSumSquare", [prefix + "apart", prefix + "axis"], prefix + "length"),  # |f - mean|²
+        ("Mul", [prefix + "length", prefix + "scale"], prefix + "everywhere"),  # scale |f - mean|²
+        ("MatMul", [prefix + "apart", prefix + "directions"], prefix + "along"),  # components (f - mean)
+        ("ReduceSumSquare", [prefix + "along", prefix + "axis"], prefix + "usual"),  # its squared norm
+        ("Sub", [prefix + "everywhere", prefix + "usual"], prefix + "left"),  # the squared score
         ("Relu", [prefix + "left"], prefix + "square"),  # rounding can make the difference negative
         ("Sqrt", [prefix + "square"], OOD_SCORE),
     )
@@ -147,25 +155,27 @@ def _input_of(model: onnx.ModelProto, weights: set[str]) -> str:
     return str(next(node.input[0] for node in model.graph.node if weights.intersection(node.input)))
 
 
-def _run_subgraph(model: onnx.ModelProto, first: str, last: str, values: BackboneInput) -> NDArray[np.float32]:
-    """Run the subgraph from the tensor `first` to the tensor `last`, in batches of about BATCH_SIZE."""
-    _extract_subgraph(model, first, last)
+def _run_subgraph(
+    model: onnx.ModelProto, input_name: str, output_name: str, inputs: BackboneInput
+) -> NDArray[np.float32]:
+    """Run the subgraph between two named tensors, in batches of fewer than twice BATCH_SIZE. This prunes `model`."""
+    _extract_subgraph(model, input_name, output_name)
     session = open_model(model.SerializeToString())
-    batches = np.array_split(values, max(1, len(values) // BATCH_SIZE))
-    return np.concatenate([session.run([last], {first: batch.astype(np.float32)})[0] for batch in batches])
+    batches = np.array_split(inputs, max(1, len(inputs) // BATCH_SIZE))
+    return np.concatenate([session.run([output_name], {input_name: batch.astype(np.float32)})[0] for batch in batches])
 
 
-def _extract_subgraph(model: onnx.ModelProto, first: str, last: str) -> None:
-    """Reduce a graph, in place, to the subgraph from the tensor `first` to the tensor `last`.
+def _extract_subgraph(model: onnx.ModelProto, input_name: str, output_name: str) -> None:
+    """Reduce a graph, in place, to the subgraph between two named tensors.
 
-    Nodes that read the batch size from the original input read it from `first` instead, which has one row per image.
+    Nodes that read the batch size from the original input read it from the new input, which has one row per image.
     """
     graph = model.graph
-    images = graph.input[0].name
-    prune(graph, {last}, given={first})
+    original_input_name = graph.input[0].name
+    prune(graph, {output_name}, given={input_name})
     for node in graph.node:
-        node.input[:] = [first if name == images else name for name in node.input]
-    for interface, name in ((graph.input, first), (graph.output, last)):
+        node.input[:] = [input_name if name == original_input_name else name for name in node.input]
+    for interface, name in ((graph.input, input_name), (graph.output, output_name)):
         del interface[:]
         interface.append(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None))
 
@@ -207,7 +217,7 @@ def _read_graph(base: BaseModel) -> onnx.ModelProto:
 
 
 def _make_graph(base: BaseModel) -> None:
-    """Export the graph that datavector-base/1 models lack, in a subprocess, to avoid importing torch here."""
+    """Export the graph, which base models in file format 1 lack. A subprocess does it, so torch is not imported."""
     if not all(find_spec(name) for name in ("torch", "onnxscript")):
         raise TryAgain(
             f"{base.path} has no {BASE_GRAPH_FILE}, which merges need",

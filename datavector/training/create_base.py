@@ -1,4 +1,8 @@
-"""`datavector base create`: create a base model from a pretrained network, and warm-start it on the reference set."""
+"""`datavector base create`: create a base model from a pretrained network.
+
+The base model is the classifier that all hospitals start from. If the aggregator has labelled images of its own (the
+*reference set*), the model is first fine-tuned on them. This is called the *warm start*.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +46,16 @@ def create_and_warm_start(
         images: folder or manifest of labelled images. They become the reference set, which stays at the aggregator.
         manifest_options: how to interpret the images' labels, including whether they are multi-label or case-level.
         seed: seed of the new head and of training.
-        epochs: epochs of training on the images. Default: 16, but only the head is fitted if hospitals refit it.
+        epochs: epochs of training on the images. Default: 16; but if hospitals will fine-tune all blocks, only the head
+            is fitted here.
         opset: ONNX operator set of the graph.
         network_options: architecture, pretrained weights and preprocessing; see `create_base`.
     """
     output = output.resolve()
     _require_overwritable(output)
-    work_folder = output.with_name(f".{output.name}.teaching")  # older versions' runs resume from this name, too
+    # Keep the folder names "teaching" (training) and "untaught" (before training), so that runs begun by older
+    # DataVector releases can be resumed.
+    work_folder = output.with_name(f".{output.name}.teaching")
     manifest_options = replace(manifest_options, classes=_resolve_classes(classes, images, manifest_options))
     if images is None:
         base = create_base(output, classes=manifest_options.classes, seed=seed, **network_options)
@@ -63,7 +70,10 @@ def create_and_warm_start(
 
 
 def _require_overwritable(output: Path) -> None:
-    """Refuse a folder with a `base.json` that an interrupted run of this command cannot have written."""
+    """Refuse a folder whose `base.json` has an older or unknown format.
+
+    A finished base model of a current format passes this check. Callers detect one by its `graph.onnx`.
+    """
     description = output / BASE_DESCRIPTION_FILE
     if not description.is_file():
         return

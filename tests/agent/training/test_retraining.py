@@ -107,7 +107,7 @@ def test_hospitals_that_come_by_train_on_and_the_next_release_is_made_of_that(re
     assert (second.spec.generation, second.spec.start) == (1, first.name)
     assert second.latest_contributors == {"north", "south"}
     said = capsys.readouterr().out
-    assert f"training on from {first.name}, for generation 1" in said
+    assert f"retraining from {first.name}, for generation 1" in said
     north, ready, _ = agents[0]
     assert list(StateFolder(north.settings.state).retrainings.iterdir()) == []
     ledger = StateFolder(north.settings.state).ledger
