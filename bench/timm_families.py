@@ -49,6 +49,7 @@ FAMILIES = {
     "ViT-registers-SwiGLU": Member(
         "vit_giant_patch14_reg4_dinov2", 56, {"depth": 3, "embed_dim": 96, "num_heads": 3, "global_pool": ""}
     ),
+    "DINOv3": Member("vit_small_patch16_dinov3", arguments={"depth": 2}),
     "SigLIP": Member("vit_base_patch16_siglip_224", arguments={"depth": 3, "embed_dim": 96, "num_heads": 3}),
     "BEiT": Member("beit_base_patch16_224", arguments={"depth": 3, "embed_dim": 96, "num_heads": 3}),
     "DeiT-distilled": Member("deit_tiny_distilled_patch16_224", arguments={"depth": 3}),

@@ -158,6 +158,7 @@ def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> P
     weights = _weights_to_inputs(model, base)
     logging.getLogger("onnxscript.optimizer").setLevel(logging.ERROR)  # warns about each constant that it cannot fold
     optimizer.optimize(model)  # three quarters of the nodes compute constants, and would double the latency
+    _remove_inner_resizes(model.graph, base.input.size)
     del model.graph.outputs[-1]  # the preprocessed pixels remain as a named internal tensor
     _inputs_to_external_weights(model, base, weights)
     ClearMetadataAndDocStringPass()(model)
@@ -202,6 +203,26 @@ def _export_to_onnx(served: ServedNetwork, opset: int) -> ir.Model:
         ) from error
     assert program is not None  # noqa: S101 - what dynamo=True returns
     return program.model
+
+
+def _remove_inner_resizes(graph: ir.Graph, size: int) -> None:
+    """Leave only the preprocessing's antialiased Resize nodes, because a release replaces all of them as such.
+
+    timm's transformers with `dynamic_img_size` resize their position embeddings, here to the size that they have.
+    """
+    for node in list(graph):
+        if node.op_type != "Resize" or not node.attributes.get_int("antialias"):
+            continue
+        source, resized = node.inputs[0], node.outputs[0]
+        shape = resized.shape
+        if source is not None and shape is not None and shape.is_static() and source.shape == shape:
+            ir.convenience.replace_all_uses_with(resized, source)
+            graph.remove(node, safe=True)
+        elif node.attributes.get_string("mode") != "linear" or (shape is not None and shape[2:] != (size, size)):
+            raise ReleaseError(
+                "the network resizes a tensor with antialiasing, which ONNX runtimes compute differently",
+                remedy="use the input size of its pretraining, or another architecture",
+            )
 
 
 def _weights_to_inputs(model: ir.Model, base: BaseModel) -> list[ir.Value]:

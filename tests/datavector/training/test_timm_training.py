@@ -16,7 +16,7 @@ from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.export import write_graph
-from datavector.release.onnx_graph import extract_features
+from datavector.release.onnx_graph import extract_features, fill_graph
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import parameter_groups
 from datavector.training.settings import TrainSettings
@@ -134,3 +134,5 @@ def test_the_graph_computes_the_features_of_merged_weights(base, tmp_path):
     expected = run_inference(model, base, IMAGES.images).features.numpy()
     actual = extract_features(base, merged, IMAGES.images.permute(0, 2, 3, 1).numpy())
     np.testing.assert_allclose(actual, expected, atol=1e-5 * np.abs(expected).max())
+    resizes = [node for node in fill_graph(base, merged).graph.node if node.op_type == "Resize"]
+    assert len(resizes) == 1, "a release would take the ViT's resize of its position embeddings for preprocessing"
