@@ -24,7 +24,10 @@ def is_within_hours(hours: str, now: time | None = None) -> bool:
 
 
 def must_wait(agent: Agent, activity: str) -> bool:
-    """Whether it is outside `training.hours`. If so, log that once, with the local time to expose a wrong time zone."""
+    """Return whether the local time is outside `training.hours`. If so, log once that `activity` waits.
+
+    The message includes the local time, so that a wrong time zone is noticed.
+    """
     hours = agent.settings.training.hours
     if is_within_hours(hours):
         agent.status.clear("hours")

@@ -50,7 +50,10 @@ class WithdrawalReplay:
         self._due = 0
 
     def update(self, *, is_missing: bool) -> None:
-        """Make the replay due if the aggregator is missing a withdrawal, with exponential backoff of up to an hour."""
+        """Record whether the aggregator lacks one of this hospital's withdrawals.
+
+        If it does, the replay becomes due, with exponential backoff of up to an hour. If not, the backoff is reset.
+        """
         if not is_missing:
             self._backoff_until = 0.0
             self._backoff_seconds = MINUTE

@@ -13,11 +13,12 @@ from aggregator.resources.policy import Resources
 MIB = 2**20
 # A Job's peak memory was 590 MiB with 84 MiB of weights (DINOv2-small), and 2,090 MiB with 327 MiB (ViT-B).
 MEMORY_PER_WEIGHT_BYTE = 7
-MEMORY_STEP_MIB = 256
+MEMORY_STEP_MIB = 256  # the default request is rounded up to a multiple of this
 MIN_MEMORY_REQUEST_MIB = 1024
 MIN_MEMORY_LIMIT_MIB = 4096
 
-# Up to 0.13.0 the API server defaulted `job.resources` to this value, so it is treated as unset.
+# Up to DataVector 0.13.0, the API server stored this default as `job.resources` of a MergePolicy. Existing policies
+# still have it, so it is treated as unset.
 STORED_DEFAULT = Resources(
     requests={"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"}, limits={"memory": "4Gi"}
 )

@@ -1,4 +1,4 @@
-"""Leader election with a Lease: one operator per namespace is active, and exits immediately if it loses the Lease."""
+"""Leader election with a Lease: one operator per namespace is active, and exits once it notices losing the Lease."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 OPERATOR_NAME = "datavector-operator"  # name of the Lease, and source of Events
 EXPIRY_SECONDS = 120  # after which another operator takes over a Lease that was not renewed
-RENEW_DEADLINE_SECONDS = 90  # after which a leader that cannot renew exits; shorter, so there are never two leaders
+RENEW_DEADLINE_SECONDS = 90  # a leader that cannot renew for this long exits, before its Lease expires
 RENEW_INTERVAL_SECONDS = 10.0
 ACQUIRE_RETRY_SECONDS = 2.0
 
@@ -27,7 +27,7 @@ class Lease:
     """The leader lock of a namespace. It belongs to a Pod, so a restarted container still holds it.
 
     The holder identity is `<name>_<uid>` of the Pod. Helm removes an operator's RBAC rights before its Pod exits, so
-    the operator may be unable to release the Lease. Another one therefore takes over as soon as that Pod is gone.
+    the operator may be unable to release the Lease. Another operator thus takes over as soon as that Pod is gone.
     """
 
     def __init__(self, api: KubernetesClient) -> None:

@@ -8,7 +8,8 @@ feature sums. The aggregator fits the classification head on these. The files, r
         guests/<hospital>.<hex>.json    a guest's statistics; <hex> is the SHA-256 of its report
     looks/<hospital>.json               all of a guest's queries; never deleted, as its privacy budget spans them all
 
-A backbone is identified by its digest, which is `spec.body` of a ModelVersion.
+A backbone is identified by its digest, which a ModelVersion stores in the field `spec.body`. A *visit* is a hospital's
+upload of feature statistics for a backbone. *Look* is the protocol's name for a DP query.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class DpQuery(NamedTuple):
     Attributes:
         base_digest: The digest of the base model.
         sha256: The SHA-256 of the guest's report.
-        noise: The scale of the noise in its statistics.
+        noise: The standard deviation of the noise in its statistics, in their fixed-point units.
     """
 
     base_digest: str
@@ -60,7 +61,10 @@ class GuestStore:
             np.save(file, np.insert(clipping.centre, 0, clipping.radius))
 
     def add(self, backbone: str, hospital: str, query: DpQuery, statistics: NoisyStatistics) -> None:
-        """Store a guest's statistics for a backbone. The query is logged first: its budget is spent in any case."""
+        """Store a guest's statistics for a backbone.
+
+        The query is logged first, because the guest has spent privacy budget even if storing the statistics fails.
+        """
         past_queries = self.queries(hospital)
         if query not in past_queries:
             self._queries_folder.mkdir(mode=0o700, exist_ok=True)

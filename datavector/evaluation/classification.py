@@ -37,7 +37,7 @@ class ClassMetrics:
 def cap_sample_counts(images: ArrayLike) -> NDArray[np.float64]:
     """Cap each hospital's claimed sample count at the sum of all other hospitals' counts.
 
-    So no hospital can dominate by overstating its size. A count is not capped if all others are 0.
+    A hospital that overstates its size thus gets at most half of the total. A count is not capped if all others are 0.
 
     Args:
         images: shape (hospitals,), or (hospitals, columns) to cap every column separately.
@@ -165,7 +165,7 @@ def mean_accuracy_margins(confusion: WeightedConfusion, softmax_size: int) -> tu
 
 
 def format_with_margin(value: float | None, margin: float | None) -> str:
-    """Format a proportion and its confidence interval of half-width `margin`, such as "91.2 % (86 to 95)"."""
+    """Format a proportion and its confidence interval of half-width `margin`, such as "91.2 % (86 to 96)"."""
     if value is None or margin is None:
         return "only one class"
     if math.isnan(value):

@@ -2,7 +2,8 @@
 
 Histograms can be summed across hospitals without revealing a patient. All metrics are one-vs-rest: `positives` is the
 score histogram of the patients with the class, and `negatives` that of all others, each of shape (..., SCORE_BINS).
-Counts may be fractional, because a very large hospital's are scaled down. All intervals are 95% intervals.
+Counts may be fractional, because the counts of a very large hospital are scaled down so that it cannot dominate.
+All intervals are 95% intervals.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from datavector.labels import competing_classes
 ScoreHistograms = NDArray[np.int64] | NDArray[np.float64]
 
 SCORE_BINS = 100
-# The edges are evenly spaced in logits, and reach further towards 0, where rare classes have their scores. Over 125
+# The edges are evenly spaced in logits, and reach closer to 0 than to 1, as rare classes score low. Across 125
 # models of `bench.accuracy`, binning changed a class's AUROC by 0.0004 (median) and 0.009 at most; 50 bins changed it
 # by up to 0.033.
 BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
@@ -144,8 +145,8 @@ def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> 
     Each threshold is chosen on the positives or on the negatives alone, so the other metric is not biased upwards.
 
     A very good model reaches 95% sensitivity at a higher threshold than 90% specificity. The thresholds are therefore
-    sorted, and assigned to the first three names in ascending order. Each still meets its target, and `sensitivity95`
-    is always the most sensitive one.
+    sorted, and assigned to the first three names in ascending order, which overrides "highest" and "lowest" above.
+    Each still meets its target, and `sensitivity95` is always the most sensitive one.
     """
     if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
         return {}
@@ -195,7 +196,7 @@ class Calibration(NamedTuple):
     """The Platt scaling of a class. The field names are keys of `release.json`.
 
     Attributes:
-        gap: the leave-one-hospital-out calibration error: the mean difference between predicted and observed
+        gap: the leave-one-hospital-out calibration error: the mean absolute difference between predicted and observed
             probability. None with fewer than MIN_CALIBRATION_HOSPITALS hospitals.
     """
 
@@ -276,7 +277,7 @@ def _fit_logistic(logits: NDArray[np.float64], scores: ScoreHistograms) -> NDArr
 
 
 def _logits(probabilities: ArrayLike) -> NDArray[np.float64]:
-    """Return the logits of probabilities, clipped to 0.001..0.999: more extreme scores carry no further information."""
+    """Return the logits of probabilities, clipped to 0.001..0.999: calibration treats more extreme scores alike."""
     clipped = np.clip(np.asarray(probabilities, dtype=np.float64), 0.001, 0.999)
     return np.asarray(np.log(clipped / (1 - clipped)))
 

@@ -1,4 +1,7 @@
-"""The models beside which the merged one is shown: the paper's plain sum, zero and random vectors, pooled training."""
+"""Baselines that a simulation compares the merged model with: a plain sum, zero and random vectors, pooled training.
+
+A *vector* is a hospital's weight delta: its fine-tuned weights minus those it started from.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ POOLED = "pooled"  # the name of the hospital that has all images
 
 
 def plain_sum(federation: Federation) -> Path:
-    """Write the paper's model, the base model plus the sum of all vectors, without a refitted head."""
+    """Write the base model plus the sum of all vectors, without refitting the head, as in arXiv 2408.13038."""
     vectors = [*federation.vectors().values()]
     path = federation.folder / "sum.safetensors"
     inputs = [MergeInput(vector, vector.name) for vector in vectors]
@@ -42,7 +45,7 @@ def plain_sum(federation: Federation) -> Path:
 
 
 def pooled(federation: Federation) -> Federation:
-    """A federation whose only hospital, POOLED, has the images of all."""
+    """Return the centralized baseline: a federation whose only hospital, POOLED, has every hospital's images."""
     train = concatenate([hospital.train for hospital in federation.hospitals.values()])
     val = concatenate([hospital.val for hospital in federation.hospitals.values()])
     return replace(
@@ -59,7 +62,7 @@ def zero_vectors(federation: Federation) -> dict[str, Path]:
 
 
 def random_vectors(federation: Federation) -> dict[str, Path]:
-    """Write vectors whose backbone tensors have the lengths of the trained ones, but random directions."""
+    """Write vectors whose backbone tensors have the L2 norms of the trained ones, but random directions."""
     base = federation.base
     paths = {name: federation.vector_path(name, "random") for name in federation.hospitals}
     for name, path in paths.items():
@@ -78,7 +81,8 @@ def random_vectors(federation: Federation) -> dict[str, Path]:
 def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArray]:
     """The base model's weights with a ridge head on a hospital's frozen features.
 
-    The aggregator derives its projection from the hospitals' heads, so a control without them would be too weak.
+    The aggregator refits the head in a low-dimensional projection of the features, which it derives from the hospitals'
+    heads. Without fitted heads, a baseline would get a worse projection, and the comparison would be unfair.
     """
     base = federation.base
     with base.open() as file:
@@ -88,7 +92,7 @@ def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArra
         head = LinearHead.read(file, base)
     images = federation.hospitals[name].train
     outputs = federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, images)
-    if base.recipe.refits_head:
+    if base.recipe.refits_head:  # hospitals fit their own heads before training; not the aggregator's refit
         labels = mask_rare_classes(images.labels.numpy(), len(base.classes))
         chosen = sample_probe_indices(torch.from_numpy(labels))
         return weights | solve_initial_head(base, outputs.features.numpy()[chosen], labels[chosen])

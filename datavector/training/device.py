@@ -1,4 +1,4 @@
-"""Selection of the device (the CPU, or GPUs of one model) and its precision, and readable errors for GPU faults."""
+"""Selection of the device (the CPU, or identical GPUs) and its precision, and readable errors for GPU faults."""
 
 from __future__ import annotations
 
@@ -108,7 +108,10 @@ def find_matching_gpus() -> list[int]:
 
 
 def count_processes(settings: TrainSettings, device: torch.device) -> int:
-    """Return the number of data-parallel processes. By default, each GPU gets at least `MIN_BATCH_SIZE_PER_GPU`."""
+    """Return the number of data-parallel processes.
+
+    By default, a batch is split only so far that each GPU gets `MIN_BATCH_SIZE_PER_GPU` images or more.
+    """
     if device.type == "cpu":
         return settings.processes or 1
     requested = settings.processes or max(1, settings.batch_size // MIN_BATCH_SIZE_PER_GPU)

@@ -14,7 +14,7 @@ from datavector.utils.log import FORMATTER, printable
 if TYPE_CHECKING:
     from rich.console import Console
 
-# When progress and status lines are printed if the output is not a terminal.
+# The timing of progress and status lines when the output is not a terminal.
 FIRST_PROGRESS_DELAY_SECONDS = 5.0
 PROGRESS_INTERVAL_SECONDS = 10.0
 STATUS_INTERVAL_SECONDS = 30.0

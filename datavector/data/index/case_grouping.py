@@ -2,7 +2,7 @@
 
 A case holds the images of one study, as identified by DICOM headers, a manifest or folders (`ImageRecord.study`). If
 the study has several series of slices, one is selected (`datavector.data.index.series_selection`), unless
-`ManifestOptions.filters` names them by SeriesDescription. A NIfTI volume is a series named after its file. Projection
+`ManifestOptions.filters` lists SeriesDescriptions to use. A NIfTI volume is a series named after its file. Projection
 views, such as X-rays, stay together across series. Of a series with several stacks, one stack is selected
 (`datavector.data.index.slice_stacks`).
 
@@ -52,7 +52,7 @@ from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import fold_case
 
-CASE_LEVEL_CLASSES = Classes(pictures=2)  # any limit above 1 image per case enables volumes and videos
+CASE_LEVEL_CLASSES = Classes(pictures=2)  # `pictures` limits a case's images; above 1, volumes and videos are read
 
 
 def group_into_cases(
@@ -64,8 +64,8 @@ def group_into_cases(
         records: one per file or frame, with its study.
         max_images: the limit per case. Larger cases are subsampled evenly.
         add_note: receives messages about what was skipped.
-        series: the SeriesDescriptions to use, joined by `|`. With "", all cases use the same kind of series as far
-            as they have it.
+        series: the SeriesDescriptions to use, joined by `|`. With "", each case uses the kind of series that is
+            most common across all cases, among those it has.
     Raises:
         DataError: the images of one case have different labels or splits.
     """
@@ -172,7 +172,7 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
         )
     _, candidate = choice
     image_refs, stacks = files.select(candidate)
-    notes = [Note(sentence) for sentence in messages]  # they name no file, so one wording serves everyone
+    notes = [Note(sentence) for sentence in messages]  # no file names, so no separate `detail` is needed
     if len(candidates) > 1:
         notes.append(_note_series_choice(candidates, candidate, len(image_refs)))
     notes += [Note(sentence) for sentence in describe_stacks(stacks)]
@@ -184,7 +184,8 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
 def _note_series_choice(candidates: CaseSeries[_SeriesCandidate], chosen: _SeriesCandidate, image_count: int) -> Note:
     """Create the note on which of several series was taken.
 
-    A volume's series is named after its file, so the summary only calls it "a volume".
+    A volume's series is named after its file, which may contain a patient's name. Only the note's `detail` has that
+    name; its summary says "a volume".
     """
 
     def describe(*, name_volumes: bool) -> str:
@@ -226,7 +227,8 @@ def _describe_subsampling(count: int, max_images: int, qualifier: str = "") -> s
 def _subsample_case(image_refs: Sequence[ImageRef], max_images: int) -> Sequence[ImageRef]:
     """Subsample a case to at most `max_images` evenly spaced images, in their original order.
 
-    Every file gets a fair share, so that a long video or a tomosynthesis does not crowd out single images.
+    Every file gets a fair share, so that a multi-frame file, such as a long video, does not crowd out single images.
+    With more files than `max_images`, all images are sampled evenly, regardless of their file.
     """
     if len(image_refs) <= max_images:
         return image_refs
@@ -265,7 +267,7 @@ def _require_consistent_cases(cases: Sequence[Sequence[ImageRecord]]) -> None:
 
 
 class _SeriesCandidate:
-    """A possible content of a case: one series, or several that belong together. Its length is the image count."""
+    """Images that could represent a case: one series, all views, or all requested series. `len` counts the images."""
 
     def __init__(self, parts: Sequence[SliceSeries]) -> None:
         self.parts = parts
@@ -328,7 +330,7 @@ class _CaseFiles:
                 series_id = str(path) if extension(path.name) in VOLUME_EXTENSIONS else ""
             frames = [frame] if frame else self._frame_numbers(path)
             refs_by_series[series_id] += [(path, number) for number in frames]
-        views = list[SliceSeries]()
+        views = list[SliceSeries]()  # projection views and plain images; or all requested series, of any kind
         stacks = list[tuple[SeriesKind, _SeriesCandidate]]()
         for image_refs in refs_by_series.values():
             if requested_series and not self._is_requested(image_refs[0][0], requested_series):
@@ -372,7 +374,11 @@ class _CaseFiles:
         return re.split("[ _.-]", stem(path.name))[-1] if extension(path.name) in VOLUME_EXTENSIONS else ""
 
     def _is_requested(self, path: Path, requested_series: Collection[str]) -> bool:
-        """Return whether a file's series is requested. Volumes match by suffix; files without a series always do."""
+        """Return whether a file's series is requested.
+
+        A volume matches if its file name, without the extension, ends in a requested name. Other non-DICOM files have
+        no series, and always match.
+        """
         if path in self.headers:
             return fold_case(self._series_name(path)) in requested_series
         name = fold_case(stem(path.name)) if extension(path.name) in VOLUME_EXTENSIONS else ""
@@ -395,6 +401,6 @@ class _CaseFiles:
 
 
 def _natural_sort_key(image_ref: ImageRef) -> tuple[list[Any], int]:
-    """Sort by file name, with 2 before 10, and then by frame."""
+    """Sort by path, with 2 before 10, and then by frame."""
     path, frame = image_ref
     return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", str(path))], frame

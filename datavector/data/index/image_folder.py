@@ -3,8 +3,8 @@
 For example `nevus/1.jpg` and `nevus/patient 7/left.jpg`. The class folders may also be inside split folders:
 `train/nevus/1.jpg`, `val/nevus/2.jpg`, `test/nevus/3.jpg`. torchvision's ImageFolder reads the same layout.
 
-A case is several images that share one label, such as the slices of a CT study. A case-level model has one label per
-case.
+A case is several images that share one label, such as the slices of a CT study. For a case-level model, which predicts
+one label per case, each record also names its study.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class FolderContents:
         splits: the names of the split folders.
         images: each image with the names of the folders that lead to it.
         ignored_counts: the number of ignored files per extension.
-        stray_folders: folders with images that are next to the split folders.
+        stray_folders: top-level folders that hold images but are not splits; empty if there are no split folders.
         is_dicom_export: whether the folder has a DICOMDIR, so that its subfolders are patients and studies.
         empty_folder_count: the number of leaf folders without an image.
     """
@@ -69,7 +69,9 @@ class FolderContents:
 def read_folder(
     root: Path, classes: Classes = UNNAMED_CLASSES, add_note: Callable[[str], None] = lambda _: None
 ) -> list[ImageRecord]:
-    """Index all images below `root`. The first folder below a class is the image's patient.
+    """Index all images below `root`.
+
+    An image's patient is the first folder below its class, after any levels that all images share (`nevus/images/`).
 
     For case-level labels, a study is a subfolder of the patient's folder, or else that folder itself. A file directly
     in a class folder is a case by itself.
@@ -90,7 +92,7 @@ def read_folder(
             path,
             (folders[class_depth],),
             SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
-            # The patient: the folder at this depth, or "" if there is none.
+            # The patient: the first folder below the class and the shared levels, or "" if there is none.
             "".join(folders[class_depth + 1 + shared_depth : class_depth + 2 + shared_depth]),
             study=_study_path(path, folders, class_depth + 1 + shared_depth) if classes.is_case_level else "",
         )
