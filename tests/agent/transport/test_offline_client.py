@@ -393,7 +393,7 @@ def test_a_busy_site_leaves_the_last_answers_as_they_are(south: South, receiver:
     south.carry()
     with south.at_work() as post:
         assert post.describe().hospital == "south"
-    assert "the aggregator on a question: the aggregator is busy" in capsys.readouterr().out
+    assert "the aggregator's reply to a question: the aggregator is busy" in capsys.readouterr().out
 
 
 def test_a_site_whose_clock_was_ahead_is_heard_after_a_restore(south: South, receiver: Serving, monkeypatch, capsys):
