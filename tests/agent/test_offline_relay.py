@@ -27,6 +27,8 @@ from datavector.pki.certificate import load_certificates
 from tests.agent.transport.test_offline_client import South, granted, withdrawn
 from tests.serving import Serving, announce, write_random_vector
 
+pytestmark = pytest.mark.slow
+
 SECOND_NAMES = [
     "{way}-south (1).letter", "Copy of {way}-south.letter", "{way}-south.letter.bin", "{WAY}-SO~1.LET", "attachment",
 ]  # fmt: skip

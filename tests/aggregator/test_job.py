@@ -45,6 +45,8 @@ from tests.datavector.release.samples import release_films
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.serving import make_base
 
+pytestmark = pytest.mark.slow
+
 HOSPITALS = ("north", "south", "east")
 HEAD = {"head.weight", "head.bias"}
 

@@ -15,6 +15,8 @@ from datavector.commands.main import command_line
 from datavector.errors import UsageError
 from datavector.pki.certificate import read_credentials
 
+pytestmark = pytest.mark.slow
+
 
 def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     """The paths of a command and everything below it."""

@@ -10,6 +10,8 @@ import pytest
 from tests.integration.conftest import COLOURS, HOSPITALS, POLICY, draw_images
 from tests.integration.processes import Site, until
 
+pytestmark = pytest.mark.slow
+
 GUARANTEE = {"guarantee": 0.7}
 
 

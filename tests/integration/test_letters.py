@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Site
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_hospital_without_a_connection_takes_part(new_site: Site):

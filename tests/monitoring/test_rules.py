@@ -18,6 +18,8 @@ from aggregator.receiver.metrics import Metrics
 from datavector.serving.metrics import METRICS as SERVING
 from tests.monitoring.conftest import RULES
 
+pytestmark = pytest.mark.slow
+
 ROOT = RULES.parent.parent.parent
 SITUATIONS = [Path(__file__).parent / name for name in ("rules_test.yaml", "days_test.yaml")]
 ALERTS: list[dict[str, Any]] = [

@@ -34,6 +34,8 @@ from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.model_server import StandIn
 from tests.serving import Serving, announce, policy_for_base, write_random_vector
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def settings_for(authority: Path, tmp_path: Path) -> Iterator[Callable[[str], AgentSettings]]:

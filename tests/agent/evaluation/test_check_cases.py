@@ -17,6 +17,8 @@ from datavector.training.settings import TrainSettings
 from tests.agent.evaluation.test_dataset_check import checked
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
 CASES = Classes(pictures=8)
 

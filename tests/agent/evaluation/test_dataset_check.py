@@ -25,6 +25,8 @@ from tests.datavector.release.browser import CHROMIUM, browser
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
 
 

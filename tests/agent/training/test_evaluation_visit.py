@@ -26,6 +26,8 @@ from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BODY, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
+pytestmark = pytest.mark.slow
+
 VALIDATION = noisy_colours(9, 2)
 
 

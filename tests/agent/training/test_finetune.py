@@ -17,6 +17,8 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import DAMAGED, settings_of
 from tests.damage import damages
 
+pytestmark = pytest.mark.slow
+
 
 def ready_with(base: BaseModel, records: list[ImageRecord]) -> TrainingInputs:
     return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes))

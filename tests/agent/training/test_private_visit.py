@@ -32,6 +32,8 @@ from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
 from tests.agent.conftest import BODY, VERSION, AggregatorWithVector, settings_of
 
+pytestmark = pytest.mark.slow
+
 BUDGET = PrivacyBudget(0.7, 4)
 
 

@@ -27,6 +27,8 @@ from tests.conftest import made_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _small():

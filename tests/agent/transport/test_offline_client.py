@@ -40,6 +40,8 @@ from datavector.wire.v1.exchange_pb2 import BeginVisitRequest
 from tests.agent.transport.test_withdrawal import OldSite
 from tests.serving import Serving, announce, make_base, write_random_vector
 
+pytestmark = pytest.mark.slow
+
 
 class South:
     """A hospital that writes letters, and somebody who carries them."""

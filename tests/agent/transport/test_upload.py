@@ -14,6 +14,8 @@ from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import UploadOpen, UploadRequest
 from tests.serving import announce, make_store, start_process, write_random_vector
 
+pytestmark = pytest.mark.slow
+
 IN_FLIGHT = 8 << 20  # what sockets and gRPC's windows hold at most on loopback
 
 
@@ -74,7 +76,6 @@ def test_an_upload_cut_in_the_middle_goes_on_from_the_durable_offset(receiver, c
     assert link.sent < info.size + CHUNK_BYTES + IN_FLIGHT
 
 
-@pytest.mark.slow
 def test_an_upload_in_which_a_power_cut_has_left_zeros_begins_again(receiver, connect, vector):
     path, info = vector
     client = connect(receiver.address, patience_seconds=30)
@@ -85,7 +86,6 @@ def test_an_upload_in_which_a_power_cut_has_left_zeros_begins_again(receiver, co
     assert receiver.store.blob("north", info.sha256).read_bytes() == path.read_bytes()
 
 
-@pytest.mark.slow
 def test_a_slow_link_is_not_taken_for_a_silent_one(receiver, connect, cut_link, large_base, vector, tmp_path):
     """The network's buffers hold seconds of such a link's data, and every ping waits behind them."""
     path, info = vector
@@ -107,7 +107,6 @@ def test_a_link_that_dies_without_a_word_is_noticed(receiver, connect, cut_link,
     assert receiver.metric("resumed_bytes_total") >= CHUNK_BYTES
 
 
-@pytest.mark.slow
 def test_a_killed_receiver_goes_on_where_it_was_killed(authority, connect, cut_link, large_base, tmp_path, vector):
     path, info = vector
     store = make_store(tmp_path / "store", large_base)

@@ -13,6 +13,8 @@ from aggregator.resources.version import ModelVersion, newest_ready
 from tests.aggregator.control.simulation import Aggregator
 from tests.aggregator.samples import policy
 
+pytestmark = pytest.mark.slow
+
 SIZE = 1000  # of the vectors: random ones of this size have nothing in common
 
 

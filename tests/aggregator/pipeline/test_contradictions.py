@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from numpy.typing import NDArray
 
 from aggregator.pipeline.screening import find_contradicting_hospitals
@@ -10,6 +11,8 @@ from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import ClippingFrame, compute_noisy_statistics, to_effective_statistics
 from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 from datavector.labels import Classes
+
+pytestmark = pytest.mark.slow
 
 CLASSES, FEATURES, DRAWS = 3, 6, 300
 

@@ -30,6 +30,8 @@ from tests.aggregator.images import evaluate_locally, synthetic_images
 from tests.aggregator.samples import policy
 from tests.serving import Serving, announce, policy_for_base, write_random_vector
 
+pytestmark = pytest.mark.slow
+
 IMAGES = 50  # of each class, at each hospital
 
 

@@ -18,6 +18,8 @@ from datavector.backbones.factory import (
 )
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 
+pytestmark = pytest.mark.slow
+
 CLASSES = ("glioma", "meningioma", "no_tumor")
 SMALL = "shufflenet_v2_x0_5"
 
@@ -33,7 +35,6 @@ def make(path, **changes):
     return create_base(path, **{"architecture": SMALL, "classes": CLASSES, "size": 32, **changes})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "size"),
     [
@@ -67,7 +68,6 @@ def test_every_family_becomes_an_artifact_and_a_network_again_whose_head_is_its_
     assert (head.in_features, head.out_features) == (base.features, len(CLASSES))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["maxvit_t", "squeezenet1_0"])  # linear without a bias, and a convolution
 def test_a_last_layer_of_another_kind_is_no_head(tmp_path, architecture):
     base = make(tmp_path, architecture=architecture, size=224)
@@ -201,7 +201,6 @@ def test_two_networks_of_a_base_share_nothing(tmp_path):
     assert all(np.array_equal(before[name], tensor) for name, tensor in export_tensors(two).items())
 
 
-@pytest.mark.slow
 def test_densenet_weights_with_the_old_names_are_understood(tmp_path):
     state = models.get_model("densenet121", weights=None).state_dict()
     old = {name.replace(".norm1.", ".norm.1.").replace(".conv2.", ".conv.2."): state[name] for name in state}
@@ -214,7 +213,6 @@ def test_densenet_weights_with_the_old_names_are_understood(tmp_path):
     assert np.array_equal(tensors[name], state[name].numpy())
 
 
-@pytest.mark.slow
 def test_position_embeddings_are_interpolated_to_another_size(tmp_path):
     state = models.get_model("vit_b_32", weights=None).state_dict()
     torch.save(state, tmp_path / "w.pth")

@@ -16,6 +16,8 @@ from tests.datavector.pacs.conftest import Scan
 from tests.datavector.serving.conftest import serving
 from tests.integration.processes import Process
 
+pytestmark = pytest.mark.slow
+
 
 def run(*arguments: str | Path, log: Path) -> list[str]:
     return Process([*map(str, arguments)], log).succeed().splitlines()

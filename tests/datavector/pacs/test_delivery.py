@@ -15,6 +15,8 @@ from datavector.pacs.study_spool import ResultLog
 from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import deliver, mark, running, values
 
+pytestmark = pytest.mark.slow
+
 ABORT = None
 
 

@@ -24,6 +24,8 @@ from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import PRIVATE_SOP_CLASS, expire_quiet_period, mark, running, until, waiting
 from tests.datavector.release.samples import CLASSES, release_of
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_study_gets_one_answer_however_often_it_is_sent_and_nothing_stays(
     archive, settings, release, scan: Scan

@@ -15,6 +15,8 @@ from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import associate, deliver, running, settle, uids, values
 from tests.datavector.release.samples import CLASSES, release_of
 
+pytestmark = pytest.mark.slow
+
 ORIENTATIONS = [1, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, -1], [0, 1, 0, 0, 0, -1]
 
 

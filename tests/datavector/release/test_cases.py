@@ -26,6 +26,8 @@ from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, t
 from tests.datavector.release.test_predict import notice_bright
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:

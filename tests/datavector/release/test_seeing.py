@@ -26,6 +26,8 @@ from datavector.training.inference import run_inference
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 SHAPES = ((24, 24), (25, 24), (24, 25), (61, 20), (20, 61), (7, 9), (1, 1), (700, 3), (300, 301))
 WINDOW: InputOptions = {"values": "measured", "window": (-160, 240)}
 PERCENTILES: InputOptions = {"values": "measured", "percentiles": (1, 99)}

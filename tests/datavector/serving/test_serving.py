@@ -48,6 +48,8 @@ from tests.datavector.release.test_predict import learn, notice_bright
 from tests.datavector.serving.conftest import Answer, Server
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="session")
 def expected(make_release: Callable[[str], Path], image: Path) -> dict:

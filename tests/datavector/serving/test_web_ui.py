@@ -43,6 +43,8 @@ from tests.datavector.release.test_predict import notice_bright
 from tests.datavector.release.test_report import CONTRAST, EVIL, text_of
 from tests.datavector.serving.conftest import Server, serving
 
+pytestmark = pytest.mark.slow
+
 REASON = Reason(
     "warn", "No newer model yet: the next one is held back", "lesions-2 is finished, but nobody gets it yet."
 )

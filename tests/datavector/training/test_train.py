@@ -27,6 +27,8 @@ from datavector.training.trainer import (
 from tests.datavector.training.samples import CLASSES, SIZE
 from tests.forking import popen, start
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = TrainSettings(epochs=3, batch_size=8, device="cpu")
 BRIEF = SETTINGS.model_copy(update={"epochs": 1})
 
@@ -47,7 +49,6 @@ def brief(base, train_set, val_set, tmp_path_factory):
     return train(base, train_set, val_set, BRIEF, tmp_path_factory.mktemp("brief")).weights.read_bytes()
 
 
-@pytest.mark.slow
 def test_colours_are_learned_by_a_pretrained_network(train_set, val_set, tmp_path):
     base = create_base(tmp_path / "base", architecture="efficientnet_lite0", classes=CLASSES, size=SIZE)
     settings = TrainSettings(epochs=6, batch_size=8, learning_rate=1e-3, device="cpu")
@@ -69,7 +70,6 @@ def test_batchnorm_is_trained_too(base, result):
     assert any(not np.array_equal(before[name], after[f"{name}.weight"]) for name in before)
 
 
-@pytest.mark.slow
 def test_a_training_that_is_stopped_at_every_step_ends_in_the_same_bits_whatever_runs_between(
     base, train_set, val_set, tmp_path, expected
 ):
@@ -109,7 +109,6 @@ def test_what_training_leaves_is_its_owners_alone(base, train_set, val_set, tmp_
     assert result.weights.stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.slow
 def test_a_kill_while_the_result_is_written_never_leaves_an_old_one_with_new_weights(
     base, train_set, val_set, tmp_path, brief, monkeypatch
 ):
@@ -135,7 +134,6 @@ def test_the_images_are_hashed_once(base, train_set, val_set, tmp_path, monkeypa
     assert len(asked) == 1
 
 
-@pytest.mark.slow
 def test_a_checkpoint_of_other_images_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief):
     stop = threading.Event()
     fewer = DecodedImages(train_set.images[:20], train_set.labels[:20], train_set.records[:20], ())
@@ -144,7 +142,6 @@ def test_a_checkpoint_of_other_images_is_not_gone_on_with(base, train_set, val_s
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
-@pytest.mark.slow
 def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief, monkeypatch):
     stop = threading.Event()
     with monkeypatch.context() as patch:
@@ -155,7 +152,6 @@ def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, 
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["half", "cut", "empty", "foreign"])
 def test_a_damaged_checkpoint_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief, damage):
     torch.save([1, 2, 3], tmp_path / "foreign")
@@ -165,7 +161,6 @@ def test_a_damaged_checkpoint_is_not_gone_on_with(base, train_set, val_set, tmp_
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
-@pytest.mark.slow
 def test_a_checkpoint_whose_best_weights_are_damaged_is_not_gone_on_with(base, train_set, val_set, tmp_path, expected):
     stop = threading.Event()
     with pytest.raises(Interrupted):
@@ -196,7 +191,6 @@ def test_a_checkpoint_for_which_memory_lacks_is_not_taken_for_a_damaged_one(
         train(base, train_set, val_set, SETTINGS, tmp_path)
 
 
-@pytest.mark.slow
 def test_without_validation_images_the_last_epoch_is_kept(base, train_set, tmp_path):
     done = train(base, train_set, None, SETTINGS.model_copy(update={"epochs": 2}), tmp_path)
     assert done.epoch == 2
@@ -211,7 +205,6 @@ def test_an_earlier_epoch_is_kept_only_where_the_later_one_is_clearly_worse():
     assert not is_significantly_worse(float("nan"), 0.0, 0)
 
 
-@pytest.mark.slow
 def test_a_class_without_images_gives_finite_weights(base, train_set, val_set, tmp_path):
     two = train_set.labels < 2
     partial = DecodedImages(train_set.images[two], train_set.labels[two], train_set.records[: int(two.sum())], ())
@@ -302,7 +295,6 @@ def two_processes():
     return SETTINGS.model_copy(update={"processes": 2})
 
 
-@pytest.mark.slow
 def test_three_processes_that_were_stopped_go_on_to_the_same_bits(base, train_set, val_set, tmp_path, forked, capfd):
     settings, reports, stop = SETTINGS.model_copy(update={"batch_size": 6, "processes": 3}), [], threading.Event()
     done = train(base, train_set, val_set, settings, tmp_path / "whole", on_epoch=reports.append)
@@ -336,14 +328,12 @@ def test_a_checkpoint_of_an_optimiser_that_was_not_fused_goes_on_fused(base, tra
     assert train(base, train_set, val_set, SETTINGS, tmp_path).weights.read_bytes() == expected
 
 
-@pytest.mark.slow
 def test_several_processes_that_diverge_say_so(base, train_set, val_set, tmp_path, two_processes, forked, capfd):
     with pytest.raises(ArtifactError, match="diverged in epoch 1; lower learning_rate"):
         train(base, train_set, val_set, two_processes.model_copy(update={"weight_decay": 1e30}), tmp_path)
     assert "Traceback" not in capfd.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_disk_that_the_first_of_several_processes_fills_is_said_to_be_full_and_nobody_waits_for_it(
     base, train_set, val_set, tmp_path, two_processes, forked, small_disk, capfd
 ):
@@ -354,7 +344,6 @@ def test_a_disk_that_the_first_of_several_processes_fills_is_said_to_be_full_and
     assert [path.name for path in (tmp_path / "disk").iterdir()] == [training.BEST_WEIGHTS_FILE]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="processes are found in /proc")
 def test_one_of_several_processes_that_is_killed_ends_the_others(base, train_set, val_set, tmp_path, two_processes):
     def kill_the_second(_):
@@ -393,7 +382,6 @@ def worker_output(base, train_set, tmp_path_factory):
     return folder
 
 
-@pytest.mark.slow
 def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(worker_output):
     for rank in range(3):
         mean, not_finite = torch.load(worker_output / f"averages-{rank}.pt", weights_only=True)
@@ -403,7 +391,6 @@ def test_every_process_gets_the_mean_over_all_and_whatever_is_not_finite(worker_
         assert not_finite[1].isfinite().all()
 
 
-@pytest.mark.slow
 def test_every_processs_images_change_the_weights(base, worker_output):
     def trained(name):
         with TensorFile(worker_output / name / training.BEST_WEIGHTS_FILE, base.layout) as file:

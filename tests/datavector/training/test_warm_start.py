@@ -22,6 +22,8 @@ from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -136,7 +138,6 @@ def create(images, tmp_path, monkeypatch):
     return make
 
 
-@pytest.mark.slow
 def test_a_creation_that_was_interrupted_goes_on_where_it_was(create, tmp_path, monkeypatch):
     steps: list[int] = []  # one an epoch
 
