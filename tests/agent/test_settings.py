@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 from typer.main import get_command
 
-from agent.commands import PLACEHOLDER_CONNECTION
-from agent.settings import PREFIX, AgentSettings
+from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
 from datavector.commands.main import command_line
 from datavector.config import load_settings
 from datavector.errors import ConfigError

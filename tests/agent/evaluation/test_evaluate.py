@@ -12,9 +12,8 @@ import onnx
 import pytest
 from PIL import Image
 
-from agent.commands import PLACEHOLDER_CONNECTION
 from agent.evaluation.evaluate import evaluate
-from agent.settings import AgentSettings
+from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
 from datavector.config import load_settings
 from datavector.errors import DataError, UsageError
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
