@@ -12,7 +12,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import agent.runtime
 import agent.withdrawal
 from aggregator.embedded.policy_file import load_policies
 from aggregator.store.files import Store
@@ -52,10 +51,9 @@ MOVED = {
 }
 whole = samples.lineage
 samples.lineage = lambda *names, **changes: Fields(whole(*names, **changes))  # type: ignore[assignment]
-agent.runtime.withdraw, agent.runtime.rejoin = agent.withdrawal.withdraw, agent.withdrawal.rejoin  # type: ignore[attr-defined]
-for name in ("site", "consent", "running"):
-    setattr(agent, name, agent.runtime)
-    sys.modules[f"agent.{name}"] = agent.runtime
+for name in ("consent", "running", "site"):  # where tests patch `withdraw`
+    setattr(agent, name, agent.withdrawal)
+    sys.modules[f"agent.{name}"] = agent.withdrawal
 for old, new in RENAMED.items():
     sys.modules[old] = import_module(new)
 for name, content in MOVED.items():
