@@ -88,6 +88,7 @@ def apply_vector(base: StateDict, vector: StateDict, *, scale: float = 1.0) -> d
     for name, tensor in targets.items():
         values = np.asarray(_to_float32(tensor) + scale * _to_float32(deltas[name]))
         state_dict[name] = tensor.new_tensor(values) if _is_torch_tensor(tensor) else values.astype(tensor.dtype)
+        _require_finite({name: _to_float32(state_dict[name])}, "base + scale * vector")
     return state_dict
 
 
@@ -119,7 +120,7 @@ def _to_vector_set(vectors: Sequence[StateDict], samples: Sequence[int]) -> Vect
     if isinstance(vectors, Mapping) or not vectors:
         raise UsageError("vectors is not a list of data vectors", remedy="give a list of at least one vector")
     sample_counts = list(samples) or [1] * len(vectors)
-    if len(sample_counts) != len(vectors) or min(sample_counts) < 1:
+    if len(sample_counts) != len(vectors) or not all(count >= 1 for count in sample_counts):
         raise UsageError(
             f"samples is {sample_counts} for {len(vectors)} vectors", remedy="give one positive number for each vector"
         )

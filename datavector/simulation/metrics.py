@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from datavector.errors import UsageError
 from datavector.labels import UNKNOWN, Labels
 
 METRICS = ("accuracy", "balanced_accuracy", "auroc")
@@ -37,6 +38,8 @@ class Bootstrap:
     samples: Array
 
     def estimate(self, metric: str) -> Estimate:
+        if metric not in METRICS:
+            raise UsageError(f"there is no metric {metric!r}", remedy=f"give one of: {', '.join(METRICS)}")
         values = self.samples[:, METRICS.index(metric)]
         resampled = values[1:][~np.isnan(values[1:])]
         low, high = np.percentile(resampled, (2.5, 97.5)) if len(resampled) else (np.nan, np.nan)

@@ -86,7 +86,7 @@ def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Par
         options: the meaning of columns and labels. Without classes, these are the labels that the images have.
     """
     groups = _read_groups(sources, options)
-    test = [] if sources.test is None else [*_read(sources.test, options)]
+    test = [] if sources.test is None else _read_test_set(sources.test, options)
     if not test:
         groups = _hold_out_patients(groups, options.classes)
         test = [record for records in groups.values() for record in records if record.split == "test"]
@@ -119,6 +119,12 @@ def _read(source: Path, options: ManifestOptions) -> ImageDataset:
     for note in images.notes:
         print_line(f"{source}: {note}")
     return images
+
+
+def _read_test_set(source: Path, options: ManifestOptions) -> list[ImageRecord]:
+    """Read the images that a source marks as test images, or all of them if it marks none."""
+    records = [*_read(source, options)]
+    return [record for record in records if record.split == "test"] or records
 
 
 def _read_groups(sources: Sources, options: ManifestOptions) -> dict[str, list[ImageRecord]]:

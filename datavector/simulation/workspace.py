@@ -6,6 +6,7 @@ import hashlib
 import json
 import shutil
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from datavector.simulation.partition import Partition, prefix_data_errors
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line
-from datavector.utils.fs import write_json
+from datavector.utils.fs import sha256_file, write_json
 
 INPUTS_FILE = "inputs.json"
 RESULT_FOLDERS = ("vectors", "logits")
@@ -54,20 +55,22 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
 
 
 def _fingerprint(partition: Partition) -> str:
+    """Hash the images' files, labels, splits and patients, and whose images they are."""
     digest = hashlib.sha256()
+    file_digest = cache(_file_digest)  # the frames of a video share a file
     for owner, records in (("", partition.aggregator), ("", partition.test), *partition.hospitals.items()):
         for record in records:
-            files = [(str(path.resolve()), frame, _size(path)) for path, frame in record.image_refs]
+            files = [(file_digest(path), frame) for path, frame in record.image_refs]
             digest.update(json.dumps([owner, record.labels, record.split, record.group, files]).encode())
     return digest.hexdigest()
 
 
-def _size(path: Path) -> int:
-    """The size of a file; -1 if it cannot be read. That error is reported later, on decoding."""
+def _file_digest(path: Path) -> str:
+    """The SHA-256 of a file; "" if it cannot be read. That error is reported later, on decoding."""
     try:
-        return path.stat().st_size
+        return sha256_file(path)
     except OSError:
-        return -1
+        return ""
 
 
 def write_manifests(folder: Path, partition: Partition) -> None:
@@ -100,14 +103,14 @@ def load_federation(
 ) -> Federation:
     """Build the Federation, decoding and checking the hospitals' and the test images."""
     device = choose_device(settings.training.device)
-    cache = folder / "images"
+    image_cache = folder / "images"
     hospitals = {
-        name: Hospital.load(name, records, base, settings, cache) for name, records in partition.hospitals.items()
+        name: Hospital.load(name, records, base, settings, image_cache) for name, records in partition.hospitals.items()
     }
     max_corrupt = settings.require_data().max_corrupt
     with prefix_data_errors("test set"):
         images = ImageDataset(partition.test, base.classes)
-        test = decode("test set", images, base, cache, max_corrupt)
+        test = decode("test set", images, base, image_cache, max_corrupt)
         images.require_few_failures(test.corrupt, max_corrupt)
     print_line(f"test set: {format_count(len(test), base.classes.unit)}; device: {device}")
     evaluator = Evaluator(base, test, folder / "features", device)

@@ -100,3 +100,11 @@ def test_invalid_arguments_are_refused():
         merge_vectors(VECTORS, samples=[1])
     with pytest.raises(ConfigError, match="ties"):
         merge_vectors(VECTORS, method="tie")
+
+
+@pytest.mark.filterwarnings("ignore:overflow")
+@pytest.mark.parametrize("scale", [float("nan"), 1e6])
+def test_a_vector_is_not_applied_if_the_result_would_not_be_finite(scale):
+    weights = {"weight": np.ones(2, dtype=np.float16)}
+    with pytest.raises(datavector.DataVectorError):
+        datavector.apply_vector(weights, weights, scale=scale)

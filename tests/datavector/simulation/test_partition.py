@@ -5,7 +5,9 @@ import pytest
 
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
-from datavector.simulation.partition import Sources, deal_patients, hospital_names, read_partition
+from datavector.labels import Classes
+from datavector.simulation.partition import Partition, Sources, deal_patients, hospital_names, read_partition
+from datavector.simulation.workspace import prepare_folder
 from tests.integration.conftest import CLASSES, draw_images
 
 
@@ -63,6 +65,25 @@ def test_a_missing_hospital_column_is_wrong_usage_that_names_the_columns(images,
         read_partition(Sources([manifest]), ManifestOptions(), seed=0)
     assert "--hospital-column" in raised.value.remedy
     assert "clinic" in raised.value.remedy
+
+
+def test_a_test_source_that_marks_test_images_gives_only_those(images, tmp_path):
+    manifest = write_manifest(tmp_path / "t.csv", images / "test", lambda n, _: ("train", "test")[n < 5], "split")
+    sources = Sources([images / "North/scans", images / "south/scans"], test=manifest)
+    assert len(read_partition(sources, ManifestOptions(), seed=0).test) == 5
+
+
+def test_results_of_other_pixels_are_not_resumed_even_if_the_files_have_the_same_size(tmp_path):
+    image = tmp_path / "image.bmp"
+    image.write_bytes(b"first")
+    partition = Partition(Classes(CLASSES), {}, [], [ImageRecord(image, ("nevus",))])
+    prepare_folder(tmp_path / "work", partition, {})
+    (tmp_path / "work/logits").mkdir()
+    (tmp_path / "work/logits/row.npy").touch()
+    prepare_folder(tmp_path / "work", partition, {})
+    image.write_bytes(b"other")
+    with pytest.raises(UsageError, match="images"):
+        prepare_folder(tmp_path / "work", partition, {})
 
 
 def test_a_single_folder_needs_a_number_of_hospitals(images):
