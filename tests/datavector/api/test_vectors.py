@@ -106,5 +106,5 @@ def test_invalid_arguments_are_refused():
 @pytest.mark.parametrize("scale", [float("nan"), 1e6])
 def test_a_vector_is_not_applied_if_the_result_would_not_be_finite(scale):
     weights = {"weight": np.ones(2, dtype=np.float16)}
-    with pytest.raises(DataVectorError):
+    with pytest.raises(ArtifactError):
         apply_vector(weights, weights, scale=scale)
