@@ -53,7 +53,7 @@ def generate_images(folder: Path, *, num_hospitals: int, images_per_hospital: in
     for number in range(num_hospitals):
         groups.append(ImageGroup("train", number, images_per_hospital, equal_shares(_classes_of_hospital(number))))
         groups.append(ImageGroup("test", number, TEST_IMAGES_PER_HOSPITAL, equal_shares(LABELS)))
-    rows = read_manifest(generate_groups(folder, groups, seed=seed, processes=available_cores()), ManifestOptions())
+    rows = read_manifest(generate_groups(folder, groups, seed=seed, threads=available_cores()), ManifestOptions())
     records_by_clinic = by_column(rows, "hospital")
 
     hospitals = {}

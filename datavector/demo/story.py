@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import sys
+import sysconfig
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -26,6 +26,7 @@ from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_f
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
 
 SHOWN_PREDICTIONS = 3
@@ -269,9 +270,9 @@ def _print_predict_command(output: Path, example: ImageRecord) -> None:
 
 def _program() -> list[str]:
     """Return the shortest command that starts this installation, whose environment may not be activated."""
-    script = Path(sys.executable).with_name("datavector")
+    script = Path(sysconfig.get_path("scripts"), "datavector")
     if not script.is_file():
-        return [sys.executable, "-m", "datavector"]
+        return [*python_module("datavector")]
     if shutil.which("datavector") == str(script):
         return ["datavector"]
     return [_short_path(script) if script.parent != Path.cwd() else str(script)]

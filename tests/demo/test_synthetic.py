@@ -57,7 +57,7 @@ def test_folder_and_manifest_are_data_that_an_agent_reads(small: Path) -> None:
 
 
 def test_the_same_seed_gives_the_same_bytes_on_any_number_of_processes(small: Path, tmp_path: Path) -> None:
-    synthesise(tmp_path / "again", **SMALL, processes=2)
+    synthesise(tmp_path / "again", **SMALL, threads=2)
     assert digests(tmp_path / "again") == digests(small.parent)
 
 

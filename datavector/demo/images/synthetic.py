@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import csv
 import io
-import multiprocessing
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -66,7 +65,7 @@ def synthesise(
     test_images: int = 100,
     seed: int = 0,
     size: int = DEFAULT_SIZE_PIXELS,
-    processes: int = 1,
+    threads: int = 1,
     progress: ProgressCallback | None = None,
 ) -> Path:
     """Generate a data set in which every hospital has all classes, in the shares of its `Look`. Returns the manifest.
@@ -85,7 +84,7 @@ def synthesise(
         for split, num_images in (("train", images), ("test", test_images))
         for hospital in range(hospitals)
     ]
-    return generate_groups(output, groups, seed=seed, size=size, processes=processes, progress=progress)
+    return generate_groups(output, groups, seed=seed, size=size, threads=threads, progress=progress)
 
 
 def generate_groups(
@@ -94,7 +93,7 @@ def generate_groups(
     *,
     seed: int,
     size: int = DEFAULT_SIZE_PIXELS,
-    processes: int = 1,
+    threads: int = 1,
     progress: ProgressCallback | None = None,
 ) -> Path:
     """Write JPEG images into `output/<split>/<label>/`, and list them in `output/manifest.csv`, which is returned.
@@ -102,14 +101,14 @@ def generate_groups(
     The same arguments always give the same files, with the same versions of NumPy and Pillow.
 
     Args:
-        processes: the number of worker processes.
+        threads: the number of worker threads.
         progress: called with the number of finished images and their total.
     """
     plans = [plan for group in groups for plan in _plan_images(group, seed)]
     with translate_disk_full(output):
         for split, label in {(plan.split, plan.label) for plan in plans}:
             (output / split / label).mkdir(parents=True, exist_ok=True)
-        with _parallel_map(processes) as parallel_map:
+        with _parallel_map(threads) as parallel_map:
             for finished, _ in enumerate(parallel_map(_write_image, plans, repeat(output), repeat(size)), start=1):
                 if progress:
                     progress(finished, len(plans))
@@ -150,13 +149,12 @@ def _write_manifest(path: Path, plans: list[_Plan]) -> Path:
 
 
 @contextmanager
-def _parallel_map(processes: int) -> Iterator[Callable[..., Iterator[None]]]:
-    if processes < 2:
+def _parallel_map(threads: int) -> Iterator[Callable[..., Iterator[None]]]:
+    if threads < 2:
         yield map
         return
-    # Forked processes would inherit locks of torch and gRPC that other threads may hold.
-    with ProcessPoolExecutor(processes, mp_context=multiprocessing.get_context("spawn")) as pool:
-        yield lambda function, *arguments: pool.map(function, *arguments, chunksize=16)
+    with ThreadPoolExecutor(threads) as pool:
+        yield pool.map
 
 
 def _write_image(plan: _Plan, output: Path, size: int) -> None:

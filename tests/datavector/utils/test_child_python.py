@@ -58,8 +58,4 @@ def test_a_child_of_a_process_in_a_checkout_runs_that_checkout(monkeypatch: pyte
 def test_no_interpreter_is_started_with_the_working_directory_on_its_path():
     unsafe = re.compile(r'sys\.executable(?!, "-P")|multiprocessing|ProcessPoolExecutor')
     sources = [path for package in ("agent", "aggregator", "datavector") for path in (ROOT / package).rglob("*.py")]
-    assert {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))} == {
-        "child_python.py",
-        "story.py",
-        "synthetic.py",
-    }  # the last two: the demo
+    assert {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))} == {"child_python.py"}
