@@ -106,7 +106,7 @@ def plain_training_rate(base: BaseModel, images: DecodedImages, device: torch.de
     network = build_model(base).to(device, memory_format=torch.channels_last).train()  # type: ignore[call-overload]
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4, fused=True)
-    dtype = autocast_dtype(device)
+    dtype = autocast_dtype(device, base)
     inputs = images.images.to(device)
     labels = images.labels.to(device)
 

@@ -82,10 +82,18 @@ class ScaledBlock(nn.Module):
         query, key, value = (
             torch.unflatten(part, 2, (attention.num_heads, -1)).transpose(1, 2) for part in projected.chunk(3, dim=2)
         )
-        attended = functional.scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2)
+        attended = _attend(query, key, value).transpose(1, 2).flatten(2)
         tokens = tokens + attention.out_proj(attended) * self.scale_1
         output: torch.Tensor = tokens + self.mlp(self.ln_2(tokens)) * self.scale_2
         return output
+
+
+def _attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    """Scaled dot-product attention. CPUs compute it in float32, as torch's bfloat16 backward pass is slower there."""
+    if query.device.type != "cpu" or query.dtype is torch.float32:
+        return functional.scaled_dot_product_attention(query, key, value)
+    with torch.autocast("cpu", enabled=False):
+        return functional.scaled_dot_product_attention(query.float(), key.float(), value.float())
 
 
 class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no types

@@ -10,6 +10,8 @@ from functools import cache
 
 import torch
 
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.errors import DataVectorError, UsageError
 from datavector.training.settings import TrainSettings
 
@@ -131,10 +133,15 @@ def release_gpu_memory() -> None:
         torch.cuda.empty_cache()
 
 
-def autocast_dtype(device: torch.device) -> torch.dtype:
-    """Return the floating-point type in which the device computes fastest."""
+def autocast_dtype(device: torch.device, base: BaseModel) -> torch.dtype:
+    """Return the floating-point type in which the device trains `base`.
+
+    A CPU with bfloat16 instructions uses them for full fine-tuning of DINOv2. Other base models train in float32 on
+    every CPU, so that those of earlier versions give the same vectors as before.
+    """
     if device.type != "cuda":
-        return torch.float32
+        is_full_dinov2 = base.architecture in DINOV2_CONFIGS and not base.recipe.is_basic
+        return torch.bfloat16 if is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16") else torch.float32
     # GPUs before Ampere only emulate bfloat16, which is slow.
     return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
 

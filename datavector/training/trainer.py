@@ -269,7 +269,7 @@ class _Trainer:
             fused=True,
         )
         self.trainable_params = [param for group in self.param_groups for param in group.parameters]
-        self.dtype = autocast_dtype(self.device)
+        self.dtype = autocast_dtype(self.device, run.base)
         self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()

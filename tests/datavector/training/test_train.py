@@ -146,7 +146,7 @@ def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, 
     stop = threading.Event()
     with monkeypatch.context() as patch:
         for module in (trainer, training):
-            patch.setattr(module, "autocast_dtype", lambda _: torch.bfloat16)
+            patch.setattr(module, "autocast_dtype", lambda *_: torch.bfloat16)
         with pytest.raises(Interrupted):
             train(base, train_set, val_set, BRIEF, tmp_path, stop=stop, on_step=lambda *_: stop.set())
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
