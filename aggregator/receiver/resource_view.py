@@ -22,7 +22,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, vector_name
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
-from aggregator.store.private_statistics import GuestStore
+from aggregator.store.private_statistics import DamagedQueryLog, GuestStore
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 
@@ -155,7 +155,12 @@ class ResourceView(ResourceReader):
         an earlier withdrawal still names.
         """
         withdrawals: dict[str, Withdrawal] = {}
-        for query in self._guest_store.queries(hospital):
+        try:
+            queries = self._guest_store.queries(hospital)
+        except DamagedQueryLog as error:  # must not block a withdrawal, which also lists what the guest has sent
+            logger.error("%s", error)
+            queries = ()
+        for query in queries:
             withdrawal = _build_withdrawal(hospital, query.base_digest, query.sha256, now)
             withdrawals[withdrawal.digest] = withdrawal
         for digest, withdrawal in self._inbox.withdrawn().items():

@@ -23,8 +23,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from aggregator.resources.version import Visit
+from datavector.errors import DataVectorError
 from datavector.head.private_statistics import ClippingFrame, GuestStatistics, NoisyStatistics
 from datavector.utils.fs import atomic_write, fsync, write_json
+
+
+class DamagedQueryLog(DataVectorError):
+    """A guest's query log cannot be read. Treating it as empty could let the guest spend its privacy budget twice."""
 
 
 class DpQuery(NamedTuple):
@@ -112,9 +117,22 @@ class GuestStore:
         return GuestStatistics(self.load_clipping(backbone), statistics)
 
     def queries(self, hospital: str) -> tuple[DpQuery, ...]:
-        """Return all of a guest's DP queries, including those whose statistics were erased."""
-        rows = _read_json_or_none(self._queries_folder / f"{hospital}.json") or ()
-        return tuple(DpQuery(*row) for row in rows)
+        """Return all of a guest's DP queries, including those whose statistics were erased.
+
+        Raises:
+            DamagedQueryLog: The file is damaged. It is left as it is.
+        """
+        try:
+            rows = json.loads((self._queries_folder / f"{hospital}.json").read_bytes())
+            return tuple(DpQuery(*row) for row in rows)
+        except FileNotFoundError:
+            return ()
+        except (ValueError, TypeError) as error:
+            raise DamagedQueryLog(
+                f"looks/{hospital}.json in the aggregator's store is damaged, so the spent privacy budget is unknown",
+                remedy="the aggregator's operator must restore the file, or write [] into it if the guest still has "
+                "its ledger",
+            ) from error
 
     def names(self) -> frozenset[str]:
         """Return every hospital that has ever taken part as a guest."""

@@ -16,7 +16,7 @@ from datavector.data.index.dicom_headers import format_kind_counts, read_headers
 from datavector.data.index.image_folder import count_ignored_files
 from datavector.data.index.patient_ids import Owner, find_owners, find_patient_ids
 from datavector.data.io.dicom import DicomInfo
-from datavector.data.io.formats import RASTER_EXTENSIONS, extension
+from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.data.records import MANIFEST_FILE, ImageRecord, count_record_images
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
@@ -51,8 +51,10 @@ def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes =
     raster_count = sum(extension(path.name) in RASTER_EXTENSIONS for path in files)
     non_raster_count = len(files) - raster_count
     if raster_count and non_raster_count:
+        has_only_dicom = not any(extension(path.name) in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS) for path in files)
+        kind = "DICOM file" if has_only_dicom else "volume, video or DICOM file"
         text = (
-            f"{format_count(non_raster_count, 'DICOM file')} and {format_count(raster_count, 'other image')} are "
+            f"{format_count(non_raster_count, kind)} and {format_count(raster_count, 'other image')} are "
             "mixed. If some are previews or exports of the others, remove them."
         )
         remarks.append(Remark("warning", "mixed files", text))

@@ -27,7 +27,7 @@ from aggregator.resources.version import ModelVersion
 from aggregator.store.private_statistics import GuestStore
 from datavector.data import DecodedImages
 from datavector.differential_privacy import auroc_from_mu
-from datavector.errors import AlreadyWithdrawn, DataError, Unreachable, UsageError
+from datavector.errors import AlreadyWithdrawn, DataError, DataVectorError, Unreachable, UsageError
 from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
 from tests.agent.conftest import BODY, VERSION, AggregatorWithVector, settings_of
@@ -151,6 +151,19 @@ def test_what_was_spent_survives_a_lost_state_folder(guest, site, tmp_path, ever
         == "AUROC 0.7, 3 of 4 DP queries left"
     )
     assert "privacy budget: 2 of 4 DP queries left" in poll_releases(anew, tmp_path)
+
+
+@pytest.mark.parametrize("content", ["", '[["sha256:', "[[1]]", "null"])
+def test_a_damaged_query_log_stops_the_guest_but_not_its_withdrawal(guest, site, tmp_path, content):
+    poll_releases(guest, tmp_path)
+    store = site.receiver.store.root
+    log = store / "looks" / "south.json"
+    log.write_text(content)
+    with pytest.raises(DataVectorError, match=r"looks/south\.json .* is damaged"):
+        guest.client.describe()
+    guest.client.withdraw()
+    assert GuestStore(store).guests(BODY) == {}
+    assert log.read_text() == content
 
 
 def test_sums_that_were_taken_back_are_gone_and_never_taken_again(guest, site, tmp_path):

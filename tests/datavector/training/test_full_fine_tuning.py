@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ import torch
 from safetensors.torch import save_file
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.backbones.factory import build_model, create_base, load_weights
 from datavector.errors import Interrupted
@@ -16,6 +18,7 @@ from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import extract_features, fill_graph
+from datavector.training.device import autocast_dtype
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS, sample_probe_indices, solve_initial_head
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
@@ -74,6 +77,24 @@ def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_pat
                 on_step=lambda done, _, stop=stop, last=last: done >= last and stop.set(),
             )  # fmt: skip
     assert train(base, IMAGES, None, settings, tmp_path / "run").weights.read_bytes() == expected.weights.read_bytes()
+
+
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_a_cpu_trains_in_bfloat16_only_with_its_instructions_and_this_recipe(base, monkeypatch, has_bfloat16):
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": has_bfloat16})
+    cpu = torch.device("cpu")
+    assert autocast_dtype(cpu, base) is (torch.bfloat16 if has_bfloat16 else torch.float32)
+    assert autocast_dtype(cpu, replace(base, recipe=LAST_BLOCKS_RECIPE)) is torch.float32
+    assert autocast_dtype(cpu, replace(base, architecture="timm/resnet18")) is torch.float32
+
+
+def test_vectors_in_bfloat16_and_float32_point_the_same_way(base, tmp_path, monkeypatch):
+    vectors = []
+    for has_bfloat16 in (False, True):
+        monkeypatch.setattr(torch.cpu, "get_capabilities", partial(dict, avx512_bf16=has_bfloat16))
+        vectors.append(train_vector(base, tmp_path / str(has_bfloat16))[0])
+    gram = gram_matrix(base, vectors)
+    assert 0.9 < gram[0, 1] / np.sqrt(gram[0, 0] * gram[1, 1]) < 1
 
 
 def test_epochs_in_a_hospitals_settings_replace_the_minimum_of_steps(base, tmp_path):
