@@ -24,6 +24,7 @@ DRAWS = 1000
 
 
 @pytest.mark.parametrize(("promised", "looks"), [(0.7, 1), (0.7, 4), (0.9, 1)])
+@pytest.mark.slow
 def test_the_best_of_all_tests_reaches_what_was_promised_and_no_more(promised, looks):
     reached, error = attack(promised, DRAWS, looks=looks)
     assert abs(reached - promised) < 5 * error

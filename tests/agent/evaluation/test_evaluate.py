@@ -88,6 +88,7 @@ def test_a_newer_release_is_tried_at_its_thresholds_and_tells_which_images_it_do
     assert evaluate(release, data, by=[], use_all=True, page=tmp_path / "page.html", ca=None).is_ood is None
 
 
+@pytest.mark.slow
 def test_a_release_with_several_labels_is_asked_about_each_finding(data, tmp_path):
     films = release_films(tmp_path, {})
     lines = [f"{number}.png,{number % 2},{number % 3 % 2}" for number in range(12)]

@@ -64,6 +64,7 @@ def test_a_denied_hospital_holds_no_place(start_receiver, small_base, connect, h
     assert connect(receiver.address).describe().hospital == "north"
 
 
+@pytest.mark.slow
 def test_silent_calls_take_places_of_their_hospital_alone_and_end(start_receiver, small_base, connect, hold):
     receiver = start_receiver(small_base, calls=4, calls_per_hospital=2, idle_timeout_seconds=5)
     hold(receiver, "south", connections=3, calls=2)

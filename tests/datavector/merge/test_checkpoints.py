@@ -279,6 +279,7 @@ def test_arguments_that_cannot_work_are_usage_errors(files):
             merge_checkpoints(base, tuned, output)
 
 
+@pytest.mark.slow
 def test_only_pytorch_output_needs_torch(files):
     (files / "folder").mkdir()
     shutil.copy(files / "m1.safetensors", files / "folder" / "model.safetensors")
@@ -298,6 +299,7 @@ def command(*arguments):
     )
 
 
+@pytest.mark.slow
 def test_the_command_merges_and_compares(files):
     base, picture = files / "base.safetensors", files / "cosines.png"
     done = command("--base", base, "--method", "ties", "--param", "density=0.2", *models(files), "-o", files / "out")

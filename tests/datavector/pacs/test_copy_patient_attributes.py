@@ -18,6 +18,8 @@ from tests.datavector.pacs.conftest import Scan
 from tests.datavector.pacs.pacs import deliver, mark, running, values
 from tests.datavector.release.samples import INPUT
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 TEXTS = ("PatientName", "PatientID", "IssuerOfPatientID", "StudyDescription", "ReferringPhysicianName")
 

@@ -15,7 +15,7 @@ import pytest
 from tests.datavector.pacs.conftest import Scan
 from tests.integration.processes import ROOT, Process, free_port
 
-pytestmark = pytest.mark.skipif(not shutil.which("Orthanc"), reason="needs Orthanc")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("Orthanc"), reason="needs Orthanc")]
 
 
 class Orthanc:

@@ -126,6 +126,7 @@ def test_another_authoritys_signature_is_refused(sign: Sign, ca: Path, tmp_path:
     assert verify_release(release, tmp_path / "other" / "ca.crt").ok
 
 
+@pytest.mark.slow
 def test_a_signature_counts_after_its_certificate_has_expired_but_no_new_one_is_made(
     sign: Sign, tmp_path: Path
 ) -> None:

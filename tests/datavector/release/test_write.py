@@ -168,6 +168,7 @@ def test_nothing_of_the_machine_is_in_the_model(tiny_release: Path) -> None:
     assert not re.search(rb"\.py\b|stack_trace|site-packages|" + re.escape(str(Path.home()).encode()) + rb"/", content)
 
 
+@pytest.mark.slow
 def test_a_model_without_its_release_says_what_it_is_and_what_it_takes(tiny_release: Path, tmp_path: Path) -> None:
     model = onnx.load(tiny_release / "1/model.onnx")
     about = json.loads(model.doc_string)

@@ -27,6 +27,8 @@ from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.test_web_ui import form, get
 from tests.dicom import write_dicom
 
+pytestmark = pytest.mark.slow
+
 OF_CASES = ("picture_probabilities", "shares")
 
 

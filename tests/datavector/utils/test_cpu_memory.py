@@ -48,6 +48,7 @@ def test_every_memory_limit_from_a_group_up_to_the_root_counts(tmp_path, groups,
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="only Linux binds processes to cores")
+@pytest.mark.slow
 def test_a_process_that_is_bound_to_one_core_takes_one_thread_and_hardly_spins():
     script = """
 import os

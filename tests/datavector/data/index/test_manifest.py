@@ -122,6 +122,7 @@ def test_what_stands_above_the_header_is_passed_over(tmp_path: Path, begin: str)
     assert files(manifest(tmp_path, f"{begin}file;label\r\r\na.png;x\r", "a.png")) == {"a.png": "x"}
 
 
+@pytest.mark.slow
 def test_a_table_that_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     path = manifest(tmp_path, "file,label\n")
     os.truncate(path, 300_000_000)
