@@ -25,7 +25,7 @@ from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.onnx_session import Runtime, open_model
 from datavector.training.activation_cache import cache_activations
-from datavector.training.device import autocast_dtype, choose_device, find_matching_gpus
+from datavector.training.device import choose_device, find_matching_gpus, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
@@ -106,7 +106,7 @@ def plain_training_rate(base: BaseModel, images: DecodedImages, device: torch.de
     network = build_model(base).to(device, memory_format=torch.channels_last).train()  # type: ignore[call-overload]
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4, fused=True)
-    dtype = autocast_dtype(device, base)
+    dtype = training_dtype(device, base)
     inputs = images.images.to(device)
     labels = images.labels.to(device)
 

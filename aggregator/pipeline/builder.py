@@ -104,7 +104,7 @@ class VersionBuilder:
     def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
         """Return for each entry why it is an outlier, or an empty string."""
         paths = [self.vectors[entry.data_vector].path for entry in entries]
-        if not self.base.recipe.refits_head:  # hospitals fine-tuned the shared head, instead of fitting their own
+        if not self.base.recipe.is_full_fine_tuning:
             return find_outliers(gram, batchnorm_delta_norms(self.base, paths))
         head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count) for entry in entries])
@@ -119,7 +119,7 @@ class VersionBuilder:
             replace(self.vectors[entry.data_vector], samples=int(count))
             for entry, count in zip(entries, sample_counts, strict=True)
         ]
-        # A hospital with only inherited vectors still counts in the mean, with a zero update.
+        # A hospital with only inherited vectors still counts, and so shortens the merged update.
         contributors = {entry.hospital for entry in entries}
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.held}
         participation = len(contributors) / len(contributors | inherited)
@@ -167,7 +167,7 @@ class VersionBuilder:
         """Return {vector name: reason} for the never released vectors that make the model much less accurate.
 
         Args:
-            results: The version's evaluation results on the whole reference set; None without a reference set.
+            results: The version's `HeadRefit.screening_results`.
         """
         released = {name for added in self.store.released_vectors().values() for name in added}
         new_vectors = self.version.added_vectors.keys() - released

@@ -65,7 +65,7 @@ class HeadRefit:
             no rows if no statistics can be collected.
         report: How the head was obtained.
         held_out_results: Evaluation results on the held-out part of the reference set; None without a reference set.
-        full_reference_results: Evaluation results on the whole reference set. They include the training part, so they
+        screening_results: Evaluation results on `ReferenceSet.for_screening`, which may include the training part. They
             serve only to compare models with each other.
         features: The head's inputs for the whole reference set, shape (images, features).
         frame: The centre and clipping norm for guests' DP queries; None if guests cannot be queried.
@@ -75,7 +75,7 @@ class HeadRefit:
     projection: FloatArray
     report: HeadReport
     held_out_results: EvaluationResults | None
-    full_reference_results: EvaluationResults | None
+    screening_results: EvaluationResults | None
     features: FloatArray | None = None
     frame: ClippingFrame | None = None
 
@@ -135,9 +135,9 @@ def fit_head(
             head = final_head
             report = final_report
             results = final_results
-    full_results = reference.full.evaluate(head) if reference else None
+    screening_results = reference.for_screening(base.recipe).evaluate(head) if reference else None
     features = reference.full.features if reference else None
-    return HeadRefit(head.tensors(base), projection, report, results, full_results, features, frame)
+    return HeadRefit(head.tensors(base), projection, report, results, screening_results, features, frame)
 
 
 def _significant_drop(
@@ -269,20 +269,20 @@ class MergedModel:
 
 
 def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
-    """Evaluate merged weights, with a provisional head, on the whole reference set, which must exist."""
+    """Evaluate merged weights, with a provisional head, for screening. There must be a reference set."""
     merged = MergedModel.load(base, weights)
     assert merged.reference  # noqa: S101
     head, _ = merged.fit_provisional_head()
-    return merged.reference.full.evaluate(head)
+    return merged.reference.for_screening(base.recipe).evaluate(head)
 
 
 def evaluate_start_model(base: BaseModel) -> EvaluationResults:
-    """Evaluate the model that training started from on the whole reference set, which must exist."""
+    """Evaluate the model that training started from, for screening. There must be a reference set."""
     weights = base.start or base.path / BASE_WEIGHTS_FILE
     reference = ReferenceSet.load(base, weights)
     assert reference  # noqa: S101
     with base.open_weights(weights) as file:
-        return reference.full.evaluate(LinearHead.read(file, base))
+        return reference.for_screening(base.recipe).evaluate(LinearHead.read(file, base))
 
 
 def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[LinearHead]:

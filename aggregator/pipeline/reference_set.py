@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import REFERENCE_ACTIVATIONS_FILE, BaseModel
 from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import Recipe
 from datavector.case_pooling import pool_logits
 from datavector.evaluation.classification import balanced_accuracy
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
@@ -102,6 +103,14 @@ class ReferenceSet(NamedTuple):
         features = extract_features(base, weights, _backbone_inputs(base, reference))
         full = ReferenceSplit(features, reference.labels, reference.sizes, base.classes)
         return cls(full, full.subset(~reference.held_out), full.subset(reference.held_out))
+
+    def for_screening(self, recipe: Recipe) -> ReferenceSplit:
+        """Return the samples on which models are compared to find harmful vectors.
+
+        With full fine-tuning these are only the held-out ones. The base model has memorised the others, so on them it
+        would seem far better than any honest merged model.
+        """
+        return self.held_out if recipe.is_full_fine_tuning else self.full
 
 
 def _backbone_inputs(base: BaseModel, reference: ReferenceImages) -> BackboneInput:

@@ -127,6 +127,11 @@ class Recipe:
         return self == Recipe(self.epochs, self.learning_rate, self.method)
 
     @property
+    def is_full_fine_tuning(self) -> bool:
+        """True for the recipes of `full_fine_tuning_recipe` and `timm_recipe`, which are all that are not basic."""
+        return not self.is_basic
+
+    @property
     def refits_head(self) -> bool:
         """True if each hospital fits its own head from scratch, rather than fine-tuning the shared one.
 

@@ -194,7 +194,7 @@ def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
     input_ = replace(_default_input(architecture, request.size), **request.input_options)
     trainable_modules, recipe = _choose_recipe(architecture, request.classes, input_, blocks)
     network = _instantiate(
-        architecture, len(request.classes), input_.size, request.seed, layer_scale=not recipe.is_basic
+        architecture, len(request.classes), input_.size, request.seed, layer_scale=recipe.is_full_fine_tuning
     )
     head_tensors = _find_head_tensors(architecture, input_.size)
     pretrained = find_weights(architecture, request.weights, request.licence)

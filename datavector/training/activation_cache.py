@@ -73,7 +73,7 @@ def cache_activations(
     enable_determinism(model, device)
     model.to(device)
     shape = model.encoder.pos_embedding.shape[1:]
-    dtype = autocast_dtype(device, base)
+    dtype = autocast_dtype(device)
     batch_size = INFERENCE_BATCH_SIZES[device.type]
     num_images = len(images)
 

@@ -133,17 +133,24 @@ def release_gpu_memory() -> None:
         torch.cuda.empty_cache()
 
 
-def autocast_dtype(device: torch.device, base: BaseModel) -> torch.dtype:
-    """Return the floating-point type in which the device trains `base`.
-
-    A CPU with bfloat16 instructions uses them for full fine-tuning of DINOv2. Other base models train in float32 on
-    every CPU, so that those of earlier versions give the same vectors as before.
-    """
+def autocast_dtype(device: torch.device) -> torch.dtype:
+    """Return the floating-point type in which the device runs any network: a GPU's fastest, or float32 on a CPU."""
     if device.type != "cuda":
-        is_full_dinov2 = base.architecture in DINOV2_CONFIGS and not base.recipe.is_basic
-        return torch.bfloat16 if is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16") else torch.float32
+        return torch.float32
     # GPUs before Ampere only emulate bfloat16, which is slow.
     return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
+
+
+def training_dtype(device: torch.device, base: BaseModel) -> torch.dtype:
+    """Return the floating-point type in which the device trains `base`.
+
+    A CPU with bfloat16 instructions uses them for full fine-tuning of DINOv2. Other base models stay in float32 there,
+    so that those of earlier versions give the same vectors as before.
+    """
+    is_full_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.is_full_fine_tuning
+    if device.type == "cpu" and is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16"):
+        return torch.bfloat16
+    return autocast_dtype(device)
 
 
 def autocast(device: torch.device, dtype: torch.dtype) -> torch.autocast:

@@ -129,7 +129,8 @@ def train(
     stop = stop or threading.Event()
     run, on_step = _precompute(run, fingerprint, device, on_step, stop)
     # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.
-    checkpoint_key = f"{fingerprint} {autocast_dtype(device, base)} {world_size}"
+    # All CPUs share one key, so that a Pod can resume on another kind of CPU.
+    checkpoint_key = f"{fingerprint} {autocast_dtype(device)} {world_size}"
     if world_size > 1:
         release_gpu_memory()
         state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)

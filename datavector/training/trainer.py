@@ -37,7 +37,7 @@ from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
-from datavector.training.device import autocast, autocast_dtype, to_device, translate_device_errors
+from datavector.training.device import autocast, to_device, training_dtype, translate_device_errors
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import Batch, BatchSchedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
@@ -269,7 +269,7 @@ class _Trainer:
             fused=True,
         )
         self.trainable_params = [param for group in self.param_groups for param in group.parameters]
-        self.dtype = autocast_dtype(self.device, run.base)
+        self.dtype = training_dtype(self.device, run.base)
         self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()

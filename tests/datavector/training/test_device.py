@@ -141,11 +141,11 @@ def test_a_driver_that_is_too_old_is_named_where_the_cpu_computes_instead(
 
 @pytest.mark.parametrize(("generation", "precision"), [(7, torch.float16), (8, torch.bfloat16)])
 def test_a_gpu_that_only_emulates_bfloat16_computes_in_float16(
-    base: BaseModel, monkeypatch: pytest.MonkeyPatch, generation: int, precision: torch.dtype
+    monkeypatch: pytest.MonkeyPatch, generation: int, precision: torch.dtype
 ) -> None:
     """This GPU is said to be a T4 (7), or an A100 (8), and tensors can be made on it."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(major=generation))
     monkeypatch.setattr(torch.cuda, "_check_bf16_tensor_supported", lambda _: True)
-    assert autocast_dtype(torch.device("cuda"), base) is precision
+    assert autocast_dtype(torch.device("cuda")) is precision

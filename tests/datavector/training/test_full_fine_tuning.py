@@ -18,7 +18,7 @@ from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import extract_features, fill_graph
-from datavector.training.device import autocast_dtype
+from datavector.training.device import training_dtype
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS, sample_probe_indices, solve_initial_head
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
@@ -83,9 +83,9 @@ def test_a_training_that_is_stopped_anywhere_ends_in_the_same_bits(base, tmp_pat
 def test_a_cpu_trains_in_bfloat16_only_with_its_instructions_and_this_recipe(base, monkeypatch, has_bfloat16):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": has_bfloat16})
     cpu = torch.device("cpu")
-    assert autocast_dtype(cpu, base) is (torch.bfloat16 if has_bfloat16 else torch.float32)
-    assert autocast_dtype(cpu, replace(base, recipe=LAST_BLOCKS_RECIPE)) is torch.float32
-    assert autocast_dtype(cpu, replace(base, architecture="timm/resnet18")) is torch.float32
+    assert training_dtype(cpu, base) is (torch.bfloat16 if has_bfloat16 else torch.float32)
+    assert training_dtype(cpu, replace(base, recipe=LAST_BLOCKS_RECIPE)) is torch.float32
+    assert training_dtype(cpu, replace(base, architecture="timm/resnet18")) is torch.float32
 
 
 def test_vectors_in_bfloat16_and_float32_point_the_same_way(base, tmp_path, monkeypatch):
@@ -95,6 +95,17 @@ def test_vectors_in_bfloat16_and_float32_point_the_same_way(base, tmp_path, monk
         vectors.append(train_vector(base, tmp_path / str(has_bfloat16))[0])
     gram = gram_matrix(base, vectors)
     assert 0.9 < gram[0, 1] / np.sqrt(gram[0, 0] * gram[1, 1]) < 1
+
+
+def test_a_training_resumes_on_another_kind_of_cpu(base, tmp_path, monkeypatch):
+    stop = threading.Event()
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True})
+    with pytest.raises(Interrupted):
+        train(base, IMAGES, None, SETTINGS, tmp_path, stop=stop, on_epoch=lambda _: stop.set())
+    monkeypatch.setattr(torch.cpu, "get_capabilities", dict)
+    reports = []
+    train(base, IMAGES, None, SETTINGS, tmp_path, on_epoch=reports.append)
+    assert [report.epoch for report in reports] == [2]
 
 
 def test_epochs_in_a_hospitals_settings_replace_the_minimum_of_steps(base, tmp_path):

@@ -145,8 +145,8 @@ def test_a_checkpoint_of_other_images_is_not_gone_on_with(base, train_set, val_s
 def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief, monkeypatch):
     stop = threading.Event()
     with monkeypatch.context() as patch:
-        for module in (trainer, training):
-            patch.setattr(module, "autocast_dtype", lambda *_: torch.bfloat16)
+        patch.setattr(training, "autocast_dtype", lambda _: torch.bfloat16)
+        patch.setattr(trainer, "training_dtype", lambda *_: torch.bfloat16)
         with pytest.raises(Interrupted):
             train(base, train_set, val_set, BRIEF, tmp_path, stop=stop, on_step=lambda *_: stop.set())
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
