@@ -43,14 +43,12 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
     """Hold back a version with a provisional head if the served one has a final head.
 
     The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
-    has a provisional head, which can miss rare classes far more often. The check passes once all of the version's
-    hospitals have sent statistics, even unusable ones: no better head will come then. It applies only to base models
-    for which each hospital fits its own head from scratch (`recipe.refits_head`).
+    has a provisional head, which can miss rare classes far more often. The check applies only to base models for
+    which each hospital fits its own head from scratch (`recipe.refits_head`).
     """
     if not base.recipe.refits_head or served is None or served.spec.base_model_ref != version.spec.base_model_ref:
         return ""
-    missing = set(version.hospitals) - {visit.hospital for visit in version.spec.visits}
-    if not missing or _has_final_head(version) or not _has_final_head(served):
+    if _has_final_head(version) or not _has_final_head(served):
         return ""
     return (
         "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "

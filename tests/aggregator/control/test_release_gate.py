@@ -215,7 +215,11 @@ def after_a_head_from_statistics(
 TWO_VISITS = {name: visit(name) for name in ("north", "east")}
 
 
-@pytest.mark.parametrize("visits", [{}, TWO_VISITS], ids=["no statistics", "statistics that were left out"])
+@pytest.mark.parametrize(
+    "visits",
+    [{}, TWO_VISITS, TWO_VISITS | {"south": visit("south")}],
+    ids=["no statistics", "statistics that were left out", "all hospitals' statistics were left out"],
+)
 def test_a_provisional_head_waits_while_a_head_from_statistics_is_served(visits):
     world, new = judged(after_a_head_from_statistics(FULLY_TUNED, visits=visits))
     assert new.status.phase is Phase.READY
@@ -231,9 +235,8 @@ def test_a_provisional_head_waits_while_a_head_from_statistics_is_served(visits)
         after_a_head_from_statistics(KNOWING),
         after_a_head_from_statistics(FULLY_TUNED, served_head="site"),
         after_a_head_from_statistics(FULLY_TUNED, head="hospitals", visits=TWO_VISITS),
-        after_a_head_from_statistics(FULLY_TUNED, visits=TWO_VISITS | {"south": visit("south")}),
     ],
-    ids=["older base model", "the served head is provisional too", "a final head", "all have sent statistics"],
+    ids=["older base model", "the served head is provisional too", "a final head"],
 )
 def test_any_other_head_is_served_at_once(world):
     assert judged(world)[1].is_served
