@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -41,6 +42,11 @@ def compute_vector(base: StateDict, fine_tuned: StateDict) -> Vector:
     for name, tensor in base_weights.items():
         vector[name] = np.asarray(_to_float32(tuned_weights[name]) - _to_float32(tensor))
     _require_finite(vector, "fine_tuned - base")
+    if not any(delta.any() for delta in vector.values()):
+        warnings.warn(
+            "fine_tuned equals base. A state dict shares memory with its model: copy.deepcopy it before training",
+            stacklevel=2,
+        )
     return vector
 
 

@@ -22,7 +22,9 @@ def demo(
     data: Annotated[
         Path | None, typer.Option(help="Folder with a manifest.csv of your own images. Default: synthetic images.")
     ] = None,
-    split_column: Annotated[str, typer.Option(help="Column that names the hospital of an image.")] = "hospital",
+    split_column: Annotated[
+        str, typer.Option("--hospital-column", "--split-column", help="Column that names the hospital of an image.")
+    ] = "hospital",
     site: Annotated[
         str, typer.Option(help="Value of that column for the aggregator's images. Default: rows without a value.")
     ] = "",

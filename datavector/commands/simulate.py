@@ -60,7 +60,7 @@ def simulate(
     policy: Annotated[str, _option(FEDERATION, "Name of the policy and its versions. Default: simulation.")] = (
         "simulation"
     ),
-    epochs: Annotated[int | None, _option(FEDERATION, "Epochs of each training. Default: the recipe's.", min=1)] = None,
+    epochs: Annotated[int | None, _option(FEDERATION, "Epochs at each hospital. Default: the recipe's.", min=1)] = None,
     seed: Annotated[int | None, _option(FEDERATION, "Seed of the deal and of training. Default: 0.", min=0)] = None,
     config: Annotated[
         Path | None, _option(FEDERATION, "An agent's TOML file; its tables data, training and visits apply.")

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -125,9 +125,7 @@ def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion],
 
     def find_ready_version() -> ModelVersion | None:
         versions = [version for version in registry.versions() if is_wanted(version)]
-        for version in versions:
-            if version.status.phase is Phase.FAILED:
-                raise NotReady(version.status.message, remedy="see the aggregator's log")
+        _require_no_failure(versions)
         return next((version for version in versions if version.status.phase is Phase.READY), None)
 
     return _poll(find_ready_version)
@@ -138,11 +136,21 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
 
     Returns:
         The newest model, if there is one, and the policy's status, which lists the held vectors.
+
+    Raises:
+        NotReady: A vector is quarantined, or the merge has failed.
     """
 
     def is_settled() -> bool:
         (policy,) = registry.policies()
+        for vector in registry.vectors():
+            if vector.quarantine_reason and vector.spec.hospital in hospitals:
+                raise NotReady(
+                    f"the data vector of {vector.spec.hospital} is quarantined: {vector.quarantine_reason}",
+                    remedy="check that hospital's images and labels with `datavector check`",
+                )
         versions = registry.versions()
+        _require_no_failure(version for version in versions if set(hospitals) <= set(version.hospitals))
         if any(version.status.phase is Phase.PENDING for version in versions):
             return False
         newest = newest_ready(versions)
@@ -152,6 +160,12 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
     _poll(is_settled)
     (policy,) = registry.policies()  # read again: the first status may be older than the versions
     return newest_ready(registry.versions()), policy.status
+
+
+def _require_no_failure(versions: Iterable[ModelVersion]) -> None:
+    for version in versions:
+        if version.status.phase is Phase.FAILED:
+            raise NotReady(version.status.message, remedy="see the aggregator's log")
 
 
 def _poll(find: Callable[[], Result | None]) -> Result:

@@ -14,7 +14,7 @@ from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
 from datavector.errors import UsageError
-from datavector.simulation.partition import hospital_names
+from datavector.simulation.partition import hospital_names, notes_on_names
 from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
 
@@ -92,11 +92,14 @@ def divide_manifest(
 
     training_images: dict[str, list[ImageRecord]] = {}
     single_class_hospitals = []
+    surplus_hospitals = []
     for value, records in _training_images_by_hospital(rows, column).items():
-        if value == aggregator_value or len(training_images) == max_hospitals:
+        if value == aggregator_value:
             continue
         sample = _sample(records, max_images, seed)
-        if _has_several_classes(sample):
+        if len(training_images) == max_hospitals:
+            surplus_hospitals.append(value)
+        elif _has_several_classes(sample):
             training_images[value] = sample
         else:
             single_class_hospitals.append(value)
@@ -112,7 +115,8 @@ def divide_manifest(
         held_out = [record for record in records_by_value[value] if record.split == "test"]
         hospitals[names[value]] = [*records, *_sample(held_out, max_images, seed)]
     classes = tuple(sorted({record.label for record, _ in rows}))
-    return DemoImages(classes, reference, hospitals, test, _notes(names, single_class_hospitals))
+    notes = [*_notes_on_left_out(single_class_hospitals, surplus_hospitals), *notes_on_names(names)]
+    return DemoImages(classes, reference, hospitals, test, notes)
 
 
 def by_column(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
@@ -128,7 +132,7 @@ def _test_images(rows: RecordsWithRows) -> list[ImageRecord]:
 
 
 def _training_images_by_hospital(rows: RecordsWithRows, column: str) -> dict[str, list[ImageRecord]]:
-    training_rows = [(record, row) for record, row in rows if record.split == "train" and row.get(column)]
+    training_rows = [(record, row) for record, row in rows if record.split != "test" and row.get(column)]
     return by_column(training_rows, column)
 
 
@@ -141,14 +145,13 @@ def _sample(records: Sequence[ImageRecord], max_images: int, seed: int) -> list[
     return sorted(records[index] for index in indices)
 
 
-def _notes(names: Mapping[str, str], single_class_hospitals: Sequence[str]) -> list[str]:
+def _notes_on_left_out(single_class_hospitals: Sequence[str], surplus_hospitals: Sequence[str]) -> list[str]:
     notes = []
     if single_class_hospitals:
         left_out = format_list(single_class_hospitals)
         notes.append(f"Left out, because their sampled images have one class: {left_out}; a larger --images may help")
-    renamed = [f"{name} for {value!r}" for value, name in names.items() if name != value]
-    if renamed:
-        notes.append(f"Hospital names: {', '.join(renamed)}")
+    if surplus_hospitals:
+        notes.append(f"Left out: {format_list(surplus_hospitals)}; a larger --hospitals includes them")
     return notes
 
 
@@ -164,9 +167,9 @@ def _wrong_column_error(path: Path, rows: RecordsWithRows, column: str) -> Usage
     problem = "is missing"
     if column in columns:
         problem = "names fewer than two hospitals whose training images have several classes"
-    remedy = "add a column that names the hospital of each training image, and name it with --split-column"
+    remedy = "add a column that names the hospital of each training image, and name it with --hospital-column"
     if column in suitable_columns:
         remedy = "use more images per hospital with --images"
     elif suitable_columns:
-        remedy = f"give --split-column {' or '.join(suitable_columns)}"
+        remedy = f"give --hospital-column {' or '.join(suitable_columns)}"
     return UsageError(f"{path}: column {column!r} {problem}; the columns are {format_list(columns, 12)}", remedy=remedy)

@@ -134,6 +134,7 @@ class Consortium:
                 model, status = wait_for_cohorts(self.registry, hospitals)
             if model and set(model.hospitals) >= set(hospitals):
                 break
+            # `alone` hospitals wait for a cohort partner. `parted` ones have lost theirs, and must retrain.
             merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
             retraining = [*status.parted, *merged][:2] if status.parted else merged[:1]
             with spinner(lambda: "retraining"):

@@ -87,17 +87,28 @@ def simulate(
         work = folder / "work"
         inputs = {
             "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": pictures},
-            "settings": agent.model_dump(mode="json", include={"data", "training", "visits"}, exclude_defaults=True),
+            "pretrained weights": workspace.weights_digests(network.get("weights")),
+            "settings": agent.model_dump(
+                mode="json",
+                include={"data", "training", "visits"},
+                exclude={"training": {"max_generation"}},  # raising it only adds generations
+                exclude_defaults=True,
+            ),
             "method": method,
             "policy name": policy,
         }
         workspace.prepare_folder(work, partition, inputs)
         workspace.write_manifests(work, partition)
         base_model = base_model or workspace.create_base_model(work, partition, network, agent.training.seed)
-        experiment = Experiment(workspace.load_federation(work, partition, base_model, agent, policy_options))
+        federation = workspace.load_federation(work, partition, base_model, agent, policy_options)
+        notes = [
+            *partition.notes,
+            *workspace.notes_on_test_set(federation),
+            *workspace.notes_on_training(federation, generations),
+        ]
+        experiment = Experiment(federation)
         result = experiment.run(kinds)
-        result = replace(result, notes=[*workspace.notes_on_test_set(experiment.federation), *result.notes])
-        return _save(result, experiment, folder)
+        return _save(replace(result, notes=[*notes, *result.notes]), experiment, folder)
 
 
 def _path(path: PathLike | None) -> Path | None:

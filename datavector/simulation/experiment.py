@@ -27,10 +27,10 @@ POOLED_TRAINING = "Pooled training"
 
 # Costs are in forward passes of one image, and only serve to estimate the time left.
 TRAINING_COST = 2.0  # of one image in one training step
-UNFROZEN_SHARE = 0.2  # of that cost which remains if the frozen blocks' output is cached
+CACHED_COST_FACTOR = 0.2  # on that cost, if the frozen blocks' output is cached
 MERGE_COST = 400.0  # of the Jobs of one generation
 
-Model = tuple[Path, list[str]]
+WeightsWithNotes = tuple[Path, list[str]]
 """The file of a model's weights, and notes on how it came about."""
 
 
@@ -151,7 +151,9 @@ class Experiment:
         label = f"Training: {name}" + (f", generation {generation}" if generation else "")
         return Step(label, _training_cost(federation, name), federation.vector_path(name, generation), run)
 
-    def _evaluation(self, kind: RowKind, model: str, make: Callable[[], Model], make_cost: float = 0) -> Step:
+    def _evaluation(
+        self, kind: RowKind, model: str, make: Callable[[], WeightsWithNotes], make_cost: float = 0
+    ) -> Step:
         evaluator = self.federation.evaluator
         path = self.federation.folder / "logits" / f"{model.replace(':', '')}.npy"
 
@@ -162,28 +164,28 @@ class Experiment:
             with atomic_write(path) as file:
                 np.save(file, evaluator.test_logits(weights))
 
-        share = UNFROZEN_SHARE if evaluator.base.caches_activations else 1
-        return Step(model, make_cost + share * len(evaluator.test.images), path, run, kind)
+        factor = CACHED_COST_FACTOR if evaluator.base.caches_activations else 1
+        return Step(model, make_cost + factor * len(evaluator.test.images), path, run, kind)
 
     # --- The models
 
-    def _base_model(self) -> Model:
+    def _base_model(self) -> WeightsWithNotes:
         base = self.federation.base
         notes = (
             [] if base.reference_summary else ["its head is untrained, because the aggregator has no labelled images"]
         )
         return base.path / BASE_WEIGHTS_FILE, notes
 
-    def _merged(self, number: int) -> Model:
+    def _merged(self, number: int) -> WeightsWithNotes:
         generation = self.generation(number)
         return generation.weights, [*generation.notes]
 
-    def _control(self, kind: RowKind, write_vectors: Callable[[Federation], dict[str, Path]]) -> Model:
+    def _control(self, kind: RowKind, write_vectors: Callable[[Federation], dict[str, Path]]) -> WeightsWithNotes:
         generation = self.federation.release(write_vectors(self.federation), control=kind.value)
         return generation.weights, [*generation.notes]
 
 
-def _local_model(federation: Federation, name: str) -> Model:
+def _local_model(federation: Federation, name: str) -> WeightsWithNotes:
     return federation.local_model(federation.train(name)), []
 
 
@@ -194,5 +196,5 @@ def _training_cost(federation: Federation, name: str) -> float:
     schedule = BatchSchedule(
         max(images, 1), settings.with_recipe_defaults(base.recipe), settings.min_steps(base.recipe)
     )
-    share = UNFROZEN_SHARE if base.caches_activations else 1
-    return images + share * TRAINING_COST * schedule.total_steps * schedule.batch_size
+    factor = CACHED_COST_FACTOR if base.caches_activations else 1
+    return images + factor * TRAINING_COST * schedule.total_steps * schedule.batch_size

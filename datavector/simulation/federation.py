@@ -105,9 +105,10 @@ class Federation:
 
     # --- Hospitals
 
-    def vector_path(self, name: str, generation: int | str = 0) -> Path:
+    def vector_path(self, name: str, variant: int | str = 0) -> Path:
+        """The file of a hospital's vector. `variant` is the number of a generation, or the name of a control."""
         (self.folder / "vectors").mkdir(parents=True, exist_ok=True)
-        return self.folder / "vectors" / f"{name}.{generation}.safetensors"
+        return self.folder / "vectors" / f"{name}.{variant}.safetensors"
 
     def train(
         self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -13,9 +14,12 @@ import numpy as np
 
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
+from datavector.data.index.loader import WHITESPACE
+from datavector.data.records import OTHER_LABELS_KEY
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list, print_line
+from datavector.utils.names import normalize_name
 
 HOSPITAL_COLUMN = "hospital"
 DEFAULT_SKEW = 0.5
@@ -32,12 +36,14 @@ class Partition:
         hospitals: each hospital's images, as its agent would read them; those marked "test" never train.
         aggregator: labelled images for the base model; may be empty.
         test: the images on which all models are compared.
+        notes: what a reader of the results must know about the division.
     """
 
     classes: Classes
     hospitals: Mapping[str, Sequence[ImageRecord]]
     aggregator: Sequence[ImageRecord]
     test: Sequence[ImageRecord]
+    notes: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -85,24 +91,35 @@ def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Par
     Args:
         options: the meaning of columns and labels. Without classes, these are the labels that the images have.
     """
-    groups = _read_groups(sources, options)
+    if OTHER_LABELS_KEY in options.labels and not options.classes:
+        raise UsageError(
+            f"data.labels has {OTHER_LABELS_KEY!r} for all labels that are not classes, but no classes are given",
+            remedy="name each label that is to be left out, or give a base model with --base",
+        )
+    by_hospital = _read_by_hospital(sources, options)
     test = [] if sources.test is None else _read_test_set(sources.test, options)
+    reference = [] if sources.aggregator is None else [*_read(sources.aggregator, options)]
+    if not options.classes:  # otherwise the labels are spelled like the classes already
+        _unify_spellings([*by_hospital.values(), test, reference])
     if not test:
-        groups = _hold_out_patients(groups, options.classes)
-        test = [record for records in groups.values() for record in records if record.split == "test"]
-    unassigned = [record for record in groups.pop("", ()) if record.split != "test"]
+        by_hospital = _hold_out_patients(by_hospital, options.classes)
+        test = [record for records in by_hospital.values() for record in records if record.split == "test"]
+    unassigned = [record for record in by_hospital.pop("", ()) if record.split != "test"]
     if sources.num_hospitals:
-        (records,) = groups.values()
-        groups = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed)
-    aggregator = _aggregator_images(sources, options, unassigned)
-    names = hospital_names(groups)
-    hospitals = dict(sorted((names[value], records) for value, records in groups.items()))
+        (records,) = by_hospital.values()
+        by_hospital = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed)
+    aggregator = _aggregator_images(reference, unassigned)
+    names = hospital_names(by_hospital)
+    hospitals = dict(sorted((names[value], records) for value, records in by_hospital.items()))
     training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
     _require_disjoint(training, test)
     classes = options.classes or ImageDataset(training, options.classes).observed_classes
     with prefix_data_errors("test set"):
         ImageDataset(test, classes).require_known_labels()
-    return Partition(classes, hospitals, aggregator, sorted(test))
+    notes = [*_notes_on_patients(hospitals, training, test), *notes_on_names(names)]
+    for note in notes:
+        print_line(f"note: {note}")
+    return Partition(classes, hospitals, aggregator, sorted(test), notes)
 
 
 @contextmanager
@@ -127,7 +144,7 @@ def _read_test_set(source: Path, options: ManifestOptions) -> list[ImageRecord]:
     return [record for record in records if record.split == "test"] or records
 
 
-def _read_groups(sources: Sources, options: ManifestOptions) -> dict[str, list[ImageRecord]]:
+def _read_by_hospital(sources: Sources, options: ManifestOptions) -> dict[str, list[ImageRecord]]:
     """Read the records by hospital. Those under "" belong to none; under --hospitals there is one group."""
     if len(sources.paths) > 1 or sources.num_hospitals:
         named = zip(_source_names(sources.paths), sources.paths, strict=True)
@@ -142,15 +159,24 @@ def _read_groups(sources: Sources, options: ManifestOptions) -> dict[str, list[I
         images = _read(path, replace(options, subgroup_columns=(column,)))
     except UsageError as error:
         raise UsageError(error.message, remedy=f"{remedy}; {error.remedy}") from error
-    groups: dict[str, list[ImageRecord]] = {}
+    by_hospital: dict[str, list[ImageRecord]] = {}
     for record in images:
-        groups.setdefault(next(iter(record.subgroups.values()), ""), []).append(record)
+        by_hospital.setdefault(next(iter(record.subgroups.values()), ""), []).append(record)
     # A hospital with nothing but test images is an external test set.
-    for value in [value for value, records in groups.items() if all(record.split == "test" for record in records)]:
-        groups[""] = [*groups.pop(value), *groups.get("", ())]
-    if len(groups.keys() - {""}) < 2:
+    for value in [value for value, records in by_hospital.items() if all(record.split == "test" for record in records)]:
+        by_hospital[""] = [*by_hospital.pop(value), *by_hospital.get("", ())]
+    if len(by_hospital.keys() - {""}) < 2:
         raise UsageError(f"{path} does not name two hospitals with training images", remedy=remedy)
-    return groups
+    return by_hospital
+
+
+def _unify_spellings(sources: Sequence[list[ImageRecord]]) -> None:
+    """Give labels that differ only in capitalisation or white space their most frequent spelling, in place."""
+    counts = Counter(label for records in sources for record in records for label in record.labels)
+    most_frequent = {normalize_name(label, WHITESPACE): label for label, _ in reversed(counts.most_common())}
+    spellings = {label: most_frequent[normalize_name(label, WHITESPACE)] for label in counts}
+    for records in sources:
+        records[:] = [replace(record, labels=tuple(spellings[label] for label in record.labels)) for record in records]
 
 
 def _source_names(paths: Sequence[Path]) -> list[str]:
@@ -162,45 +188,45 @@ def _source_names(paths: Sequence[Path]) -> list[str]:
     return [f"hospital-{number}" for number in range(1, len(paths) + 1)]
 
 
-def _hold_out_patients(groups: Mapping[str, Sequence[ImageRecord]], classes: Classes) -> dict[str, list[ImageRecord]]:
+def _hold_out_patients(
+    by_hospital: Mapping[str, Sequence[ImageRecord]], classes: Classes
+) -> dict[str, list[ImageRecord]]:
     """Mark TEST_SHARE of the patients as "test", unless the data mark some already."""
-    if any(record.split == "test" for group in groups.values() for record in group):
-        return {name: [*group] for name, group in groups.items()}
-    # Without a patient ID the file name stands for the patient, and hospitals may number their files alike.
-    records = [
-        replace(record, group=record.group or f"{name}/{record.label}/{record.study or record.path.name}")
-        for name, group in groups.items()
-        for record in group
+    if any(record.split == "test" for records in by_hospital.values() for record in records):
+        return {name: [*records] for name, records in by_hospital.items()}
+    # Without a patient ID the study or file stands for the patient. Hospitals and folders may number their files alike.
+    pooled = [
+        replace(record, group=record.group or f"{name}/{record.study or '/'.join(record.path.parts[-2:])}")
+        for name, records in by_hospital.items()
+        for record in records
     ]
-    divided = ImageDataset(records, classes).with_splits(validation=0, seed=0, test=TEST_SHARE)
+    divided = ImageDataset(pooled, classes).with_splits(validation=0, seed=0, test=TEST_SHARE)
     held_out = {record.image_refs for record in divided.subset("test")}
     if not held_out:
         raise DataError(
-            f"{format_count(len(records), classes.unit)} are too few to hold out test patients",
+            f"{format_count(len(pooled), classes.unit)} are too few to hold out test patients",
             remedy="give test images with --test, or at least 25 patients of each class",
         )
     print_line(f"no test images are given, so {TEST_SHARE:.0%} of the patients are held out")
     return {
-        name: [replace(record, split="test") if record.image_refs in held_out else record for record in group]
-        for name, group in groups.items()
+        name: [replace(record, split="test") if record.image_refs in held_out else record for record in records]
+        for name, records in by_hospital.items()
     }
 
 
-def _aggregator_images(
-    sources: Sources, options: ManifestOptions, unassigned: Sequence[ImageRecord]
-) -> list[ImageRecord]:
-    """The images of --aggregator-images, or else the manifest's rows that name no hospital, if they suffice."""
-    if sources.aggregator is not None:
-        records = [record for record in _read(sources.aggregator, options) if record.split != "test"]
+def _aggregator_images(given: Sequence[ImageRecord], unassigned: Sequence[ImageRecord]) -> list[ImageRecord]:
+    """The images given by --aggregator-images, or else the manifest's rows that name no hospital, if they suffice."""
+    if given:
+        records = [record for record in given if record.split != "test"]
     else:
         records = [*unassigned] if len(unassigned) >= MIN_REFERENCE_IMAGES else []
-    if unassigned and (sources.aggregator is not None or not records):
+    if unassigned and (given or not records):
         print_line(f"left out: {format_count(len(unassigned), 'row')} without a hospital")
     return [replace(record, split="") for record in records]
 
 
 def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecord]) -> None:
-    """Refuse test images that also train, and warn of test patients whose names do."""
+    """Refuse test images that also train."""
     files = {(path.resolve(), frame) for record in training for path, frame in record.image_refs}
     shared = sum(any((path.resolve(), frame) in files for path, frame in record.image_refs) for record in test)
     if shared:
@@ -208,12 +234,22 @@ def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecor
             f"{shared} of the {len(test)} test images are also training images",
             remedy="give a test set of other patients, or leave --test out to hold some out",
         )
-    patients = {record.group for record in training} & {record.group for record in test} - {""}
-    if patients:
-        print_line(
-            f"warning: {format_count(len(patients), 'patient ID')} of the test set also occur in training; if these "
-            "are the same people, all figures are too high"
+
+
+def _notes_on_patients(
+    hospitals: Mapping[str, Sequence[ImageRecord]], training: Sequence[ImageRecord], test: Sequence[ImageRecord]
+) -> Iterator[str]:
+    """Point out patients who seem to be both in training and in the test set, or at several hospitals."""
+    leaked = {*map(patient_id, training)} & {*map(patient_id, test)}
+    if leaked:
+        yield (
+            f"the test set shares {format_count(len(leaked), 'patient ID or file', 'patient IDs or files')} with "
+            "training; if these are the same people, all figures are too high"
         )
+    hospital_counts = Counter(patient for records in hospitals.values() for patient in {*map(patient_id, records)})
+    shared = sum(count > 1 for count in hospital_counts.values())
+    if shared:
+        yield f"hospitals share {format_count(shared, 'patient ID')}; each ID counts as one person"
 
 
 def by_patient(records: Iterable[ImageRecord]) -> list[list[ImageRecord]]:
@@ -266,6 +302,12 @@ def hospital_names(values: Iterable[str]) -> dict[str, str]:
             number += 1
         names[value] = name
     return names
+
+
+def notes_on_names(names: Mapping[str, str]) -> list[str]:
+    """Explain those results of `hospital_names` that differ from their value."""
+    renamed = [f"{name} for {value!r}" for value, name in names.items() if name != value]
+    return [f"Hospital names: {', '.join(renamed)}"] if renamed else []
 
 
 def _slug(value: str) -> str:

@@ -10,12 +10,18 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from agent.settings import AgentSettings
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
+from datavector.artifacts.checkpoints.locate import split_key
+from datavector.artifacts.reference_images import load_reference
 from datavector.backbones.factory import NetworkOptions
-from datavector.data import DecodedImages, ImageDataset, ManifestOptions
+from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import UsageError
+from datavector.labels import MIN_TRAINING_IMAGES, UNKNOWN, mask_rare_classes
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital, decode
@@ -27,20 +33,21 @@ from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import sha256_file, write_json
 
 INPUTS_FILE = "inputs.json"
-RESULT_FOLDERS = ("vectors", "logits")
+RESULT_FILES = ("*/vectors/*", "*/logits/*", "results.json")
 
 
 def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
-    """Record a simulation's inputs in its working folder, so that a later run resumes only with the same ones.
+    """Record a simulation's inputs, so that a later run resumes only with the same ones.
 
-    If the recorded inputs differ, a folder that has results is refused, and one that has none yet is emptied.
+    If the recorded inputs differ, a simulation that has results is refused, and one that has none yet is emptied. The
+    record lies beside the working folder, so that it still protects the results after that folder is deleted.
 
     Args:
         options: the settings that affect results, keyed by the name that the error shows.
     """
     inputs = json.loads(json.dumps({"images": _fingerprint(partition), **options}, default=str))
-    path = folder / INPUTS_FILE
-    if path.is_file() and any((folder / name).is_dir() and any((folder / name).iterdir()) for name in RESULT_FOLDERS):
+    path = folder.parent / INPUTS_FILE
+    if path.is_file() and any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
         earlier = json.loads(path.read_bytes())
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
@@ -63,6 +70,14 @@ def _fingerprint(partition: Partition) -> str:
             files = [(file_digest(path), frame) for path, frame in record.image_refs]
             digest.update(json.dumps([owner, record.labels, record.split, record.group, files]).encode())
     return digest.hexdigest()
+
+
+def weights_digests(weights: Path | str | None) -> list[str]:
+    """Hash the local file, or the files of the local folder, that `--weights` names."""
+    if weights is None:
+        return []
+    path, _key = split_key(weights)
+    return [_file_digest(file) for file in (sorted(path.iterdir()) if path.is_dir() else [path])]
 
 
 def _file_digest(path: Path) -> str:
@@ -118,16 +133,37 @@ def load_federation(
 
 
 def notes_on_test_set(federation: Federation) -> list[str]:
-    """Return warnings about the test set: missing classes, and copies of training images."""
+    """Return warnings about the test set: missing classes, and copies of hospitals' or the aggregator's images."""
     test = federation.evaluator.test
     counts = ImageDataset(test.records, federation.base.classes).class_counts
     notes = [f"the test set has no image of {name!r}" for name in federation.base.classes if not counts[name]]
-    trained = {digest for hospital in federation.hospitals.values() for digest in _pixel_digests(hospital.train)}
-    copies = sum(digest in trained for digest in _pixel_digests(test))
+    used = [
+        part.images.numpy() for hospital in federation.hospitals.values() for part in (hospital.train, hospital.val)
+    ]
+    reference = load_reference(federation.base)
+    if reference is not None:
+        used.append(reference.images.transpose(0, 3, 1, 2))
+    used_digests = {digest for images in used for digest in _pixel_digests(images)}
+    copies = sum(digest in used_digests for digest in _pixel_digests(test.images.numpy()))
     if copies:
         notes.append(f"{copies} of the {len(test.images)} test images have the same pixels as a training image")
     return notes
 
 
-def _pixel_digests(images: DecodedImages) -> list[bytes]:
-    return [hashlib.sha256(image.tobytes()).digest() for image in images.images.numpy()]
+def notes_on_training(federation: Federation, generations: int | None) -> list[str]:
+    """Return warnings about hospitals that cannot train, and about requested generations that cannot run."""
+    notes = [
+        f"{name} learns nothing: it has too few classes with {MIN_TRAINING_IMAGES} or more training images"
+        for name, hospital in federation.hospitals.items()
+        if (mask_rare_classes(hospital.train.labels.numpy(), len(federation.base.classes)) == UNKNOWN).all()
+    ]
+    if generations is not None and federation.last_generation < generations:
+        reason = (
+            "the agents' settings, such as training.max_generation," if federation.base.trained else "such networks"
+        )
+        notes.append(f"the last generation is {federation.last_generation}, as {reason} allow no further retraining")
+    return notes
+
+
+def _pixel_digests(images: NDArray[np.uint8]) -> list[bytes]:
+    return [hashlib.sha256(image.tobytes()).digest() for image in images]

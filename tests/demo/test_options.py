@@ -99,7 +99,7 @@ def test_a_site_that_no_image_names_is_refused(tmp_path: Path):
 def test_the_columns_that_name_hospitals_are_offered_instead_of_a_wrong_one(tmp_path: Path, column: str):
     with pytest.raises(UsageError, match=f"column '{column}'.*file, label, split, site, clinic") as caught:
         checked(tmp_path, data=two_sites(tmp_path / "data"), split_column=column)
-    assert caught.value.remedy == "give --split-column site"
+    assert caught.value.remedy == "give --hospital-column site"
 
 
 def test_too_few_images_of_one_class_are_told_from_a_wrong_column(tmp_path: Path):
@@ -131,3 +131,11 @@ def test_every_other_wrong_option_is_refused_and_nothing_is_written(tmp_path: Pa
             checked(tmp_path, **options)
     assert checked(tmp_path) is None
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_rows_without_a_split_train_and_surplus_hospitals_are_named(tmp_path: Path):
+    lines = [f"{site}{label}.png,{label},,{site}," for site in "xyz" for label in "ab"]
+    source = checked(tmp_path, data=table(tmp_path / "data", *lines, "test.png,a,test,,"), hospitals=2)
+    assert source is not None
+    assert [*source.hospitals] == ["x", "y"]
+    assert source.notes == ["Left out: z; a larger --hospitals includes them"]

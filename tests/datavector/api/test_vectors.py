@@ -36,6 +36,14 @@ def test_a_vector_is_the_difference_of_the_parameters():
         np.testing.assert_array_equal(delta, (FINE_TUNED[0][name] - BASE[name]).numpy(), strict=True)
 
 
+def test_a_base_that_was_trained_along_with_its_model_causes_a_warning():
+    model = network(0)
+    base = model.state_dict()
+    model.load_state_dict(network(1).state_dict())
+    with pytest.warns(UserWarning, match="deepcopy"):
+        compute_vector(base, model.state_dict())
+
+
 def test_the_weighted_mean_weights_each_vector_by_its_own_samples():
     merged = merge_vectors(VECTORS[:2], method="weighted-mean", samples=[40, 60])
     for name, delta in merged.items():

@@ -1,5 +1,6 @@
 import csv
 import json
+import shutil
 
 import numpy as np
 import pytest
@@ -73,6 +74,18 @@ def test_an_interrupted_simulation_resumes_and_other_inputs_are_refused(simulate
     assert (vectors / "north.0.safetensors").stat().st_mtime_ns == written
     with pytest.raises(UsageError, match="differs in: settings"):
         simulate(rows="alone", epochs=2)
+
+
+def test_notes_name_copies_of_the_aggregators_images_a_hospital_that_cannot_train_and_capped_generations(
+    simulate, images, tmp_path
+):
+    shutil.copytree(images / "test", tmp_path / "copies")
+    draw_images(tmp_path / "tiny", seed=9, images=4)
+    data = [images / "north", tmp_path / "tiny"]
+    copies, untrained, capped = simulate(data, aggregator_images=tmp_path / "copies", rows="base", generations=5).notes
+    assert copies.startswith("36 of the 36 test images")
+    assert untrained.startswith("tiny learns nothing")
+    assert capped.startswith("the last generation is 3")
 
 
 @pytest.mark.parametrize("kind", [{"labels": "multilabel"}, {"pictures": 2}], ids=["multi-label", "cases"])

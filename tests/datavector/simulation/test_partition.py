@@ -1,4 +1,5 @@
 import csv
+import shutil
 from pathlib import Path
 
 import pytest
@@ -7,7 +8,7 @@ from datavector.data import ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.simulation.partition import Partition, Sources, deal_patients, hospital_names, read_partition
-from datavector.simulation.workspace import prepare_folder
+from datavector.simulation.workspace import prepare_folder, weights_digests
 from tests.integration.conftest import CLASSES, draw_images
 
 
@@ -135,3 +136,50 @@ def test_hospitals_get_distinct_names_that_certificates_can_have():
         "ca": "ca-2",
         "東京": "hospital",
     }
+
+
+def test_a_class_that_hospitals_spell_differently_is_one_class(images, tmp_path):
+    shutil.copytree(images / "south/scans", tmp_path / "south")
+    (tmp_path / "south/nevus").rename(tmp_path / "south/Nevus")
+    sources = Sources([images / "North/scans", tmp_path / "south"], test=images / "test/scans")
+    partition = read_partition(sources, ManifestOptions(), seed=0)
+    assert partition.classes == CLASSES
+    assert {record.label for record in partition.hospitals["south"]} == set(CLASSES)
+
+
+def test_the_frames_of_a_file_are_held_out_together_whatever_their_labels(tmp_path):
+    lines = ["file,frame,label,hospital"]
+    for number in range(60):
+        (tmp_path / f"{number}.tif").touch()
+        lines += [f"{number}.tif,{frame},{label},{'xy'[number % 2]}" for frame, label in enumerate("ab", start=1)]
+    (tmp_path / "frames.csv").write_text("\n".join(lines), encoding="utf-8")
+    partition = read_partition(Sources([tmp_path / "frames.csv"]), ManifestOptions(), seed=0)
+    assert (len(partition.test), len(paths(partition.test))) == (24, 12)
+    assert partition.notes == []
+
+
+def test_patients_on_both_sides_and_at_several_hospitals_are_noted(images, tmp_path):
+    north, south, test = (
+        write_manifest(tmp_path / f"{name.lower()}.csv", images / name, lambda *_: "")
+        for name in ("North", "south", "test")
+    )
+    leak, shared = read_partition(Sources([north, south], test=test), ManifestOptions(), seed=0).notes
+    assert "45 patient IDs or files with training" in leak
+    assert "hospitals share 45 patient IDs" in shared
+
+
+def test_skipping_all_other_labels_needs_classes(images):
+    with pytest.raises(UsageError, match="--base"):
+        read_partition(Sources([images / "North/scans"], num_hospitals=2), ManifestOptions(labels={"*": ""}), seed=0)
+
+
+def test_results_stay_protected_after_the_working_folder_is_deleted(tmp_path):
+    weights = tmp_path / "backbone.pth"
+    weights.write_bytes(b"first")
+    partition = Partition(Classes(CLASSES), {}, [], [])
+    prepare_folder(tmp_path / "work", partition, {"weights": weights_digests(f"{weights}#ema")})
+    (tmp_path / "results.json").touch()
+    shutil.rmtree(tmp_path / "work")
+    weights.write_bytes(b"other")
+    with pytest.raises(UsageError, match="differs in: weights"):
+        prepare_folder(tmp_path / "work", partition, {"weights": weights_digests(f"{weights}#ema")})
