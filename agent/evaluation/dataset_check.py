@@ -32,7 +32,7 @@ from datavector.labels import Classes, multilabel_classes
 from datavector.training.activation_cache import count_batches
 from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
-from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes
+from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS
 from datavector.training.inference import INFERENCE_BATCH_SIZES
 from datavector.training.lr_schedule import BatchSchedule
@@ -161,7 +161,7 @@ def estimate_training_cost(
     disk = estimate_state_bytes(
         model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
     )
-    disk += activation_cache_bytes(model, image_count)
+    disk += activation_cache_bytes(model, image_count) + retraining_bytes(model)
     return (
         f"{format_duration(seconds)} for {passes:.0f} epochs of {model.architecture} at {model.input.size} pixels "
         f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk"

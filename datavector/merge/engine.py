@@ -85,7 +85,7 @@ def merge_vectors(
         method: Name of a registered merge method.
         parameters: Overrides of the method's default parameters.
         output: Replaced atomically.
-        participation: Fraction of all hospitals that these vectors come from. The others count as zero vectors.
+        participation: Fraction of all hospitals that these vectors come from. It scales the merged vector.
         batchnorm_statistics: BatchNorm running statistics by tensor name. Those that are omitted are copied from theta.
         progress: Called with the merged and the total number of elements.
 

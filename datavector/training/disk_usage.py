@@ -12,6 +12,7 @@ FLOAT16_BYTES = 2
 # Peak disk usage in copies of the trainable weights: the best epoch's weights, plus two checkpoints while one replaces
 # the other. A checkpoint holds the weights and AdamW's two moments.
 PEAK_TRAINABLE_COPIES = 1 + 2 * 3
+RETRAINING_COPIES = 3  # The first training's weights and vector stay, and the merged model is downloaded.
 
 
 def estimate_state_bytes(
@@ -36,3 +37,8 @@ def activation_cache_bytes(base: BaseModel, num_images: int) -> int:
     if not base.caches_activations:
         return 0
     return FLOAT16_BYTES * num_images * base.layout.by_name["encoder.pos_embedding"].elements
+
+
+def retraining_bytes(base: BaseModel) -> int:
+    """Return the space that retraining from a merged model needs beyond the first training, or 0 if there is none."""
+    return RETRAINING_COPIES * base.trainable_layout.size if base.trained else 0
