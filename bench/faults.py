@@ -52,7 +52,6 @@ def shuffle_labels(images: DecodedImages, _classes: int) -> DecodedImages:
 
 
 FAULTS: Mapping[str, Fault] = {
-    "none": Fault(),
     "inverted images": Fault(invert_images),
     "labels shifted by one": Fault(shift_labels),
     "random labels": Fault(shuffle_labels),
@@ -63,9 +62,9 @@ FAULTS: Mapping[str, Fault] = {
 def main() -> None:
     for run in open_runs(create_runs_parser(__doc__).parse_args()):
         *honest, faulty = run.federation.hospitals
+        variants = {name: train_faulty_vector(run.federation, faulty, name, fault) for name, fault in FAULTS.items()}
         rows = {}
-        for name, fault in FAULTS.items():
-            variant = train_faulty_vector(run.federation, faulty, name, fault)
+        for name, variant in {"none": run.federation, **variants}.items():
             for partners in (honest[:1], honest):
                 rows[f"{name}, {1 + len(partners)} hospitals"] = merge_and_evaluate(variant, [faulty, *partners])
         print_table(f"{run.name}: mistakes of {faulty}", (*METRIC_TITLES.values(), "Quarantined"), rows)

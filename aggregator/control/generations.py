@@ -6,8 +6,8 @@ contributed to a version, hospitals that connect retrain from it, and their vect
 
 A version's *start model* is the model that its vectors are added to: the base model in generation 0, and later an
 earlier version (see `Generations.start`). The version adds each hospital's newest vector, unless the start model
-already contains it. A hospital that has not retrained still counts in the mean, with a zero update, so those that
-retrain early get no extra weight.
+already contains it. A hospital that has not retrained still counts, and shortens the merged update, so a few that
+retrain early move the model only a little.
 
 After the last generation, a hospital retrains only to complete a *cohort* (an anonymity set, see `anonymity_cohorts`),
 so that another hospital's new vector is not released alone. That starts no new generation: such a vector has the
