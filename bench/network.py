@@ -26,6 +26,7 @@ from datavector.data import DecodedImages, ImageRecord
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import fill_graph
 from datavector.release.onnx_session import open_model
+from datavector.training.device import autocast, training_dtype
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
@@ -102,6 +103,7 @@ def train_as_hospital(folder: str) -> None:
 
 def create_plain_step(base: BaseModel, images: DecodedImages) -> Callable[[], None]:
     """Create a training step that does nothing but its arithmetic. Frozen blocks are run beforehand."""
+    cpu = torch.device("cpu")
     network = build_model(base).train()
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4)
@@ -112,7 +114,9 @@ def create_plain_step(base: BaseModel, images: DecodedImages) -> Callable[[], No
 
     def step() -> None:
         optimiser.zero_grad()
-        functional.cross_entropy(network(inputs), images.labels).backward()
+        with autocast(cpu, training_dtype(cpu, base)):
+            logits = network(inputs)
+        functional.cross_entropy(logits.float(), images.labels).backward()
         optimiser.step()
 
     return step
