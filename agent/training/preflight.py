@@ -148,7 +148,7 @@ def check_device(settings: AgentSettings) -> str:
         probe_gpu,
     )
 
-    threads = f"{torch.get_num_threads()} threads"
+    threads = format_count(torch.get_num_threads(), "thread")
     gpu_problem = detect_outdated_driver()
     selected = choose_device(settings.training.device)
     if selected.type == "cpu":
