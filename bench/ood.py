@@ -30,10 +30,10 @@ from datavector.demo.images.synthetic import hospital_look
 from datavector.release import OOD_OUTPUT_DECLARATION, OOD_SCORE
 from datavector.release.onnx_graph import add_ood_score, embed, extract_features, feature_tensor_name, fill_graph
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import THRESHOLD_STDS, OodDetector
+from datavector.release.ood import OodDetector, threshold_stds_for
 
 KINDS = ("skin", "brain", "synthetic lesions", "synthetic films")
-THRESHOLDS_STDS = (2.0, 2.5, THRESHOLD_STDS, 3.5, 4.0)
+THRESHOLDS_STDS = (2.0, 2.5, 3.0, 3.5, 4.0)
 SYNTHETIC_SIZE = 160  # pixels
 COLOURS = ("white", "black", "grey", "tan", "sienna", "red", "navy")
 TIMED_REQUESTS = 15
@@ -97,7 +97,7 @@ class ScoredModel:
         self.input = base.input
         self.reference_images = len(reference.labels)
         features = extract_features(base, weights, embed(base, reference.images))
-        detector = OodDetector.fit(features)
+        detector = OodDetector.fit(features, threshold_stds_for(base.recipe))
         if detector is None:
             raise SystemExit(f"the reference set of {base.path} is too small for an OOD detector")
         alternatives = [OodDetector.fit(features, stds) for stds in THRESHOLDS_STDS]

@@ -35,7 +35,7 @@ from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_sta
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.release.evaluation import evaluate_reference_set
-from datavector.release.ood import OodDetector
+from datavector.release.ood import OodDetector, threshold_stds_for
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.fs import sha256_file
@@ -211,7 +211,8 @@ class VersionBuilder:
             "head": refit.report.model_dump(mode="json", exclude=None if refit.report.guests else {"guests"}),
             "evaluation": evaluate_reference_set(refit.held_out_results),
         }
-        detector = None if refit.features is None else OodDetector.fit(refit.features)
+        threshold_stds = threshold_stds_for(self.base.recipe)
+        detector = None if refit.features is None else OodDetector.fit(refit.features, threshold_stds)
         if detector:
             store.save_ood_detector(name, detector.pack())
         write_release(

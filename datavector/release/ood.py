@@ -14,11 +14,15 @@ from dataclasses import dataclass
 import numpy as np
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
+from datavector.artifacts.training_recipe import Recipe
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
 # The threshold, in standard deviations above the mean distance. docs/benchmarks.md#guards has the error rates.
 THRESHOLD_STDS = 3.0
+# Full fine-tuning spreads the classes apart, so foreign images stand out less. On hospitals' held-out patients, this
+# flags at most 3% of the images and 81 to 100% of foreign ones; 3.0 flags as few as 52% of those.
+FULL_FINE_TUNING_THRESHOLD_STDS = 2.5
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about
 # the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
@@ -91,6 +95,11 @@ class OodDetector:
                 "the release's out-of-distribution detector is damaged", remedy="contact the aggregator's operator"
             )
         return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]))
+
+
+def threshold_stds_for(recipe: Recipe) -> float:
+    """Return the threshold for releases of a base model with this recipe."""
+    return FULL_FINE_TUNING_THRESHOLD_STDS if recipe.is_full_fine_tuning else THRESHOLD_STDS
 
 
 def _fit(features: FloatArray) -> OodDetector:

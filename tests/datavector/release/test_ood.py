@@ -9,10 +9,11 @@ import onnx
 import pytest
 
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, full_fine_tuning_recipe
 from datavector.release import MODEL_FILE, OOD_OUTPUT_DECLARATION, OOD_SCORE
 from datavector.release.onnx_graph import extract_features
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import MIN_IMAGES, OodDetector
+from datavector.release.ood import MIN_IMAGES, OodDetector, threshold_stds_for
 from datavector.release.parity_probes import generate_probes
 from datavector.release.predict import Model
 from datavector.release.verify import verify_release
@@ -80,3 +81,8 @@ def test_the_distance_is_a_number_for_any_picture_and_changes_no_answer(release:
         assert np.isfinite(distance).all()
         for found, expected in zip((logits, probabilities), without.run(None, {"images": images}), strict=True):
             np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+def test_full_fine_tuning_has_a_lower_threshold_and_older_base_models_keep_theirs():
+    assert threshold_stds_for(full_fine_tuning_recipe(any_orientation=False)) == 2.5
+    assert threshold_stds_for(LAST_BLOCKS_RECIPE) == 3.0
