@@ -11,7 +11,7 @@ from aggregator.cluster.api_client import parse_quantity
 from aggregator.resources.policy import Resources
 
 MIB = 2**20
-# A Job's peak memory was 820 MiB with 84 MiB of weights (DINOv2-small), and 2,090 MiB with 327 MiB (ViT-B).
+# A Job's peak memory was 760 MiB with 84 MiB of weights (DINOv2-small), and 2,090 MiB with 327 MiB (ViT-B).
 MEMORY_PER_WEIGHT_BYTE = 7
 MEMORY_STEP_MIB = 256  # the default request is rounded up to a multiple of this
 MIN_MEMORY_REQUEST_MIB = 1024

@@ -69,7 +69,7 @@ def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_
 
     Args:
         gram: Inner products of the vectors, `(num_vectors, num_vectors)`.
-        head_norms: Norms of the hospitals' trained heads, which `gram` excludes.
+        head_norms: Norms of the hospitals' trained heads, which `gram` excludes if each hospital fitted its own.
         train_steps: Length of each hospital's training, in any common unit.
 
     Returns:

@@ -20,8 +20,7 @@ from datavector.errors import ReleaseError
 MIN_IMAGES = 20  # fewer cannot give a threshold
 # The threshold, in standard deviations above the mean distance. docs/benchmarks.md#guards has the error rates.
 THRESHOLD_STDS = 3.0
-# Full fine-tuning spreads the classes apart, so foreign images stand out less. On hospitals' held-out patients, this
-# flags at most 3% of the images and 81 to 100% of foreign ones; 3.0 flags as few as 52% of those.
+# Full fine-tuning spreads the classes apart, so foreign images stand out less: with DINOv2, 3.0 missed up to half.
 FULL_FINE_TUNING_THRESHOLD_STDS = 2.5
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about

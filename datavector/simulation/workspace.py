@@ -47,15 +47,15 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
     """
     inputs = json.loads(json.dumps({"images": _fingerprint(partition), **options}, default=str))
     path = folder.parent / INPUTS_FILE
-    if path.is_file() and any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
-        earlier = json.loads(path.read_bytes())
+    earlier = json.loads(path.read_bytes()) if path.is_file() else {}
+    if any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
             raise UsageError(
                 f"{folder.parent} holds a simulation that differs in: {', '.join(changed)}",
                 remedy="give another folder with --output, or remove this one",
             )
-    elif not path.is_file() or json.loads(path.read_bytes()) != inputs:
+    elif earlier != inputs:
         shutil.rmtree(folder, ignore_errors=True)  # no results yet: say, the last run failed on bad input
     folder.mkdir(parents=True, exist_ok=True)
     write_json(path, inputs)
