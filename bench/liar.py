@@ -33,7 +33,7 @@ def main() -> None:
         first, second = map(classes.index, arguments.swap)
         rows = {}
         for name, federation in scenarios(run.federation, first, second):
-            with patch("aggregator.pipeline.head_refit.find_contradicting_hospitals", side_effect=lambda *_: {}):
+            with patch("aggregator.pipeline.head_refit.find_contradicting_hospitals", side_effect=lambda *_, **__: {}):
                 rows[f"{name}, not screened"] = release_and_evaluate(federation, "not-screened", first)
             rows[f"{name}, screened"] = release_and_evaluate(federation, "screened", first)
         print_table(run.name, (*METRIC_TITLES.values(), f"Recall of {classes[first]}", "Notes"), rows)
