@@ -216,7 +216,7 @@ class VisitSettings(Section):
         default=10,
         gt=0,
         description="Maximum distance of a release from the base model, as a multiple of the norm of this hospital's "
-        "vector. Benign releases stay below 3, unless other hospitals have far more images.",
+        "vector. Benign releases stay below 3, unless this hospital learnt far less than the others.",
     )
     images_per_direction: int = Field(
         default=MIN_IMAGES_PER_DIMENSION,

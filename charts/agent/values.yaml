@@ -134,7 +134,7 @@ visits:
   # Evaluate releases on this hospital's images. Its vector is merged either way.
   enabled: true
   # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
-  # releases stay below 3, unless other hospitals have far more images.
+  # releases stay below 3, unless this hospital learnt far less than the others.
   largestDistance: 10
   # Training images required per projection dimension before feature statistics are sent.
   imagesPerDirection: 8
