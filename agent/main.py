@@ -42,6 +42,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training import preflight
 from agent.training.finetune import TrainingInputs, contribute, load_images, report_progress
+from agent.training.gpu_wait import retry_while_gpu_busy
 from agent.training.retraining import TRANSIENT_ERRORS, delete_retraining_files, retrain
 from agent.training.time_window import unknown_zone
 from agent.transport.client import Client
@@ -282,7 +283,8 @@ def poll_releases(agent: Agent, ready: TrainingInputs, vector: VectorInfo, *, on
             if offer.version and settings.visits.enabled:
                 skip_reason = visitor.skip_reason(offer)
                 if not skip_reason:
-                    summary = visitor.visit(offer, agent.state.visit)
+                    visit = partial(visitor.visit, offer, agent.state.visit)
+                    summary = retry_while_gpu_busy(agent, f"the evaluation of {offer.version}", visit)
                     logger.info("looking at %s: %s", offer.version, summary)
                     outcome = "done"
             if trains:
@@ -315,6 +317,7 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
     from agent.training.evaluation_visit import Visitor
     from agent.training.private_visit import GuestVisitor
     from datavector.training.device import choose_device
+    from datavector.training.precision import feature_dtype
 
     settings = agent.settings
     device = choose_device(settings.training.device)
@@ -344,6 +347,7 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
         page=agent.state.page,
         device=device,
         about=read_about(settings.about).stated() if settings.about else {},
+        feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
     )
 
 

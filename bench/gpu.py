@@ -20,41 +20,49 @@ from bench.network import BATCH_SIZE, CLASSES, export_model, print_columns, rand
 from bench.resources import fastest_seconds
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build_model, create_base, preprocess
+from datavector.backbones.factory import NetworkOptions, build_model, create_base, preprocess
 from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.onnx_session import Runtime, open_model
 from datavector.training.activation_cache import cache_activations
-from datavector.training.device import choose_device, find_matching_gpus, training_dtype
+from datavector.training.device import choose_device, find_matching_gpus, list_gpus, move_model
+from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
-INPUT_SIZES = {"dinov2_small": 126, "efficientnet_lite0": 128}  # pixels, by architecture
-GPU_ONLY_INPUT_SIZES = {"dinov2_base": 224}
-IMAGES_BY_DEVICE = {"cpu": 32, "cuda": 4096}
+NETWORKS: dict[str, NetworkOptions] = {
+    "dinov2_small, 126": {"architecture": "dinov2_small"},
+    "with --blocks 2": {"architecture": "dinov2_small", "blocks": 2},
+    "efficientnet_lite0, 128": {"architecture": "efficientnet_lite0"},
+}
+GPU_ONLY_NETWORKS: dict[str, NetworkOptions] = {"dinov2_base, 224": {"architecture": "dinov2_base", "size": 224}}
+CPU_IMAGES = 32
+GPU_IMAGES = 4096
 MERGED_VECTORS = 4
 
 
 def main() -> None:
     device = choose_device("auto")
-    sizes = INPUT_SIZES if device.type == "cpu" else INPUT_SIZES | GPU_ONLY_INPUT_SIZES
+    networks = NETWORKS if device.type == "cpu" else NETWORKS | GPU_ONLY_NETWORKS
     columns = {}
-    for architecture, size in sizes.items():
+    for title, options in networks.items():
         with tempfile.TemporaryDirectory(prefix="dv-bench-") as name:
             folder = Path(name)
-            base = create_base(folder / "base", architecture=architecture, classes=CLASSES, weights="random", size=size)
+            base = create_base(folder / "base", classes=CLASSES, **options | {"weights": "random"})
             cells = measure_training(base, folder, device) | measure_merge(base, folder) | measure_inference(base)
-            columns[f"{architecture}, {size}"] = cells
-    gpus = [torch.cuda.get_device_name(gpu) for gpu in find_matching_gpus()] if device.type == "cuda" else []
-    print_columns(f"{len(gpus)} x {gpus[0]}" if gpus else "No GPU: the CPU", columns)
+            columns[title] = cells
+    gpus = f"{len(find_matching_gpus(device))} x {list_gpus(device)[0]}"
+    print_columns("No GPU: the CPU" if device.type == "cpu" else gpus, columns)
 
 
 def measure_training(base: BaseModel, folder: Path, device: torch.device) -> dict[str, str]:
-    images = random_images(base.input.size, IMAGES_BY_DEVICE[device.type])
+    images = random_images(base.input.size, CPU_IMAGES if device.type == "cpu" else GPU_IMAGES)
     frozen_rate = "none"
     if base.caches_activations:
         started = time.perf_counter()
-        images = replace(images, images=cache_activations(base, images.images, folder / "activations", device))
+        dtype = training_dtype(device, base)
+        activations = cache_activations(base, images.images, folder / "activations", device, dtype=dtype)
+        images = replace(images, images=activations)
         frozen_rate = f"{len(images) / (time.perf_counter() - started):.0f}"
     plain_rate = plain_training_rate(base, images, device)
     agent_rate = training_rate(base, images, folder / "run")
@@ -63,7 +71,7 @@ def measure_training(base: BaseModel, folder: Path, device: torch.device) -> dic
         "training in plain PyTorch, images/s": f"{plain_rate:.0f}",
         "the same in DataVector": f"{agent_rate:.0f} ({agent_rate / plain_rate:.2f} x)",
     }
-    gpus = len(find_matching_gpus()) if device.type == "cuda" else 1
+    gpus = len(find_matching_gpus(device))
     if gpus > 1:
         batch_size = BATCH_SIZE * gpus
         for processes in (1, gpus):
@@ -83,12 +91,13 @@ def measure_merge(base: BaseModel, folder: Path) -> dict[str, str]:
 
 def measure_inference(base: BaseModel) -> dict[str, str]:
     model = export_model(base)
-    cells = {}
-    for provider, session in (("best device", Runtime(model).session), ("CPU", open_model(model))):
+    runtime = Runtime(model)
+    cells = {"the release": runtime.description}
+    for provider, session in (("there", runtime.session), ("on the CPU", open_model(model))):
         for batch_size in (1, 32):
             inputs = {"images": np.zeros((batch_size, 256, 256, 3), dtype=np.uint8)}
             seconds = fastest_seconds(partial(session.run, ["probabilities"], inputs)) / batch_size
-            cells[f"release on the {provider}, batch {batch_size}, ms per image"] = f"{1000 * seconds:.1f}"
+            cells[f"release {provider}, batch {batch_size}, ms per image"] = f"{1000 * seconds:.1f}"
     return cells
 
 
@@ -102,8 +111,8 @@ def training_rate(
 
 def plain_training_rate(base: BaseModel, images: DecodedImages, device: torch.device) -> float:
     """Images per second of a loop that only computes, with all images in the device's memory."""
-    torch.use_deterministic_algorithms(False)
-    network = build_model(base).to(device, memory_format=torch.channels_last).train()  # type: ignore[call-overload]
+    network = build_model(base).train()
+    move_model(network, device)
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4, fused=True)
     dtype = training_dtype(device, base)
@@ -112,13 +121,13 @@ def plain_training_rate(base: BaseModel, images: DecodedImages, device: torch.de
 
     def train_epoch() -> None:
         for batch in torch.randperm(len(labels), device=device).split(BATCH_SIZE):
-            with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
+            with autocast(device, dtype):
                 logits = network(preprocess(inputs[batch], base.input))
             optimiser.zero_grad()
             functional.cross_entropy(logits.float(), labels[batch]).backward()
             optimiser.step()
-        if device.type == "cuda":
-            torch.cuda.synchronize()
+        if device.type != "cpu":
+            torch.accelerator.synchronize()
 
     train_epoch()  # warms up
     started = time.perf_counter()

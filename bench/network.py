@@ -26,8 +26,8 @@ from datavector.data import DecodedImages, ImageRecord
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import fill_graph
 from datavector.release.onnx_session import open_model
-from datavector.training.device import autocast, training_dtype
 from datavector.training.inference import run_inference
+from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 

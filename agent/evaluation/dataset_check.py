@@ -28,13 +28,14 @@ from datavector.backbones.pretrained import RANDOM_WEIGHTS
 from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
+from datavector.errors import GpuBusy
 from datavector.labels import Classes, multilabel_classes
 from datavector.training.activation_cache import count_batches
 from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
 from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS
-from datavector.training.inference import INFERENCE_BATCH_SIZES
+from datavector.training.inference import inference_batch_size
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
@@ -86,8 +87,11 @@ def run_check(
     print_results(result)
     if result.summary and result.decode_report and result.verdict != "not fit":
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
-        result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
-        print(f"training here takes {result.costs}")
+        try:
+            result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
+            print(f"training here takes {result.costs}")
+        except GpuBusy as error:  # says nothing about the images
+            print(f"the time of training is not estimated: {error}")
     if page:
         write_html_report(page, result, input_spec)
         print(f"{page}: shows images of patients, and is for this hospital alone")
@@ -139,7 +143,7 @@ def estimate_training_cost(
         min_steps = training.min_steps(model.recipe)
         training = training.with_recipe_defaults(model.recipe)
         # Two batches, so that the time between two steps can be measured.
-        records = _sample_records(train_set.records, 2 * max(training.batch_size, INFERENCE_BATCH_SIZES[device.type]))
+        records = _sample_records(train_set.records, 2 * max(training.batch_size, inference_batch_size(device)))
         if model.classes.is_multilabel:
             # Treat the outputs as one softmax, so that one label per image is enough for the timing run.
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))

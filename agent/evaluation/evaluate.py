@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from rich.table import Table
 
@@ -53,6 +54,7 @@ def evaluate(
         ca: the CA that must have issued the release's signing certificate; None skips that check.
     """
     data = settings.require_data()
+    device = choose_device(settings.training.device)
     model = Model.open(release, ca)
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
@@ -79,14 +81,14 @@ def evaluate(
     )
     state = StateFolder(settings.state)
     if base := _find_base_model(state, model):
-        comparison = _add_baselines(comparison, base, state)
+        comparison = _add_baselines(comparison, base, state, device)
     _print_comparison(comparison)
     comparison.write(page)
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
     return comparison
 
 
-def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder) -> Comparison:
+def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder, device: torch.device) -> Comparison:
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
     vector = None
     training_counts = []
@@ -97,7 +99,6 @@ def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder) 
         training_counts = list(announcement.class_counts)
     images = comparison.images
     with tempfile.TemporaryDirectory() as folder:
-        device = choose_device("auto")
         inputs = compute_shared_activations(base, images.images, Path(folder), device)
         baselines = run_baselines(base, vector, inputs, images.case_sizes, Path(folder), device)
     return replace(comparison, logits={**comparison.logits, **baselines}, training_counts=training_counts)

@@ -36,7 +36,7 @@ from agent.transport.disclosure_ledger import EntryKind, Ledger
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.factory import build_model, load_weights
+from datavector.backbones.factory import load_weights
 from datavector.case_pooling import find_decisive_images, flag_ood_cases
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import ReleaseError, UsageError
@@ -58,7 +58,7 @@ from datavector.labels import Classes, Labels, count_images, drop_labels, encode
 from datavector.release.ood import OodDetector
 from datavector.release.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
-from datavector.training.inference import ModelOutputs, run_inference
+from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
@@ -87,6 +87,7 @@ class Visitor:
         has_complete_history: False if held-out patients may have been trained on before the agent began to record its
             training patients.
         about: the hospital's description of its dataset, by model card field.
+        feature_dtype: of the forward passes for the feature statistics. Evaluation results always use float32.
     """
 
     IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
@@ -104,6 +105,7 @@ class Visitor:
     records: Sequence[ImageRecord]
     has_complete_history: bool = True
     about: Mapping[str, str] = field(default_factory=dict)
+    feature_dtype: torch.dtype = torch.float32
 
     def skip_reason(self, offer: BeginVisitReply) -> str:
         """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
@@ -143,8 +145,8 @@ class Visitor:
         """Download the release to `weights_file`, run it, write the local HTML page, and build the report."""
         projection = read_projection(offer, self.base)
         ood_detector = read_ood_detector(offer, self.base)
+        network = build_on_device(self.base, self.device)
         fetch_weights(self.client, offer, weights_file)
-        network = build_model(self.base)
         try:
             if self.vector:  # without a vector there is nothing to compare with, but no feature statistics are sent
                 require_near_base(self.base, self.vector, weights_file, self.settings.largest_distance)
@@ -168,7 +170,9 @@ class Visitor:
             self._write_local_report(offer.version, held_out_images, outputs, baselines, is_ood)
         if len(projection) and self.vector:
             training_images = self.load_images("train")
-            outputs = run_inference(network, self.base, training_images.images, device=self.device)
+            outputs = run_inference(
+                network, self.base, training_images.images, device=self.device, dtype=self.feature_dtype
+            )
             statistics = self._feature_statistics(outputs, training_images, projection)
             if statistics is not None:
                 report.sums.CopyFrom(to_statistics_message(statistics))  # `sums`: the feature statistics

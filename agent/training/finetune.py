@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from google.protobuf.json_format import MessageToDict
 from agent.evaluation.training_history import TrainingHistory
 from agent.runtime import Agent
 from agent.state_folder import read_stored
+from agent.training.gpu_wait import PAUSES_SECONDS, retry_while_gpu_busy
 from agent.training.time_window import StopOrWindowEnd, must_wait
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
@@ -75,15 +77,20 @@ def train_vector(agent: Agent, ready: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
 
     Write the vector, its announcement and the training history to the state folder, and return the announcement.
-    Training pauses outside `training.hours`.
+    Training pauses outside `training.hours`, and for as long as the GPU is busy.
     """
     state = agent.state
     base = ready.base
     history = TrainingHistory.read(state)
     seed = agent.settings.training.seed + history.seed
+
+    def attempt() -> tuple[DecodedImages, str]:
+        state.ledger.require_consent(base.digest)
+        return fine_tune(agent, ready, state.training, state.vector, seed=seed)
+
     while True:
         try:
-            training, sha256 = fine_tune(agent, ready, state.training, state.vector, seed=seed)
+            training, sha256 = retry_while_gpu_busy(agent, "training", attempt, chain(PAUSES_SECONDS, repeat(MINUTE)))
             break
         except Interrupted:
             if agent.stop.is_set():

@@ -37,6 +37,7 @@ from datavector.errors import (
     DataError,
     DataVectorError,
     DiskFull,
+    GpuBusy,
     Interrupted,
     NotReady,
     UsageError,
@@ -143,22 +144,20 @@ def check_device(settings: AgentSettings) -> str:
     from datavector.training.device import (
         choose_device,
         count_processes,
-        detect_outdated_driver,
+        find_gpu_problem,
         find_matching_gpus,
+        list_gpus,
         probe_gpu,
     )
 
     threads = format_count(torch.get_num_threads(), "thread")
-    gpu_problem = detect_outdated_driver()
     selected = choose_device(settings.training.device)
     if selected.type == "cpu":
-        if gpu_problem and settings.training.device != "cpu":
-            return f"CPU, {threads}; no GPU is used, as {gpu_problem}"
+        if settings.training.device != "cpu" and find_gpu_problem():
+            return f"CPU, {threads}; no GPU is used, as {find_gpu_problem()}"
         return f"CPU, {threads}"
-    if is_within_hours(settings.training.hours):  # at other times, other workloads may fill the GPU
-        probe_gpu()
-    names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
-    usable = find_matching_gpus()
+    names = list_gpus(selected)
+    usable = find_matching_gpus(selected)
     excluded = [name for index, name in enumerate(names) if index not in usable]
     process_count = count_processes(settings.training, selected)
     detail = f"{process_count} x {names[0]}, {threads}"
@@ -166,6 +165,11 @@ def check_device(settings: AgentSettings) -> str:
         detail += f"; {len(usable) - process_count} more left free"
     if excluded:
         detail += f"; left out: {format_list(excluded)}"
+    if is_within_hours(settings.training.hours):  # at other times, other workloads may fill the GPU
+        try:
+            probe_gpu(selected)
+        except GpuBusy as error:
+            detail += f"; work will wait, as {error.message}"
     return detail
 
 

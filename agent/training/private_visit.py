@@ -26,13 +26,13 @@ from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build_model, load_weights
+from datavector.backbones.factory import load_weights
 from datavector.data import DecodedImages
 from datavector.errors import ProtocolError
 from datavector.head.linear import features_by_label, one_vs_rest_classes, one_vs_rest_labels
 from datavector.head.private_statistics import ClippingFrame, NoisyStatistics, compute_noisy_statistics
 from datavector.labels import known_labels
-from datavector.training.inference import run_inference
+from datavector.training.inference import build_on_device, run_inference
 from datavector.utils.console import format_count, progress
 from datavector.wire.private_visits import from_frame_message, to_guest_message
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
@@ -122,8 +122,8 @@ class GuestVisitor:
 
     def _compute_statistics(self, offer: BeginVisitReply, weights: Path) -> NoisyStatistics:
         projection, normalisation = self._read_query(offer)
+        network = build_on_device(self.base, self.device)
         fetch_weights(self.client, offer, weights)
-        network = build_model(self.base)
         try:
             load_weights(network, self.base, weights)
         finally:

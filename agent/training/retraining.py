@@ -11,11 +11,13 @@ import hashlib
 import logging
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, fine_tune
+from agent.training.gpu_wait import retry_while_gpu_busy
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.errors import (
@@ -73,7 +75,7 @@ def retrain(agent: Agent, ready: TrainingInputs, start: Network | None, announce
         return ""
     logger.info("retraining %s, for generation %d", origin, start.generation)
     try:
-        _train(agent, ready, start, announced, folder)
+        retry_while_gpu_busy(agent, "retraining", partial(_train, agent, ready, start, announced, folder))
     except Interrupted:
         if agent.stop.is_set():
             raise

@@ -110,8 +110,12 @@ training:
   seed: 0
   # No longer has any effect: training uses no data loader workers.
   workers: 0
-  # Training device. auto uses a GPU if one is available, otherwise the CPU; cuda requires a GPU.
+  # Device for training and evaluation. auto uses a GPU if PyTorch supports it, otherwise the CPU. cuda requires an
+  # NVIDIA GPU, and mps Apple silicon.
   device: "auto"
+  # Floating-point type of training. auto is the device's fastest. Use float32 for a network that overflows in float16.
+  # A change starts a new training.
+  precision: "auto"
   # Number of data-parallel training processes. 0 uses one on the CPU, or one GPU per 16 images of the batch.
   processes: 0
   # Train and upload vectors. false: only evaluate releases, on all images if it has never trained.

@@ -74,6 +74,7 @@ class ScaledBlock(nn.Module):
         self.mlp = block.mlp
         self.scale_1 = nn.Parameter(torch.ones(width))
         self.scale_2 = nn.Parameter(torch.ones(width))
+        self.bfloat16_attention = False
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         """Map tokens of shape (images, tokens, width) to the same shape."""
@@ -82,18 +83,20 @@ class ScaledBlock(nn.Module):
         query, key, value = (
             torch.unflatten(part, 2, (attention.num_heads, -1)).transpose(1, 2) for part in projected.chunk(3, dim=2)
         )
-        attended = _attend(query, key, value).transpose(1, 2).flatten(2)
+        attended = self._attend(query, key, value).transpose(1, 2).flatten(2)
         tokens = tokens + attention.out_proj(attended) * self.scale_1
         output: torch.Tensor = tokens + self.mlp(self.ln_2(tokens)) * self.scale_2
         return output
 
-
-def _attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
-    """Scaled dot-product attention. CPUs compute it in float32, as torch's bfloat16 backward pass is slower there."""
-    if query.device.type != "cpu" or query.dtype is torch.float32:
-        return functional.scaled_dot_product_attention(query, key, value)
-    with torch.autocast("cpu", enabled=False):
-        return functional.scaled_dot_product_attention(query.float(), key.float(), value.float())
+    def _attend(self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+        """Scaled dot-product attention. CPUs avoid torch's fused kernel in bfloat16, whose backward pass is slow."""
+        if query.device.type != "cpu" or query.dtype is torch.float32:
+            return functional.scaled_dot_product_attention(query, key, value)
+        if self.bfloat16_attention and query.dtype is torch.bfloat16:
+            scores = (query / math.sqrt(query.shape[-1])) @ key.transpose(-2, -1)
+            return scores.softmax(dim=-1) @ value
+        with torch.autocast("cpu", enabled=False):
+            return functional.scaled_dot_product_attention(query.float(), key.float(), value.float())
 
 
 class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no types
@@ -117,6 +120,11 @@ class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no typ
         if layer_scale:
             for index, block in enumerate(self.encoder.layers):
                 self.encoder.layers[index] = ScaledBlock(block, config.width)
+
+    def allow_bfloat16_attention(self) -> None:
+        """Let a CPU under bfloat16 autocast compute attention in that type too, as two matrix products."""
+        for block in self.encoder.layers:
+            block.bfloat16_attention = True
 
     def embed(self, images: torch.Tensor) -> torch.Tensor:
         """Return the frozen blocks' output for normalised images, shape (images, tokens, width)."""

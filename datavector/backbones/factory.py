@@ -133,6 +133,7 @@ def create_base(
         trained=prepared.trainable,
         recipe=prepared.recipe,
         timm=prepared.timm,
+        fast_bfloat16=architecture in DINOV2_CONFIGS and prepared.recipe.is_full_fine_tuning,
         tensors=export_tensors(prepared.network),
     )
 
@@ -277,6 +278,8 @@ def _build_builtin(base: BaseModel) -> nn.Module:
         if base.caches_activations:
             network.frozen_blocks = dinov2.count_frozen_blocks(DINOV2_CONFIGS[base.architecture], base.trained)
         network.patch_dropout = base.recipe.patch_dropout
+        if base.fast_bfloat16:
+            network.allow_bfloat16_attention()
     return network
 
 
@@ -390,7 +393,7 @@ def _instantiate(
     """Create a network whose random weights depend only on `seed`, leaving torch's global RNG state unchanged."""
     network: nn.Module
     with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)  # `torch.manual_seed` would seed the GPUs too
         if architecture in DINOV2_CONFIGS:
             network = Dinov2(DINOV2_CONFIGS[architecture], num_classes, size, layer_scale=layer_scale)
         elif architecture == EFFICIENTNET_LITE0:

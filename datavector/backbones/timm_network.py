@@ -160,7 +160,7 @@ def create_classifier(
         keywords[MLP_LAYER] = getattr(timm.layers, keywords[MLP_LAYER])
     try:
         with torch.random.fork_rng(devices=[]), _limit_parameters(architecture):
-            torch.manual_seed(seed)
+            torch.default_generator.manual_seed(seed)
             backbone = timm.create_model(name, pretrained=False, num_classes=0, **keywords)
             network = TimmClassifier(backbone, num_classes, size, arguments.get("in_chans", 3))
     except UsageError:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.groups import ANYWHERE_PANEL, OutputOption, PixelValues, app
+from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, PixelValues, app
 
 
 def _warn_about_controls(requested: bool) -> None:
@@ -42,6 +42,7 @@ def demo(
     withdrawal: Annotated[
         bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
     ] = False,
+    device: DeviceOption = "auto",
     _: Annotated[  # accepted for scripts that were written for older versions
         bool, typer.Option("--with-controls", hidden=True, is_eager=True, callback=_warn_about_controls)
     ] = False,
@@ -62,6 +63,7 @@ def demo(
         architecture=architecture,
         method=method,
         withdrawal=withdrawal,
+        device=device,
     )
     user_images = validate(options)
     from datavector.demo.story import run_demo  # torch takes seconds to import

@@ -48,6 +48,10 @@ SetOption = Annotated[
         "--set", metavar="NAME=VALUE", help="Any setting by its name, such as tls.ca=ca.crt; may be repeated."
     ),
 ]
+DeviceOption = Annotated[
+    Literal["auto", "cpu", "cuda", "mps"],
+    typer.Option(envvar="DATAVECTOR_AGENT_TRAINING__DEVICE", help="Where to compute, as the setting training.device."),
+]
 UnsignedOption = Annotated[bool, typer.Option("--unsigned", help="Accept a release without verifying its signature.")]
 CaOption = Annotated[
     Path | None,

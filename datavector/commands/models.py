@@ -13,6 +13,7 @@ from datavector.commands.groups import (
     ANYWHERE_PANEL,
     BlankOption,
     CaOption,
+    DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
     OutputOption,
@@ -112,6 +113,11 @@ def base_create(
         ),
     ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
+    device: DeviceOption = "auto",
+    precision: Annotated[
+        Literal["auto", "float32", "bfloat16", "float16"],
+        typer.Option(help="Floating-point type of training on --images, as the setting training.precision."),
+    ] = "auto",
 ) -> None:
     """Create the base model that the aggregator distributes to every hospital."""
     from datavector.artifacts.base_model import BASE_GRAPH_FILE
@@ -141,6 +147,8 @@ def base_create(
         seed=seed,
         epochs=epochs,
         opset=opset,
+        device=device,
+        precision=precision,
         values=values,
         window=window,
         percentiles=percentiles,

@@ -46,6 +46,7 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
             images=manifest,
             seed=options.seed,
             epochs=options.epochs,
+            device=options.device,
             values=options.values,
             percentiles=(1, 99) if options.values == "measured" else None,
             mirror="both" if is_synthetic else "none",  # a flipped lesion keeps its class; the user's images may not

@@ -6,6 +6,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+import torch
+
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.data import ImageDataset
 from datavector.demo.sources import DemoImages
@@ -16,14 +18,18 @@ from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.experiment import BASE, alone_name
 from datavector.simulation.options import RowKind
 from datavector.simulation.results import Row, SimulationResult, format_difference
-from datavector.training.device import choose_device
 from datavector.utils.fs import write_json
 
 JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged"}  # `kind` in report.json
 
 
 def compare_models(
-    base: BaseModel, images: DemoImages, vectors: Mapping[str, Path], merged_models: Mapping[str, Path], folder: Path
+    base: BaseModel,
+    images: DemoImages,
+    vectors: Mapping[str, Path],
+    merged_models: Mapping[str, Path],
+    folder: Path,
+    device: torch.device,
 ) -> SimulationResult:
     """Evaluate the base model, each hospital's local model and the merged models on the common test set.
 
@@ -34,7 +40,7 @@ def compare_models(
     """
     test = ImageDataset(images.test, base.classes).decode(base.input)
     with tempfile.TemporaryDirectory(dir=folder) as temporary:
-        evaluator = Evaluator(base, test, Path(temporary), choose_device("auto"))
+        evaluator = Evaluator(base, test, Path(temporary), device)
 
         def evaluate(kind: RowKind, model: str, weights: Path) -> Row:
             return evaluator.row(kind, model, evaluator.test_logits(weights))

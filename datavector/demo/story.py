@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+import torch
+
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
@@ -26,6 +28,7 @@ from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_f
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
 
@@ -45,7 +48,8 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
     """
     output = options.output
     steps = Steps(skipped=() if options.withdrawal else [Step.WITHDRAWAL])
-    _print_introduction(options, user_images)
+    device = choose_device(options.device)
+    _print_introduction(options, user_images, device)
 
     with steps.run(Step.IMAGES, "Dividing the images" if user_images else "Generating images"):
         images = user_images or _generate_images(options)
@@ -88,7 +92,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
     with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
         vectors = {hospital: deployment.state_folder(hospital) / "vector.safetensors" for hospital in images.hospitals}
         with spinner(lambda: "evaluating"):
-            result = report.compare_models(base, images, vectors, consortium.merged_models, output)
+            result = report.compare_models(base, images, vectors, consortium.merged_models, output, device)
         print_detail(str(result))
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
@@ -117,7 +121,7 @@ class Consortium:
         manifest = self.deployment.folder / hospital / "manifest.csv"
         write_manifest(manifest, images.hospitals[hospital], folder=options.output)
         # Without `again`, hospitals do not retrain from the merged model, which would double the training time.
-        training = {"epochs": options.epochs, "seed": options.seed, "again": False}
+        training = {"epochs": options.epochs, "seed": options.seed, "again": False, "device": options.device}
         about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
         self.deployment.write_agent(hospital, manifest, training, about)
         with spinner(partial(self.deployment.last_log_line, hospital)):
@@ -203,9 +207,11 @@ def _generate_images(options: DemoOptions) -> DemoImages:
         )
 
 
-def _print_introduction(options: DemoOptions, user_images: DemoImages | None) -> None:
+def _print_introduction(options: DemoOptions, user_images: DemoImages | None, device: torch.device) -> None:
     num_hospitals = len(user_images.hospitals) if user_images else options.hospitals
     print_text(f"DataVector demo: {num_hospitals} hospitals and 1 aggregator, as local processes with mutual TLS.")
+    if device.type != "cpu":
+        print_text(f"The hospitals train on the {list_gpus(device)[0]}.")
     if user_images is None:
         print_text("The images are synthetic skin lesions, divided so that no hospital sees all classes.")
 

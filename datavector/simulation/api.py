@@ -99,7 +99,7 @@ def simulate(
         }
         workspace.prepare_folder(work, partition, inputs)
         workspace.write_manifests(work, partition)
-        base_model = base_model or workspace.create_base_model(work, partition, network, agent.training.seed)
+        base_model = base_model or workspace.create_base_model(work, partition, network, agent.training)
         federation = workspace.load_federation(work, partition, base_model, agent, policy_options)
         notes = [
             *partition.notes,

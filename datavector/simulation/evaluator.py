@@ -31,12 +31,14 @@ class Evaluator:
 
     Attributes:
         folder: for the cached features.
+        dtype: of the forward passes.
     """
 
     base: BaseModel
     test: DecodedImages
     folder: Path
     device: torch.device
+    dtype: torch.dtype = torch.float32
 
     @cached_property
     def test_patients(self) -> list[str]:
@@ -83,7 +85,9 @@ class Evaluator:
         network = build_model(self.base)
         load_weights(network, self.base, weights)
         inputs = self._test_inputs if images is self.test else images.images
-        return run_inference(network, self.base, inputs, case_sizes=images.case_sizes, device=self.device)
+        return run_inference(
+            network, self.base, inputs, case_sizes=images.case_sizes, device=self.device, dtype=self.dtype
+        )
 
     @cached_property
     def _test_inputs(self) -> torch.Tensor:

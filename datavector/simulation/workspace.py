@@ -29,6 +29,8 @@ from datavector.simulation.options import PolicyOptions
 from datavector.simulation.partition import Partition, prefix_data_errors
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
+from datavector.training.precision import feature_dtype
+from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import sha256_file, write_json
 
@@ -96,7 +98,9 @@ def write_manifests(folder: Path, partition: Partition) -> None:
     write_manifest(folder / "test.csv", partition.test, folder=folder)
 
 
-def create_base_model(folder: Path, partition: Partition, network: NetworkOptions, seed: int) -> BaseModel:
+def create_base_model(
+    folder: Path, partition: Partition, network: NetworkOptions, training: TrainSettings
+) -> BaseModel:
     """Create the base model as `datavector base create` does, unless the folder has it."""
     if (folder / "base" / BASE_GRAPH_FILE).is_file():
         return BaseModel.load(folder / "base")
@@ -109,7 +113,14 @@ def create_base_model(folder: Path, partition: Partition, network: NetworkOption
     with prefix_data_errors("aggregator"):
         options = ManifestOptions(classes=partition.classes)
         return create_and_warm_start(
-            folder / "base", classes=classes, images=images, manifest_options=options, seed=seed, **network
+            folder / "base",
+            classes=classes,
+            images=images,
+            manifest_options=options,
+            seed=training.seed,
+            device=training.device,
+            precision=training.precision,
+            **network,
         )
 
 
@@ -128,7 +139,9 @@ def load_federation(
         test = decode("test set", images, base, image_cache, max_corrupt)
         images.require_few_failures(test.corrupt, max_corrupt)
     print_line(f"test set: {format_count(len(test), base.classes.unit)}; device: {device}")
-    evaluator = Evaluator(base, test, folder / "features", device)
+    evaluator = Evaluator(
+        base, test, folder / "features", device, feature_dtype(device, base, settings.training.precision)
+    )
     return Federation(folder, base, hospitals, settings, policy.for_base(base), evaluator)
 
 

@@ -14,17 +14,19 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build_model, preprocess
 from datavector.errors import Interrupted
-from datavector.training.device import autocast, autocast_dtype, translate_device_errors
+from datavector.training.determinism import deterministic_kernels
+from datavector.training.device import translate_device_errors
 from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, FLOAT16_BYTES
-from datavector.training.inference import INFERENCE_BATCH_SIZES
-from datavector.training.trainer import RESUME_REMEDY, TrainingRun, enable_determinism
+from datavector.training.inference import inference_batch_size
+from datavector.training.precision import autocast, training_dtype
+from datavector.training.trainer import RESUME_REMEDY, TrainingRun
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import translate_disk_full
 
 
 def count_batches(num_images: int, device: torch.device) -> int:
     """Return the number of inference batches for `num_images` images on this device."""
-    return math.ceil(num_images / INFERENCE_BATCH_SIZES[device.type])
+    return math.ceil(num_images / inference_batch_size(device))
 
 
 def with_cached_activations(
@@ -42,7 +44,8 @@ def with_cached_activations(
         if path != cache_path:
             path.unlink()
     images = torch.cat([run.images, run.val_images])
-    activations = cache_activations(run.base, images, cache_path, device, on_step=on_step, stop=stop)
+    dtype = training_dtype(device, run.base, run.settings.precision)
+    activations = cache_activations(run.base, images, cache_path, device, dtype=dtype, on_step=on_step, stop=stop)
     num_train_images = len(run.images)
     return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
 
@@ -55,6 +58,7 @@ def cache_activations(
     cache_path: Path,
     device: torch.device,
     *,
+    dtype: torch.dtype = torch.float32,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> torch.Tensor:
@@ -63,6 +67,7 @@ def cache_activations(
     Args:
         images: uint8 `(num_images, 3, size, size)`.
         cache_path: Output file. If an interrupted call left a part of it, only the rest is computed.
+        dtype: Type of the matrix products.
         on_step: Called with the completed and the total number of batches.
 
     Returns:
@@ -70,14 +75,12 @@ def cache_activations(
     """
     model = build_model(base)
     assert isinstance(model, Dinov2)  # noqa: S101  Other backbones have no frozen blocks.
-    enable_determinism(model, device)
     model.to(device)
     shape = model.encoder.pos_embedding.shape[1:]
-    dtype = autocast_dtype(device)
-    batch_size = INFERENCE_BATCH_SIZES[device.type]
+    batch_size = inference_batch_size(device)
     num_images = len(images)
 
-    with translate_disk_full(cache_path), cache_path.open("ab") as output:
+    with deterministic_kernels(model, device), translate_disk_full(cache_path), cache_path.open("ab") as output:
         num_cached = min(_count_intact_images(cache_path, shape), num_images)
         if num_cached < num_images:
             num_cached -= num_cached % batch_size  # Resume at a batch boundary: other batches would round differently.
@@ -88,7 +91,8 @@ def cache_activations(
             batch = images[start : start + batch_size]
             with autocast(device, dtype):
                 tokens = model.embed(preprocess(batch.to(device), base.input))
-            output.write(tokens.to("cpu", torch.float16).numpy().data)
+            # Under autocast, attention returns transposed strides.
+            output.write(tokens.to("cpu", torch.float16).contiguous().numpy().data)
             on_step(start // batch_size + 1, count_batches(num_images, device))
     return _memory_map(cache_path, num_images, shape)
 

@@ -11,13 +11,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
+import torch
+
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
 from datavector.backbones.factory import NetworkOptions, build_model, create_base
 from datavector.data import ManifestOptions, is_no_finding_label
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.release.export import OPSET, write_graph
-from datavector.training.settings import TrainSettings
+from datavector.training.device import choose_device
+from datavector.training.settings import DeviceName, Precision, TrainSettings
 from datavector.training.warm_start import (
     read_labelled_images,
     read_labelled_split,
@@ -37,6 +40,8 @@ def create_and_warm_start(
     seed: int = 0,
     epochs: int | None = None,
     opset: int = OPSET,
+    device: DeviceName = "auto",
+    precision: Precision = "auto",
     **network_options: Unpack[NetworkOptions],
 ) -> BaseModel:
     """Create a base model and its ONNX graph in the folder `output`. Repeating an interrupted call resumes it.
@@ -49,10 +54,12 @@ def create_and_warm_start(
         epochs: epochs of training on the images. Default: 16; but if hospitals will fine-tune all blocks, only the head
             is fitted here.
         opset: ONNX operator set of the graph.
+        device, precision: the settings `training.device` and `training.precision`, for the work on the images.
         network_options: architecture, pretrained weights and preprocessing; see `create_base`.
     """
     output = output.resolve()
     _require_overwritable(output)
+    chosen_device = choose_device(device)
     # Keep the folder names "teaching" (training) and "untaught" (before training), so that runs begun by older
     # DataVector releases can be resumed.
     work_folder = output.with_name(f".{output.name}.teaching")
@@ -61,9 +68,8 @@ def create_and_warm_start(
         base = create_base(output, classes=manifest_options.classes, seed=seed, **network_options)
     else:
         initial = create_base(work_folder / "untaught", classes=manifest_options.classes, seed=seed, **network_options)
-        base = _train_on_reference_set(
-            initial, images, manifest_options, output, work_folder, warm_start_settings(initial, epochs, seed)
-        )
+        settings = warm_start_settings(initial, epochs, seed, device, precision)
+        base = _train_on_reference_set(initial, images, manifest_options, output, work_folder, settings, chosen_device)
     write_graph(base, build_model(base), opset=opset)
     shutil.rmtree(work_folder, ignore_errors=True)
     return base
@@ -89,6 +95,7 @@ def _train_on_reference_set(
     output: Path,
     work_folder: Path,
     settings: TrainSettings | None,
+    device: torch.device,
 ) -> BaseModel:
     with progress("decoding images") as on_progress:
         split = read_labelled_split(images, options, initial.input, progress=on_progress)
@@ -97,7 +104,13 @@ def _train_on_reference_set(
 
     with progress("training") as on_progress:
         base = warm_start_base(
-            initial, split, output, settings=settings, folder=work_folder / "training", on_step=on_progress
+            initial,
+            split,
+            output,
+            settings=settings,
+            folder=work_folder / "training",
+            device=device,
+            on_step=on_progress,
         )
     metrics = base.reference_summary["held_out"]
     print_line(f"held-out accuracy {metrics['accuracy']:.1%} (balanced accuracy {metrics['balanced_accuracy']:.1%})")

@@ -1,7 +1,11 @@
-"""Selection of the device (the CPU, or identical GPUs) and its precision, and readable errors for GPU faults."""
+"""Selection of the device (the CPU, or the machine's accelerator), and readable errors for its faults.
+
+Any accelerator is called a GPU here. Only NVIDIA's and AMD's, which torch both calls "cuda", train several at a time.
+"""
 
 from __future__ import annotations
 
+import logging
 import re
 import warnings
 from collections.abc import Iterator
@@ -9,33 +13,39 @@ from contextlib import contextmanager
 from functools import cache
 
 import torch
+from torch import nn
 
-from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from datavector.errors import DataVectorError, UsageError
-from datavector.training.settings import TrainSettings
+from datavector.errors import DataVectorError, GpuBusy, UsageError
+from datavector.training.settings import DeviceName, TrainSettings
 
+logger = logging.getLogger(__name__)
+
+CPU = torch.device("cpu")
 GPU_REQUIREMENTS = (
     "an NVIDIA GPU from 2018 or later (Turing) and driver 580 or newer, or an image built with TORCH_BACKEND=cu126"
 )
 MIN_BATCH_SIZE_PER_GPU = 16  # With fewer images per step, the GPUs would mostly wait for each other.
-# Regular expressions for errors of torch and CUDA, each with the message and the remedy that replace it.
+# Regular expressions for errors of torch and its backends, each with the type, message and remedy that replace it.
 DEVICE_ERRORS = {
     r"shared memory.*No space left": (
+        DataVectorError,
         "training needs more shared memory than /dev/shm has",
         "give the container more: `docker run --shm-size 1g`, or sharedMemory in the chart's values",
     ),
-    r"CUDA out of memory": (
+    r"out of memory|(CUBLAS|CUDNN)_STATUS_\w*ALLOC\w*_FAILED": (
+        GpuBusy,
         "the GPU is out of memory",
-        "check with `nvidia-smi` whether another program is using it, or lower training.batch_size",
-    ),
-    r"no kernel image": (
-        "this GPU is too old for this build of DataVector",
-        f"use {GPU_REQUIREMENTS}; or set training.device = 'cpu'",
+        "if no other program is using it (see `nvidia-smi`), lower training.batch_size",
     ),
     r"busy or unavailable": (
+        GpuBusy,
         "another process holds the GPU",
-        "stop that process, or take the GPU out of exclusive compute mode",
+        "if that lasts, stop that process, or take the GPU out of exclusive compute mode",
+    ),
+    r"no kernel image": (
+        DataVectorError,
+        "this build of PyTorch has no kernels for the GPU",
+        f"use {GPU_REQUIREMENTS}; or set training.device = 'cpu'",
     ),
 }
 
@@ -46,22 +56,55 @@ def translate_device_errors() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        for pattern, (message, remedy) in DEVICE_ERRORS.items():
+        for pattern, (error_type, message, remedy) in DEVICE_ERRORS.items():
             if re.search(pattern, str(error), re.DOTALL):
-                raise DataVectorError(message, remedy=remedy) from error
+                raise error_type(message, remedy=remedy) from error
         raise
 
 
-@cache
-def detect_outdated_driver() -> str:
-    """Return torch's warning that the NVIDIA driver is too old, or "" if there is no such warning.
+def choose_device(setting: DeviceName) -> torch.device:
+    """Resolve the setting `training.device`. With "auto", a GPU that torch cannot use means the CPU, and a warning.
 
-    The result is cached because torch warns only once per process.
+    Raises:
+        UsageError: The setting names a kind of GPU, and none of that kind is usable.
+    """
+    if setting == "cpu":
+        return CPU
+    problem = find_gpu_problem()
+    gpu = None if problem else torch.accelerator.current_accelerator(check_available=True)
+    if setting == "auto":
+        if problem:
+            _warn_about_fallback(problem)
+        return gpu or CPU
+    if problem:
+        raise UsageError(f"training.device is {setting}, but {problem}", remedy=f"use {GPU_REQUIREMENTS}")
+    if gpu is None or gpu.type != setting:
+        remedy = "give the container a GPU (docker run --gpus all; with Helm gpu.count)"
+        if setting == "mps":
+            remedy = "use a Mac with Apple silicon"
+        raise UsageError(
+            f"training.device is {setting}, but no such GPU is visible",
+            remedy=f"{remedy}, or set training.device = 'auto'",
+        )
+    return gpu
+
+
+@cache
+def _warn_about_fallback(problem: str) -> None:
+    """Cached, so that a process warns once."""
+    logger.warning("computing on the CPU, as %s; use %s", problem, GPU_REQUIREMENTS)
+
+
+@cache
+def find_gpu_problem() -> str:
+    """Explain why torch cannot use this machine's NVIDIA GPU. Return "" if it can, or if there is none.
+
+    The result is cached because torch reports an outdated driver only once per process, as a warning.
     """
     with warnings.catch_warnings(record=True) as caught_warnings:
         warnings.simplefilter("always")
         if torch.cuda.is_available():
-            return ""
+            return _find_missing_kernels()
     for warning in caught_warnings:
         match = re.search(r"[^.:]*driver[^.]*too old[^.]*", str(warning.message))
         if match:
@@ -69,43 +112,42 @@ def detect_outdated_driver() -> str:
     return ""
 
 
-def choose_device(setting: str) -> torch.device:
-    """Resolve the setting "auto", "cpu" or "cuda" to a device.
+def _find_missing_kernels() -> str:
+    """Compare the first GPU with the compute capabilities that torch was built for.
 
-    Raises:
-        UsageError: The setting is "cuda", but no GPU is usable.
+    A binary ("sm_86") runs on its major version from its minor version on, and PTX ("compute_86") on any later GPU.
     """
-    driver_problem = detect_outdated_driver()
-    if setting == "cpu" or (setting == "auto" and not torch.cuda.is_available()):
-        return torch.device("cpu")
-    if driver_problem:
-        raise UsageError(f"training.device is cuda, but {driver_problem}", remedy=f"use {GPU_REQUIREMENTS}")
-    if not torch.cuda.is_available():
-        raise UsageError(
-            "training.device is cuda, but no GPU is visible",
-            remedy="give the container a GPU (docker run --gpus all; with Helm gpu.count), "
-            "or set training.device = 'auto'",
-        )
-    return torch.device("cuda")
+    targets = re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(torch.cuda.get_arch_list()))
+    if not targets:  # AMD's have other names.
+        return ""
+    major, minor = torch.cuda.get_device_capability(0)
+    for kind, target_major, target_minor in targets:
+        is_new_enough = (major, minor) >= (int(target_major), int(target_minor))
+        if is_new_enough and (kind == "compute" or major == int(target_major)):
+            return ""
+    return f"this build of PyTorch has no kernels for the {torch.cuda.get_device_name(0)}"
 
 
 @translate_device_errors()
-def probe_gpu() -> None:
-    """Run a tiny kernel on the first GPU. The CUDA context that this creates holds memory until the process exits.
-
-    Raises:
-        DataVectorError: The GPU is too old, busy or out of memory.
-    """
-    (torch.ones(1, device="cuda") + 1).item()
+def probe_gpu(device: torch.device) -> None:
+    """Run a tiny kernel on the GPU. The CUDA context that this creates holds memory until the process exits."""
+    (torch.ones(1, device=device) + 1).item()
 
 
-def find_matching_gpus() -> list[int]:
+def list_gpus(device: torch.device) -> list[str]:
+    """Return the model name of each GPU of this device's type, by index."""
+    if device.type != "cuda":
+        return [f"{device.type.upper()} GPU"]
+    return [torch.cuda.get_device_name(index) for index in range(torch.accelerator.device_count())]
+
+
+def find_matching_gpus(device: torch.device) -> list[int]:
     """Return the indices of all GPUs of the same model as GPU 0, which CUDA ranks as the fastest.
 
     A slower GPU would hold up the others. One of another generation may also use another precision, and averaging its
     gradients with the others' makes training diverge.
     """
-    names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    names = list_gpus(device)
     return [index for index, name in enumerate(names) if name == names[0]]
 
 
@@ -117,42 +159,28 @@ def count_processes(settings: TrainSettings, device: torch.device) -> int:
     if device.type == "cpu":
         return settings.processes or 1
     requested = settings.processes or max(1, settings.batch_size // MIN_BATCH_SIZE_PER_GPU)
-    return min(requested, len(find_matching_gpus()))
+    return min(requested, len(find_matching_gpus(device)))
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Move a CPU tensor to the device. The copy to a GPU is asynchronous."""
+    """Move a CPU tensor to the device. The copy to a CUDA device is asynchronous."""
     if device.type != "cuda":
-        return tensor
+        return tensor.to(device)
     return tensor.pin_memory().to(device, non_blocking=True)
 
 
-def release_gpu_memory() -> None:
-    """Empty torch's CUDA memory cache, so that other processes can use the GPU while this one waits."""
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.empty_cache()
+def move_model(model: nn.Module, device: torch.device) -> None:
+    """Move a model to the device, in the channels-last layout, in which convolutions are about a third faster.
 
-
-def autocast_dtype(device: torch.device) -> torch.dtype:
-    """Return the floating-point type in which the device runs any network: a GPU's fastest, or float32 on a CPU."""
-    if device.type != "cuda":
-        return torch.float32
-    # GPUs before Ampere only emulate bfloat16, which is slow.
-    return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
-
-
-def training_dtype(device: torch.device, base: BaseModel) -> torch.dtype:
-    """Return the floating-point type in which the device trains `base`.
-
-    A CPU with bfloat16 instructions uses them for full fine-tuning of DINOv2. Other base models stay in float32 there,
-    so that those of earlier versions give the same vectors as before.
+    Other accelerators than CUDA keep the default layout, which all their kernels support.
     """
-    is_full_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.is_full_fine_tuning
-    if device.type == "cpu" and is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16"):
-        return torch.bfloat16
-    return autocast_dtype(device)
+    model.to(device)
+    if device.type in ("cpu", "cuda"):
+        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
 
 
-def autocast(device: torch.device, dtype: torch.dtype) -> torch.autocast:
-    """Return a mixed-precision context, which is disabled for float32."""
-    return torch.autocast(device.type, dtype, enabled=dtype is not torch.float32)
+def release_gpu_memory() -> None:
+    """Empty torch's cache of GPU memory, so that other processes can use the GPU while this one waits."""
+    gpu = torch.accelerator.current_accelerator()
+    if gpu is not None and not find_gpu_problem() and torch.accelerator.is_available():
+        torch.get_device_module(gpu).empty_cache()

@@ -26,8 +26,8 @@ import torch
 from torch import distributed
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.errors import DataVectorError, Interrupted, rebuild_error
-from datavector.training.device import choose_device, find_matching_gpus
+from datavector.errors import DataVectorError, GpuBusy, Interrupted, rebuild_error
+from datavector.training.device import choose_device, find_matching_gpus, translate_device_errors
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
     RESUME_REMEDY,
@@ -89,6 +89,8 @@ def fit_distributed(
     if stop.is_set():
         raise Interrupted("training stopped", remedy=RESUME_REMEDY)
     exit_code = failure_codes[0] if failure_codes else workers[0].returncode
+    if exit_code == os.EX_TEMPFAIL:
+        raise GpuBusy("one of the GPUs is full or busy", remedy="see the training process's output above")
     raise DataVectorError(
         f"a training process ended with exit code {exit_code}",
         remedy="see its output above; start training again to resume from the last checkpoint",
@@ -173,26 +175,22 @@ def main() -> None:
     rank = int(sys.argv[2])
     settings = TrainSettings.model_construct(**config["settings"])
     device = choose_device(settings.device)
-    if device.type == "cuda":
-        device = torch.device("cuda", find_matching_gpus()[rank])
-        torch.cuda.set_device(device)
+    if device.type != "cpu":
+        device = torch.device(device.type, find_matching_gpus(device)[rank])
     context = DistributedContext(device, rank, settings.processes)
 
     stop = threading.Event()
     rendezvous_done = threading.Event()
     threading.Thread(target=_stop_when_stdin_closes, args=(stop, rendezvous_done), daemon=True).start()
-    rendezvous_path = _rendezvous_path(Path(config["data"]))
-    store = distributed.FileStore(str(rendezvous_path), context.world_size)  # type: ignore[attr-defined]
-    backend = "nccl" if device.type == "cuda" else "gloo"
-    distributed.init_process_group(backend, store=store, rank=rank, world_size=context.world_size)
-    rendezvous_done.set()
 
     def report(kind: str, payload: object) -> None:
         if rank == 0:
             print(f"training:{kind}", json.dumps(payload), flush=True)
 
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
     try:
+        _join_process_group(context, _rendezvous_path(Path(config["data"])))
+        rendezvous_done.set()
+        signal.signal(signal.SIGTERM, lambda *_: stop.set())
         data = torch.load(config["data"], mmap=True, weights_only=True)
         base = BaseModel.load(Path(config["base"]))
         if config["start"]:
@@ -214,8 +212,17 @@ def main() -> None:
             # group would deadlock.
             if rank != 0:
                 sys.stderr.write(f"{error}\n")
-            os._exit(1)
+            os._exit(os.EX_TEMPFAIL if isinstance(error, GpuBusy) else 1)
     distributed.destroy_process_group()
+
+
+@translate_device_errors()
+def _join_process_group(context: DistributedContext, rendezvous_path: Path) -> None:
+    if context.device.type != "cpu":
+        torch.accelerator.set_device_index(context.device)
+    store = distributed.FileStore(str(rendezvous_path), context.world_size)  # type: ignore[attr-defined]
+    backend = distributed.get_default_backend_for_device(context.device)
+    distributed.init_process_group(backend, store=store, rank=context.rank, world_size=context.world_size)
 
 
 def _stop_when_stdin_closes(stop: threading.Event, rendezvous_done: threading.Event) -> None:

@@ -19,8 +19,8 @@ from datavector.errors import Interrupted
 from datavector.head.linear import LinearHead
 from datavector.head.ridge import compute_feature_statistics, is_solvable
 from datavector.labels import UNKNOWN, Labels
-from datavector.training.inference import INFERENCE_BATCH_SIZES, run_inference
-from datavector.training.trainer import RESUME_REMEDY, enable_determinism
+from datavector.training.inference import inference_batch_size, run_inference
+from datavector.training.trainer import RESUME_REMEDY
 from datavector.utils.console import ProgressCallback
 
 RIDGE_PENALTY = 1.0  # In units of the mean feature variance.
@@ -44,6 +44,7 @@ def fit_initial_head(
     labels: torch.Tensor,
     device: torch.device,
     *,
+    dtype: torch.dtype,
     on_step: ProgressCallback,
     stop: threading.Event,
 ) -> dict[str, torch.Tensor]:
@@ -52,18 +53,18 @@ def fit_initial_head(
     Args:
         images: uint8 `(num_images, 3, size, size)`.
         labels: Class indices or `UNKNOWN`, `(num_images,)`.
+        dtype: Type of the forward passes.
         on_step: Called with the completed and the total number of batches.
     """
     model = build_model(base)
-    enable_determinism(model, device)
     indices = sample_probe_indices(labels)
-    batch_size = INFERENCE_BATCH_SIZES[device.type]
+    batch_size = inference_batch_size(device)
     batches = [indices[start : start + batch_size] for start in range(0, len(indices), batch_size)]
     features = [torch.empty((0, base.features))]
     for step, batch in enumerate(batches, start=1):
         if stop.is_set():
             raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
-        features.append(run_inference(model, base, images[batch], device=device).features)
+        features.append(run_inference(model, base, images[batch], device=device, dtype=dtype).features)
         on_step(step, len(batches))
     head = solve_initial_head(base, torch.cat(features).numpy(), labels[indices].numpy())
     return {name: torch.from_numpy(tensor) for name, tensor in head.items()}

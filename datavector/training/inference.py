@@ -11,14 +11,20 @@ import torch
 from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import batchnorm_modules, preprocess
+from datavector.backbones.factory import batchnorm_modules, build_model, preprocess
 from datavector.case_pooling import CaseSizes, pool_logits
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import evaluate_logits
-from datavector.training.device import translate_device_errors
+from datavector.training.determinism import deterministic_kernels
+from datavector.training.device import CPU, move_model, translate_device_errors
+from datavector.training.precision import autocast
 
-INFERENCE_BATCH_SIZES = {"cpu": 16, "cuda": 64}  # By device type. On CPUs, 16 is twice as fast as 64.
 MAX_BATCHNORM_BATCH_SIZE = 64
+
+
+def inference_batch_size(device: torch.device) -> int:
+    """Return the number of images per forward pass. On CPUs, 16 is twice as fast as 64."""
+    return 16 if device.type == "cpu" else 64
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,14 +51,14 @@ class ModelOutputs:
 
 
 @translate_device_errors()
-@torch.inference_mode()
 def run_inference(
     model: nn.Module,
     base: BaseModel,
     images: torch.Tensor,
     *,
     case_sizes: CaseSizes = (),
-    device: torch.device | str = "cpu",
+    device: torch.device = CPU,
+    dtype: torch.dtype = torch.float32,
     batch_size: int = 0,
 ) -> ModelOutputs:
     """Run a model on images. The model is left on `device` and in eval mode.
@@ -60,17 +66,18 @@ def run_inference(
     Args:
         images: uint8 `(num_images, 3, size, size)`, or the cached activations of the frozen blocks.
         case_sizes: Number of images in each case. Empty if every image has its own label.
+        dtype: Type of the matrix products. Figures for a signed report need float32, in which releases are served.
         batch_size: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
     """
-    model = model.to(device, memory_format=torch.channels_last).eval()  # type: ignore[call-overload]
-    batch_size = batch_size or INFERENCE_BATCH_SIZES[torch.device(device).type]
+    move_model(model.eval(), device)
+    batch_size = batch_size or inference_batch_size(device)
     logit_batches = [torch.empty((0, len(base.classes)))]
     feature_batches = [torch.empty((0, base.features))]
 
     def record_features(_head: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
         feature_batches.append(inputs[0].float().cpu())
 
-    with ExitStack() as stack:
+    with torch.inference_mode(), deterministic_kernels(model, device), autocast(device, dtype), ExitStack() as stack:
         if base.head:
             hook = model.get_submodule(base.head).register_forward_pre_hook(record_features)
             stack.callback(hook.remove)
@@ -82,8 +89,23 @@ def run_inference(
     return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)
 
 
+def build_on_device(base: BaseModel, device: torch.device) -> nn.Module:
+    """Build the base model's network, and reserve the GPU memory for its inference by running one batch.
+
+    Call this before downloading weights for the network, so that a full GPU wastes no download.
+
+    Raises:
+        GpuBusy: The GPU lacks that memory.
+    """
+    model = build_model(base)
+    if device.type != "cpu":
+        shape = (inference_batch_size(device), 3, base.input.size, base.input.size)
+        run_inference(model, base, torch.zeros(shape, dtype=torch.uint8), device=device)
+    return model
+
+
 def recompute_batchnorm_statistics(
-    model: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device | str = "cpu"
+    model: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device = CPU
 ) -> None:
     """Replace the BatchNorm running averages from training with statistics over all images.
 
@@ -102,7 +124,7 @@ def recompute_batchnorm_statistics(
         layer.train()
     order = torch.from_numpy(np.random.default_rng(0).permutation(len(images)))
     num_batches = max(1, math.ceil(len(images) / MAX_BATCHNORM_BATCH_SIZE))
-    with torch.no_grad():
+    with deterministic_kernels(model, device), torch.no_grad():
         for indices in torch.tensor_split(order, num_batches):
             model(preprocess(images[indices].to(device), base.input))
     model.eval()

@@ -11,6 +11,9 @@ from datavector.config import Section
 
 BATCH_SLOTS_PER_CASE = 4  # A case counts as this many images towards `batch_size`.
 
+DeviceName = Literal["auto", "cpu", "cuda", "mps"]
+Precision = Literal["auto", "float32", "bfloat16", "float16"]
+
 
 class TrainSettings(Section):
     """Hyperparameters for fine-tuning a base model: `TrainSettings(epochs=3, device="cpu")`."""
@@ -38,9 +41,15 @@ class TrainSettings(Section):
     )
     seed: int = Field(default=0, ge=0, description="Seed for the data order, augmentation and validation split.")
     workers: int = Field(default=0, ge=0, description="No longer has any effect: training uses no data loader workers.")
-    device: Literal["auto", "cpu", "cuda"] = Field(
+    device: DeviceName = Field(
         default="auto",
-        description="Training device. auto uses a GPU if one is available, otherwise the CPU; cuda requires a GPU.",
+        description="Device for training and evaluation. auto uses a GPU if PyTorch supports it, otherwise the CPU. "
+        "cuda requires an NVIDIA GPU, and mps Apple silicon.",
+    )
+    precision: Precision = Field(
+        default="auto",
+        description="Floating-point type of training. auto is the device's fastest. Use float32 for a network that "
+        "overflows in float16. A change starts a new training.",
     )
     processes: int = Field(
         default=0,

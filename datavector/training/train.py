@@ -24,17 +24,12 @@ from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, with_cached_activations
-from datavector.training.device import (
-    autocast_dtype,
-    choose_device,
-    count_processes,
-    release_gpu_memory,
-    translate_device_errors,
-)
+from datavector.training.device import choose_device, count_processes, release_gpu_memory, translate_device_errors
 from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
 from datavector.training.distributed import fit_distributed
 from datavector.training.head_init import fit_initial_head, sample_probe_indices
 from datavector.training.inference import recompute_batchnorm_statistics, run_inference
+from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
     BEST_WEIGHTS_FILE,
@@ -103,6 +98,7 @@ def train(
 
     Raises:
         Interrupted: `stop` was set. The same call resumes at the same step.
+        GpuBusy: The same call resumes after the last completed epoch.
     """
     if len(train_set) < 2:
         raise DataError(f"{len(train_set)} training images", remedy="provide at least two, and ideally a few hundred")
@@ -130,7 +126,8 @@ def train(
     run, on_step = _precompute(run, fingerprint, device, on_step, stop)
     # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.
     # All CPUs share one key, so that a Pod can resume on another kind of CPU.
-    checkpoint_key = f"{fingerprint} {autocast_dtype(device)} {world_size}"
+    key_dtype = torch.float32 if device.type == "cpu" else training_dtype(device, base, settings.precision)
+    checkpoint_key = f"{fingerprint} {key_dtype} {world_size}"
     if world_size > 1:
         release_gpu_memory()
         state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)
@@ -178,7 +175,8 @@ def _precompute(
         run = with_cached_activations(run, fingerprint, device, on_step=on_batch, stop=stop)
     elif run.base.recipe.refits_head:
         num_batches = count_batches(len(sample_probe_indices(run.labels)), device)
-        head = fit_initial_head(run.base, run.images, run.labels, device, on_step=on_batch, stop=stop)
+        dtype = feature_dtype(device, run.base, run.settings.precision)
+        head = fit_initial_head(run.base, run.images, run.labels, device, dtype=dtype, on_step=on_batch, stop=stop)
         run = replace(run, initial_head=head)
     return run, on_train_step
 
@@ -192,7 +190,8 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
     write_weights(weights_path, run.base, model)
 
-    outputs = run_inference(model, run.base, run.val_images, case_sizes=run.val_case_sizes, device=device)
+    dtype = feature_dtype(device, run.base, run.settings.precision)
+    outputs = run_inference(model, run.base, run.val_images, case_sizes=run.val_case_sizes, device=device, dtype=dtype)
     labelled_samples, _ = known_labels(run.labels.numpy())
     record = {
         "key": fingerprint,

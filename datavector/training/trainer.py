@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,7 +26,6 @@ import torch
 from torch import distributed, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn import functional
-from torchvision.models import VisionTransformer
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import write_tensors
@@ -37,9 +35,12 @@ from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
-from datavector.training.device import autocast, to_device, training_dtype, translate_device_errors
+from datavector.training.cpu_allocator import reuse_freed_memory
+from datavector.training.determinism import deterministic_kernels, forked_generators, seed_generators
+from datavector.training.device import move_model, to_device, translate_device_errors
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import Batch, BatchSchedule, parameter_groups, warmup_cosine_lr
+from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, canonical_json, sha256_file
@@ -95,6 +96,11 @@ class TrainingState:
     best_score: float = 0.0
     history: list[dict[str, Any]] = field(default_factory=list)
 
+    def add_losses(self, losses: list[torch.Tensor]) -> None:
+        """Add the losses of some steps one by one, so that the sum does not depend on where a run was resumed."""
+        for loss in torch.stack(losses).tolist() if losses else ():
+            self.loss += loss
+
 
 @dataclass(frozen=True)
 class TrainingRun:
@@ -143,6 +149,8 @@ class TrainingRun:
         hashed_fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
         hyperparameters = self.settings.model_dump(include=hashed_fields)
         hyperparameters["label_adjust"] = 1.0  # A removed setting. Dropping it would invalidate existing checkpoints.
+        if self.settings.precision == "auto":  # As before this setting existed.
+            del hyperparameters["precision"]
         if self.min_steps:
             hyperparameters["min_steps"] = self.min_steps
 
@@ -243,10 +251,11 @@ def fit(
     """
     trainer = _Trainer(run, checkpoint_key, context)
     trainer.restore_checkpoint()
-    while trainer.state.epoch < run.settings.epochs:
-        report = trainer.train_epoch(on_step, stop)
-        trainer.finish_epoch(report)
-        on_epoch(report)
+    with deterministic_kernels(trainer.model, context.device), forked_generators(context.device), reuse_freed_memory():
+        while trainer.state.epoch < run.settings.epochs:
+            report = trainer.train_epoch(on_step, stop)
+            trainer.finish_epoch(report)
+            on_epoch(report)
     return trainer.state
 
 
@@ -269,7 +278,7 @@ class _Trainer:
             fused=True,
         )
         self.trainable_params = [param for group in self.param_groups for param in group.parameters]
-        self.dtype = training_dtype(self.device, run.base)
+        self.dtype = training_dtype(self.device, run.base, self.settings.precision)
         self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()
@@ -282,34 +291,35 @@ class _Trainer:
         """Run the remaining steps of the current epoch, then validate."""
         state = self.state
         start_time = time.monotonic()
-        # Accumulated on the device: reading it back at every step would synchronize the GPU.
-        epoch_loss = torch.tensor(state.loss, dtype=torch.float64, device=self.device)
+        losses: list[torch.Tensor] = []  # They stay on the device: reading each back would synchronize the GPU.
         num_images = 0
 
         self.model.train()
         for batch in self.schedule.batches(state.epoch)[state.step :]:
             if self.context.any_rank(stop.is_set()):
-                state.loss = epoch_loss.item()
+                state.add_losses(losses)
                 self.save_checkpoint(is_best=False)
                 raise Interrupted(
                     f"training stopped in epoch {state.epoch + 1} of {self.settings.epochs}", remedy=RESUME_REMEDY
                 )
             loss, num_step_images = self._train_step(batch)
-            epoch_loss += loss
+            losses.append(loss)
             num_images += num_step_images
             state.step += 1
             on_step(self.global_step, self.schedule.total_steps)
 
-        if not epoch_loss.isfinite():
-            raise ArtifactError(
-                f"training diverged in epoch {state.epoch + 1}", remedy="lower learning_rate and train again"
-            )
+        state.add_losses(losses)
+        if not math.isfinite(state.loss):
+            remedy = "lower learning_rate and train again"
+            if self.dtype is torch.float16:
+                remedy = f"the network may overflow in float16: set training.precision = 'float32'; else {remedy}"
+            raise ArtifactError(f"training diverged in epoch {state.epoch + 1}", remedy=remedy)
 
         confusion, val_loss = self._validate()
         return EpochReport(
             epoch=state.epoch + 1,
             epochs=self.settings.epochs,
-            train_loss=epoch_loss.item() / self.schedule.steps_per_epoch,
+            train_loss=state.loss / self.schedule.steps_per_epoch,
             val_loss=val_loss,
             val_accuracy=accuracy(confusion),
             val_balanced_accuracy=balanced_accuracy(confusion),
@@ -376,8 +386,8 @@ class _Trainer:
         lr = self._learning_rate(self.global_step)
         for optimizer_group, group in zip(self.optimizer.param_groups, self.param_groups, strict=True):
             optimizer_group["lr"] = lr * group.lr_scale
-        # Seeds dropout and patch dropout.
-        torch.manual_seed(derive_seed(self.settings.seed, "step", self.state.epoch, self.state.step, context.rank))
+        seed = derive_seed(self.settings.seed, "step", self.state.epoch, self.state.step, context.rank)
+        seed_generators(seed, self.device)  # For dropout and patch dropout.
         self.optimizer.zero_grad(set_to_none=True)
 
         local_batch = batch.indices[context.rank :: context.world_size]
@@ -422,8 +432,9 @@ class _Trainer:
             images = run.val_images[sum(case_sizes[:start]) : sum(case_sizes[:end])]
         else:
             images = run.val_images[start:end]
-        with autocast(self.device, self.dtype):
-            outputs = run_inference(self.model, run.base, images, case_sizes=case_sizes[start:end], device=self.device)
+        outputs = run_inference(
+            self.model, run.base, images, case_sizes=case_sizes[start:end], device=self.device, dtype=self.dtype
+        )
         outputs = replace(outputs, logits=context.all_gather_rows(outputs.logits, start, num_samples))
 
         is_trained_class = count_labels(run.labels.numpy(), num_classes) > 0
@@ -435,27 +446,10 @@ class _Trainer:
 # --- Model -------------------------------------------------------------------------------------------------------
 
 
-def enable_determinism(model: nn.Module, device: torch.device) -> None:
-    """Make CUDA kernels deterministic, at some cost in speed. This changes process-wide torch settings.
-
-    Fused attention is deterministic only in strict mode, where non-deterministic operators raise. Vision transformers
-    use no such operator. Some other architectures do, so they run with `warn_only=True`.
-    """
-    if device.type != "cuda":
-        return
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    torch.backends.cudnn.benchmark = False
-    torch.use_deterministic_algorithms(True, warn_only=not isinstance(model, VisionTransformer))
-    # Deterministic mode would otherwise fill every new allocation with NaN.
-    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
-
-
 def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
     model = build_model(run.base)
     _load_partial_state(model, run.initial_head)
-    enable_determinism(model, context.device)
-    model.to(context.device)
-    model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # About a third faster, also on CPUs.
+    move_model(model, context.device)
     # Frozen statistics need no synchronization, and the conversion would drop the activation of timm's BatchNormAct2d.
     if context.world_size > 1 and context.device.type == "cuda" and run.base.batchnorm_layers:
         synced: nn.Module = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
@@ -620,12 +614,15 @@ def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | 
     except Exception as error:  # Unpickling corrupt data can raise almost any exception.
         if "can't allocate memory" in str(error):  # torch reports this as a plain RuntimeError.
             raise
-        logger.debug("ignoring the corrupt checkpoint %s: %r", path, error)
+        logger.warning("training starts from the beginning: the checkpoint %s is corrupt (%r)", path, error)
         return None
 
     if not isinstance(checkpoint, dict):
         return None
     if checkpoint.get("format") != CHECKPOINT_FORMAT or checkpoint.get("key") != checkpoint_key:
-        logger.debug("ignoring the checkpoint %s: it belongs to another run", path)
+        logger.warning(
+            "training starts from the beginning: the checkpoint is of other images or settings, of another precision, "
+            "or of another number of processes"
+        )
         return None
     return checkpoint

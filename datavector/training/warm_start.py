@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel, Input
@@ -23,8 +24,9 @@ from datavector.evaluation.classification import accuracy, balanced_accuracy
 from datavector.head.linear import LinearHead, features_by_label, one_vs_rest_classes, one_vs_rest_labels
 from datavector.head.ridge import compute_row_statistics
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels
+from datavector.training.device import CPU
 from datavector.training.inference import run_inference
-from datavector.training.settings import TrainSettings
+from datavector.training.settings import DeviceName, Precision, TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback
 
@@ -82,6 +84,7 @@ def warm_start_base(
     *,
     settings: TrainSettings | None,
     folder: Path,
+    device: torch.device = CPU,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> BaseModel:
@@ -93,9 +96,10 @@ def warm_start_base(
         output: Directory of the new base model.
         settings: Hyperparameters. None skips fine-tuning and only fits the head.
         folder: Working directory for checkpoints. The same call resumes from them.
+        device: Runs the forward passes that fit and evaluate the head.
     """
     if base.trained:
-        base = _with_ridge_head(base, split.train_set, folder / "begun")
+        base = _with_ridge_head(base, split.train_set, folder / "begun", device)
         min_class_size = MIN_TRAINING_IMAGES
     else:
         min_class_size = 1  # A random head knows no class yet, so even a single image helps.
@@ -111,7 +115,7 @@ def warm_start_base(
         if base.timm is not None and isinstance(model, TimmClassifier):
             base = replace(base, timm=replace(base.timm, probe_features=compute_probe_features(model)))
 
-    outputs = run_inference(model, base, split.held_out.images, case_sizes=split.held_out.case_sizes)
+    outputs = run_inference(model, base, split.held_out.images, case_sizes=split.held_out.case_sizes, device=device)
     confusion = outputs.confusion(split.held_out.labels)
     _, class_indices = known_labels(split.train_set.labels)
     class_counts = Counter(class_indices.tolist())
@@ -128,7 +132,9 @@ def warm_start_base(
     return warm_started
 
 
-def warm_start_settings(base: BaseModel, epochs: int | None, seed: int) -> TrainSettings | None:
+def warm_start_settings(
+    base: BaseModel, epochs: int | None, seed: int, device: DeviceName = "auto", precision: Precision = "auto"
+) -> TrainSettings | None:
     """Return the hyperparameters for warm-starting `base`, or None if only its head is to be fitted.
 
     Args:
@@ -137,10 +143,12 @@ def warm_start_settings(base: BaseModel, epochs: int | None, seed: int) -> Train
     if epochs is None and base.recipe.refits_head:
         return None
     learning_rate = base.recipe.learning_rate if base.trained else RANDOM_HEAD_LEARNING_RATE
-    return TrainSettings(epochs=epochs or WARM_START_EPOCHS, learning_rate=learning_rate, seed=seed)
+    return TrainSettings(
+        epochs=epochs or WARM_START_EPOCHS, learning_rate=learning_rate, seed=seed, device=device, precision=precision
+    )
 
 
-def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path) -> BaseModel:
+def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path, device: torch.device) -> BaseModel:
     """Write a copy of `base` whose head is a ridge classifier on its pretrained features.
 
     A case's features are pooled with weights that depend on the head, so case-level models iterate. The first
@@ -148,7 +156,7 @@ def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path) ->
     """
     classes = base.classes
     head_classes = one_vs_rest_classes(classes)
-    features = run_inference(build_model(base), base, train_set.images).features.numpy()
+    features = run_inference(build_model(base), base, train_set.images, device=device).features.numpy()
     labels = one_vs_rest_labels(train_set.labels.numpy(), classes)
 
     zero_weight: FloatArray = np.zeros((len(head_classes), base.features), dtype=np.float32)

@@ -18,9 +18,9 @@ from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.export import write_graph
 from datavector.release.onnx_graph import extract_features, fill_graph
-from datavector.training.device import training_dtype
 from datavector.training.head_init import MAX_IMAGES_PER_CLASS, sample_probe_indices, solve_initial_head
 from datavector.training.inference import run_inference
+from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, transformers_state_dict
@@ -95,6 +95,30 @@ def test_vectors_in_bfloat16_and_float32_point_the_same_way(base, tmp_path, monk
         vectors.append(train_vector(base, tmp_path / str(has_bfloat16))[0])
     gram = gram_matrix(base, vectors)
     assert 0.9 < gram[0, 1] / np.sqrt(gram[0, 0] * gram[1, 1]) < 1
+
+
+def test_only_new_base_models_compute_attention_and_features_in_bfloat16(base, tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True})
+    older = replace(base, fast_bfloat16=False)
+    cpu = torch.device("cpu")
+    assert base.with_weights(tmp_path / "copy", {}).fast_bfloat16
+    assert feature_dtype(cpu, base, "auto") is torch.bfloat16
+    assert feature_dtype(cpu, base, "float32") is feature_dtype(cpu, older, "auto") is torch.float32
+
+    exact = run_inference(build_model(base), base, IMAGES.images).features
+    fast, careful = (
+        run_inference(build_model(model), model, IMAGES.images, dtype=torch.bfloat16).features
+        for model in (base, older)
+    )
+    assert not torch.equal(fast, careful)
+    assert torch.cosine_similarity(fast, exact).min() > 0.999
+    assert torch.equal(run_inference(build_model(older), older, IMAGES.images).features, exact)
+
+
+def test_training_leaves_the_callers_random_state_alone(base, tmp_path):
+    state = torch.get_rng_state()
+    train(base, IMAGES, None, SETTINGS, tmp_path)
+    assert torch.equal(torch.get_rng_state(), state)
 
 
 def test_a_training_resumes_on_another_kind_of_cpu(base, tmp_path, monkeypatch):

@@ -142,13 +142,11 @@ def test_a_checkpoint_of_other_images_is_not_gone_on_with(base, train_set, val_s
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
-def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief, monkeypatch):
+def test_a_checkpoint_of_another_precision_is_not_gone_on_with(base, train_set, val_set, tmp_path, brief):
     stop = threading.Event()
-    with monkeypatch.context() as patch:
-        patch.setattr(training, "autocast_dtype", lambda _: torch.bfloat16)
-        patch.setattr(trainer, "training_dtype", lambda *_: torch.bfloat16)
-        with pytest.raises(Interrupted):
-            train(base, train_set, val_set, BRIEF, tmp_path, stop=stop, on_step=lambda *_: stop.set())
+    bfloat16 = BRIEF.model_copy(update={"precision": "bfloat16"})
+    with pytest.raises(Interrupted):
+        train(base, train_set, val_set, bfloat16, tmp_path, stop=stop, on_step=lambda *_: stop.set())
     assert train(base, train_set, val_set, BRIEF, tmp_path).weights.read_bytes() == brief
 
 
