@@ -44,7 +44,9 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "${{ matrix.python }}"}
       - if: matrix.target == 'test-all'
-        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+        run: |
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+          printf 'TORCH_BACKEND=\nREQUIRE_GPU_TESTS=1\n' >> "$GITHUB_ENV"  # the emulated GPU needs torch's CUDA build
       - run: make ${{ matrix.target }}
 
   e2e:

@@ -1,0 +1,230 @@
+"""Agents train, evaluate and retrain on a GPU against a real aggregator, also when the GPU is full for a while."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+import numpy as np
+import pytest
+import torch
+
+from agent.evaluation.dataset_check import run_check
+from agent.evaluation.evaluate import evaluate
+from agent.main import poll_releases
+from agent.metrics import Metrics
+from agent.runtime import Agent
+from agent.state_folder import StateFolder
+from agent.training import finetune
+from agent.training.finetune import TrainingInputs, contribute
+from agent.training.gpu_wait import PAUSES_SECONDS
+from agent.training.preflight import check_base_model
+from agent.transport.disclosure_ledger import EntryKind
+from aggregator.receiver import private_visits
+from aggregator.store.private_statistics import GuestStore
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import build_model
+from datavector.data import ImageDataset, ManifestOptions
+from datavector.errors import Interrupted
+from datavector.head.private_statistics import ClippingFrame
+from datavector.release.export import write_graph
+from datavector.training.trainer import CHECKPOINT_FILE
+from datavector.wire.v1.exchange_pb2 import VectorInfo
+from tests.agent.conftest import settings_of
+from tests.conftest import made_once
+from tests.datavector.training.dinov2 import small_base
+from tests.integration.conftest import CLASSES, draw_images
+
+pytestmark = pytest.mark.slow
+
+FOREVER = 10**6
+
+
+@dataclass
+class Hospital:
+    """An agent whose pauses take no time.
+
+    Attributes:
+        pauses: The seconds for which it would have waited.
+    """
+
+    agent: Agent
+    inputs: TrainingInputs
+    pauses: list[float]
+    vector: VectorInfo
+
+    def contribute(self) -> None:
+        self.vector = contribute(self.agent, self.inputs)
+
+    def poll(self, *, trains: bool = True) -> None:
+        poll_releases(self.agent, self.inputs, self.vector, once=True, trains=trains)
+
+    def sent(self, kind: EntryKind) -> list:
+        return [entry for entry in self.agent.state.ledger.entries() if entry.what == kind and entry.state == "sending"]
+
+
+@pytest.fixture
+def base(request, tmp_path_factory):
+    """Fully fine-tuned, unless the test passes a number of blocks."""
+    blocks = getattr(request, "param", None)
+
+    def make(folder):
+        model = small_base(folder, CLASSES, blocks=blocks)
+        write_graph(model, build_model(model))
+
+    return BaseModel.load(made_once(f"gpu-base-{blocks}", tmp_path_factory, make))
+
+
+@pytest.fixture
+def receiver(start_receiver, base):
+    return start_receiver(base)
+
+
+@pytest.fixture
+def hospital(receiver, connect, base, hardware, tmp_path, monkeypatch):
+    def make(name: str, **visits: object) -> Hospital:
+        draw_images(tmp_path / name, seed=ord(name[0]), images=24)
+        settings = settings_of(tmp_path / f"{name}-state", tmp_path / name)
+        training = settings.training.model_copy(update={"epochs": 2, "batch_size": 32, "precision": hardware.precision})
+        limits = settings.visits.model_copy(update={"smallest_class": 2, **visits})
+        settings = settings.model_copy(update={"training": training, "visits": limits})
+        settings.state.mkdir()
+        agent = Agent(settings, connect(receiver.address, name, ledger=StateFolder(settings.state).ledger), Metrics())
+        pauses = []
+        monkeypatch.setattr(agent.stop, "wait", pauses.append)
+        images = ImageDataset.read(tmp_path / name, ManifestOptions(classes=base.classes))
+        if settings.visits.as_guest:
+            images = ImageDataset(
+                [replace(image, group=str(image.path), split="train") for image in images.records], base.classes
+            )
+        else:
+            images = images.with_splits(validation=0.1, test=0.2, seed=0)
+        (policy,) = agent.client.describe().policies
+        return Hospital(agent, TrainingInputs(policy, base, images), pauses, VectorInfo())
+
+    return make
+
+
+@pytest.fixture
+def north(gpu, hospital, receiver):
+    """A hospital whose vector is in the first release."""
+    north = hospital("north")
+    north.contribute()
+    hospital("south").contribute()
+    receiver.release()
+    return north
+
+
+def fill_gpu_after_first_epoch(gpu, monkeypatch, attempts: int) -> list[int]:
+    """Let that many attempts run out of memory. Return a list that collects the numbers of finished epochs."""
+    epochs = []
+
+    def record(message, *arguments):
+        if message.startswith("epoch "):
+            epochs.append(arguments[0])
+            gpu.failures = attempts if len(epochs) == 1 else 0
+
+    monkeypatch.setattr(finetune.logger, "info", record)
+    return epochs
+
+
+def warnings_of(caplog) -> list[str]:
+    return [
+        record.message for record in caplog.records if record.levelno >= logging.WARNING and "GPU" in record.message
+    ]
+
+
+def test_a_training_waits_for_as_long_as_the_gpu_is_full(gpu, hospital, monkeypatch, caplog):
+    north = hospital("north")
+    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=6)
+    north.contribute()
+    assert north.pauses == [1, 5, 15, 60, 60, 60]
+    assert epochs == [1, 2]
+    assert len(north.sent(EntryKind.VECTOR)) == 1
+    assert warnings_of(caplog)[0].startswith("training waits for the GPU, and tries again in 1 s: the GPU is out of")
+
+
+def test_a_signal_ends_the_wait_for_the_gpu(gpu, hospital, monkeypatch):
+    north = hospital("north")
+    fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=FOREVER)
+    monkeypatch.setattr(north.agent.stop, "wait", lambda _: north.agent.stop.set() or True)
+    with pytest.raises(Interrupted, match="waiting for the GPU"):
+        north.contribute()
+    assert (north.agent.state.training / CHECKPOINT_FILE).is_file()
+
+
+def test_a_retraining_keeps_its_checkpoint_until_the_gpu_is_free(gpu, north, monkeypatch, caplog):
+    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=FOREVER)
+    north.poll()
+    assert north.pauses == list(PAUSES_SECONDS)
+    assert "will be retried: the GPU is out of memory" in warnings_of(caplog)[-1]
+    assert len(list(north.agent.state.retrainings.rglob(CHECKPOINT_FILE))) == 1
+    gpu.failures = 0
+    north.poll()
+    assert epochs == [1, 2]
+    assert len(north.sent(EntryKind.VECTOR)) == 2
+
+
+@pytest.mark.parametrize("base", [None, 2], indirect=True)
+def test_a_visit_waits_for_the_gpu_and_evaluates_in_float32(gpu, north, monkeypatch, caplog):
+    downloads = []
+    fetch = north.agent.client.fetch
+    monkeypatch.setattr(north.agent.client, "fetch", lambda *given, **named: downloads.append(fetch(*given, **named)))
+    gpu.failures = FOREVER
+    north.poll(trains=False)
+    assert "could not be evaluated: the GPU is out of memory" in warnings_of(caplog)[-1]
+    assert not north.sent(EntryKind.VISIT)
+
+    gpu.failures = 1
+    gpu.dtypes.clear()
+    north.poll(trains=False)
+    (report,) = north.sent(EntryKind.VISIT)
+    assert report.payload.keys() >= {"validation", "sums"}
+    assert gpu.dtypes.keys() == {torch.float32}
+    assert len(downloads) == 1
+
+
+def test_a_guest_waits_for_the_gpu_and_spends_one_query(gpu, north, hospital, receiver, monkeypatch):
+    # This base model has no reference set, from which the aggregator would compute the clipping.
+    GuestStore(receiver.store.root).save_clipping(receiver.release().spec.body, ClippingFrame(np.zeros(2), 5.0))
+    monkeypatch.setattr(private_visits, "FINAL_BACKBONE_AGE", timedelta(days=-1))
+    guest = hospital("west", guarantee=0.7)
+    gpu.failures = 2
+    guest.poll(trains=False)
+    assert guest.pauses == [1, 5]
+    (report,) = guest.sent(EntryKind.VISIT)
+    assert "guest" in report.payload
+
+
+@pytest.mark.parametrize("base", [None, 2], indirect=True)
+def test_evaluate_compares_with_the_local_model_on_the_configured_device(gpu, north, receiver, tmp_path):
+    settings = north.agent.settings
+    check_base_model(settings, north.agent.client, north.inputs.policy)  # Downloads it into the state folder.
+    release = receiver.store.release(receiver.release().name)
+
+    def logits(device):
+        gpu.dtypes.clear()
+        chosen = settings.model_copy(update={"training": settings.training.model_copy(update={"device": device})})
+        return evaluate(release, chosen, by=(), use_all=True, page=tmp_path / "page.html", ca=None).logits
+
+    assert not gpu.cpu_products
+    on_cpu = logits("cpu")
+    assert not gpu.dtypes
+    gpu.cpu_products.clear()
+    on_gpu = logits("auto")
+    assert len(on_gpu) == 3
+    torch.testing.assert_close(on_gpu, on_cpu, atol=1e-2, rtol=0)
+
+
+@pytest.mark.parametrize("base", [None, 2], indirect=True)
+def test_check_times_the_gpu_and_gives_its_verdict_if_the_gpu_is_full(gpu, hardware, base, tmp_path):
+    draw_images(tmp_path / "images", seed=0, images=30)
+    settings = settings_of(tmp_path / "state", tmp_path / "images")
+    training = settings.training.model_copy(update={"precision": hardware.precision, "batch_size": 32})
+    timed = run_check(settings.data, training, base=base.path)
+    assert "a few steps were measured" in timed.costs
+    assert gpu.dtypes[hardware.dtype]
+    gpu.failures = 1
+    untimed = run_check(settings.data, training, base=base.path)
+    assert (untimed.verdict, untimed.costs) == (timed.verdict, "")

@@ -1,0 +1,114 @@
+"""Whole commands on a GPU, each in a process of its own."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from datavector.artifacts.base_model import BaseModel
+from tests.conftest import made_once
+from tests.datavector.training.dinov2 import ARCHITECTURE
+from tests.gpu.conftest import emulated_only
+from tests.gpu.emulator import OTHER_ACCELERATOR
+from tests.integration.conftest import draw_images
+from tests.integration.processes import Process
+
+pytestmark = pytest.mark.slow
+
+TINY = ("--architecture", ARCHITECTURE, "--weights", "random", "--size", "42")
+SUMMARY = re.compile(r"products on the GPU: (.*); on the CPU: (.*)")
+
+
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    def make(folder):
+        for seed, name in enumerate(("north", "south", "test", "aggregator")):
+            draw_images(folder / name, seed=seed, images=16 if seed < 2 else 12)
+        rows = ["file,label,split,hospital"]
+        for file in sorted(folder.glob("*/*/*.png")):
+            owner, label, _ = file.relative_to(folder).parts
+            hospital = owner if owner in ("north", "south") else ""
+            rows.append(f"{file.relative_to(folder)},{label},{'test' if owner == 'test' else 'train'},{hospital}")
+        (folder / "manifest.csv").write_text("\n".join(rows), encoding="utf-8")
+
+    return made_once("gpu-images", tmp_path_factory, make)
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs a command on the named hardware, and returns what it printed."""
+
+    def run(name, *arguments, **environment):
+        process = Process(["tests.gpu.run", name, *arguments], tmp_path / "log", **environment)
+        try:
+            return process.succeed()
+        finally:
+            process.terminate()
+
+    return run
+
+
+def gpu_dtypes(printed: str) -> set[str]:
+    """Return the types in which the processes of a log computed on the GPU. No network may have run on the CPU."""
+    summaries = SUMMARY.findall(printed)
+    assert {on_cpu for _, on_cpu in summaries} == {"none"}
+    return {dtype for on_gpu, _ in summaries for dtype in on_gpu.split(", ")} - {"none"}
+
+
+def simulate(images, *options):
+    data = (images / "north", images / "south", "--test", images / "test", "--aggregator-images", images / "aggregator")
+    return ("simulate", *data, *TINY, "--epochs", "1", "--set", "training.batch_size=32", *options)
+
+
+def test_simulate_fills_every_row_and_releases(run, hardware, images, tmp_path):
+    printed = run(hardware.name, *simulate(images, "--set", f"training.precision={hardware.precision}"))
+    assert gpu_dtypes(printed) == {str(hardware.dtype), "torch.float32"}
+    assert len(json.loads((tmp_path / "simulation/results.json").read_bytes())["rows"]) == 9
+    assert (tmp_path / "simulation/release/1/model.onnx").is_file()
+
+
+@emulated_only
+def test_simulate_runs_on_an_accelerator_other_than_cuda(run, images, tmp_path):
+    printed = run(OTHER_ACCELERATOR, *simulate(images, "--rows", "merged", "--generations", "0"))
+    assert f"device: {OTHER_ACCELERATOR}" in printed
+    assert gpu_dtypes(printed) == {"torch.float32"}
+    assert (tmp_path / "simulation/release/1/model.onnx").is_file()
+
+
+@emulated_only
+def test_two_gpus_train_together(run, images):
+    options = ("--rows", "alone", "--set", "training.processes=2")
+    printed = run("2xT4", *simulate(images, *options))
+    assert "torch.float16" in gpu_dtypes(printed)
+
+
+def test_base_create_warm_starts_the_last_blocks(run, hardware, images, tmp_path):
+    options = ("--blocks", "2", "--epochs", "1", "--precision", hardware.precision)
+    printed = run(hardware.name, "base", "create", *TINY, *options, "--images", images / "north", "--output", "base")
+    assert gpu_dtypes(printed) == {str(hardware.dtype), "torch.float32"}
+    assert BaseModel.load(tmp_path / "base").reference_summary
+
+
+def demo(images):
+    return ("demo", "--data", images, "--architecture", ARCHITECTURE, "--images", "24", "--epochs", "1")
+
+
+def test_the_demo_ends_with_a_release(run, hardware, images, tmp_path):
+    printed = run(hardware.name, *demo(images), DATAVECTOR_AGENT_TRAINING__PRECISION=hardware.precision)
+    assert gpu_dtypes(printed)
+    assert gpu_dtypes((tmp_path / "demo-out/sites/north.log").read_text()) == {str(hardware.dtype), "torch.float32"}
+    assert (tmp_path / "demo-out/release/1/model.onnx").is_file()
+
+
+@emulated_only
+@pytest.mark.parametrize("command", ["simulate", "demo"])
+def test_a_command_leaves_the_gpu_alone_if_told_to(run, command, images, tmp_path):
+    arguments = {
+        "simulate": simulate(images, "--rows", "alone", "--set", "training.device=cpu"),
+        "demo": (*demo(images), "--device", "cpu"),
+    }
+    logs = run("T4", *arguments[command])
+    logs += "".join(log.read_text() for log in tmp_path.glob("demo-out/sites/*.log"))
+    assert {on_gpu for on_gpu, _ in SUMMARY.findall(logs)} == {"none"}
