@@ -92,7 +92,7 @@ values: $(READY)        ## charts' values and tables of settings, from agent/set
 
 lock:                   ## the newest versions that pyproject.toml allows, with hashes, for development, CI and images
 	PYTHON=$(PYTHON) sh images/install.sh .cache/lock uv
-	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --upgrade --generate-hashes \
+	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
 	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
 
 $(READY): INSTALL_LOG := .cache/install.log

@@ -6,6 +6,7 @@
 #   charts                    packages the charts with the images' digests, and pushes them
 #   wheel                     builds the wheel, and signs the sums of all files in dist/
 #
+# NAME is aggregator, aggregator-gpu (x86_64 only), agent or agent-cpu.
 # REGISTRY is where images and charts go, such as registry.example.org. COSIGN_KEY signs; without one the signature names
 # the workflow, as https://docs.sigstore.dev says. It needs buildah, cosign, crane, helm and syft.
 set -eu
@@ -29,8 +30,11 @@ case $1 in
   image)
     name=$2 image=$REGISTRY/datavector-$2:$version-$(uname -m)
     shift 2
-    [ "$name" = "${name%-cpu}" ] || set -- --build-arg TORCH_BACKEND=cpu "$@"
-    buildah build --file "Dockerfile.${name%-cpu}" --tag "$image" --build-arg REVISION="$(git rev-parse HEAD)" "$@" .
+    case $name in
+      *-cpu) set -- --build-arg TORCH_BACKEND=cpu "$@" ;;
+      *-gpu) set -- --target gpu "$@" ;;
+    esac
+    buildah build --file "Dockerfile.${name%-[cg]pu}" --tag "$image" --build-arg REVISION="$(git rev-parse HEAD)" "$@" .
     buildah push "$image"
     ;;
   join)
@@ -56,6 +60,9 @@ case $1 in
       sed -i "s|^  repository: datavector-$name\$|  repository: $REGISTRY/datavector-$name|
               s|^  digest: \"\"\$|  digest: $(cat "dist/.$name")|" "$work/$name/values.yaml"
     done
+    if [ -f dist/.aggregator-gpu ]; then
+      sed -i "s|^  gpuDigest: \"\"\$|  gpuDigest: $(cat dist/.aggregator-gpu)|" "$work/aggregator/values.yaml"
+    fi
     for name in crds agent aggregator; do
       helm package --destination dist "$work/$name"
       helm push $plain "dist/datavector-$name-$version.tgz" "oci://$REGISTRY/charts" 2>&1 | tee "$work/said"

@@ -18,6 +18,8 @@ jobs:
       matrix:
         name: [aggregator, agent, agent-cpu]
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        include:
+          - {name: aggregator-gpu, runner: ubuntu-24.04}  # ONNX Runtime has CUDA only on x86-64
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     permissions:
@@ -29,7 +31,7 @@ jobs:
       - run: test "v$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" = "$GITHUB_REF_NAME"
       - run: '! gh release view "$GITHUB_REF_NAME"'  # what is published stays as it is
         env: {GH_TOKEN: "${{ github.token }}"}
-      - if: matrix.name == 'agent'  # it has 5 GB, and is on the disk several times
+      - if: matrix.name == 'agent' || matrix.name == 'aggregator-gpu'  # gigabytes, on the disk several times
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc
       - run: buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$TOKEN"
         env: {TOKEN: "${{ github.token }}"}
@@ -55,6 +57,7 @@ jobs:
       - run: crane auth login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$TOKEN"  # cosign, helm and syft, too
         env: {TOKEN: "${{ github.token }}"}
       - run: for name in aggregator agent agent-cpu; do images/release.sh join "$name" x86_64 aarch64; done
+      - run: images/release.sh join aggregator-gpu x86_64
       - run: images/release.sh charts
       - run: images/release.sh wheel
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --title "$GITHUB_REF_NAME" --notes "See CHANGELOG.md." dist/*.*

@@ -137,6 +137,9 @@ image:
   tag: ""
   # Digest of the image, such as sha256:0123...; it takes precedence over the tag.
   digest: ""
+  # Digest of the image for serving.gpu, whose name is image.repository with the suffix -gpu. With serving.gpu.enabled,
+  # set both digests or neither.
+  gpuDigest: ""
   # Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 
@@ -242,6 +245,14 @@ serving:
     type: ClusterIP
     # Annotations of the Service, e.g. for a cloud load balancer.
     annotations: {}
+  # Inference on an NVIDIA GPU: see docs/kubernetes.md#serving-on-a-gpu.
+  gpu:
+    # Give each Pod one GPU, and the image with the CUDA libraries: image.repository with the suffix -gpu.
+    enabled: false
+    # Name of the GPU resource in this cluster.
+    resource: nvidia.com/gpu
+    # RuntimeClass of Pods with a GPU, such as nvidia, where the cluster needs one.
+    runtimeClassName: ""
   # CPU and memory. The default model needs 350 MiB, plus 230 MiB for each further policy, or 950 MiB for each ViT-B
   # policy. Images in requests need memory too.
   resources:

@@ -20,6 +20,23 @@ CPU = "CPUExecutionProvider"
 CUDA = "CUDAExecutionProvider"
 FATAL = 4  # ONNX Runtime's log severity; hides its warnings about missing CUDA libraries
 NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE of the driver
+CUDNN = "libcudnn.so.9"
+# ONNX Runtime's default, TF32, rounds the factors of matrix products to 10 bits of mantissa. That exceeds the export's
+# parity tolerance, and a release's thresholds and signed figures are those of float32.
+CUDA_OPTIONS = {"use_tf32": "0"}
+
+INSTALL_REMEDY = (
+    "install NVIDIA's driver 580 or newer, and the CUDA libraries: run `pip install '.[gpu]'` in DataVector's checkout "
+    "(not beside a CUDA 12 build of torch), or use the image datavector-aggregator-gpu; see docs/inference.md#gpu"
+)
+DEVICE_REMEDY = "check the driver and the GPU's free memory with `nvidia-smi`; see docs/inference.md#gpu"
+
+Provider = str | tuple[str, dict[str, str]]
+"""An execution provider's name, alone or with its options."""
+
+
+class CudaUnavailable(Exception):
+    """The CUDA provider, or a library that it needs, cannot be loaded."""
 
 
 class Runtime:
@@ -42,12 +59,12 @@ class Runtime:
                 self.session = self._open_on_gpu(model)
                 return
         except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
-            self._gpu_failure = _first_line(error)
+            self._gpu_failure = _explain_gpu_failure(error)
         self.session = self._cpu_session = open_model(model)
 
     @property
     def description(self) -> str:
-        """A log line that names the execution provider, and the reason if a GPU is present but unusable."""
+        """A log line that names the execution provider, with reason and remedy if a GPU is present but unusable."""
         provider = CPU if self.session is self._cpu_session else CUDA
         return f"runs on {provider}" + (f", as the GPU is unusable: {self._gpu_failure}" if self._gpu_failure else "")
 
@@ -64,9 +81,9 @@ class Runtime:
     def _open_on_gpu(self, model: Path | bytes) -> onnxruntime.InferenceSession:
         _load_cuda_libraries()
         content = model.read_bytes() if isinstance(model, Path) else model
-        session = _session(content, [CUDA, CPU], optimised=True)
+        session = _session(content, [(CUDA, CUDA_OPTIONS), CPU], optimised=True)
         if CUDA not in session.get_providers():
-            raise RuntimeError(f"ONNX Runtime cannot load {CUDA}; check the driver, CUDA and cuDNN")
+            raise CudaUnavailable(f"ONNX Runtime cannot load {CUDA}")
         session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
         self._model = content
         return session
@@ -77,7 +94,7 @@ class Runtime:
             outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
             if self.session is not self._cpu_session:
                 self.session = self._cpu_session
-                self._gpu_failure = _first_line(failure)
+                self._gpu_failure = _explain_gpu_failure(failure)
                 self._model = b""
                 self.on_fallback(self.description)
             return outputs
@@ -107,7 +124,7 @@ def onnx_logits(session: onnxruntime.InferenceSession, batches: Sequence[ImageAr
     return [session.run(["logits"], {"images": images})[0] for images in batches]
 
 
-def _session(model: Path | bytes, providers: list[str], *, optimised: bool) -> onnxruntime.InferenceSession:
+def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool) -> onnxruntime.InferenceSession:
     options = onnxruntime.SessionOptions()
     options.log_severity_level = FATAL
     options.intra_op_num_threads = available_cores()
@@ -139,10 +156,23 @@ def _has_gpu() -> bool:
 
 
 def _load_cuda_libraries() -> None:
-    """Load the CUDA libraries that came as Python packages."""
+    """Load the CUDA libraries, from Python packages or else from the system.
+
+    Raises:
+        CudaUnavailable: cuDNN is missing, or a library is damaged.
+    """
     onnxruntime.set_default_logger_severity(FATAL)
-    with contextlib.redirect_stdout(io.StringIO()):  # it prints the names of missing libraries
-        onnxruntime.preload_dlls()
+    try:
+        with contextlib.redirect_stdout(io.StringIO()):  # it prints the names of missing libraries
+            onnxruntime.preload_dlls()
+        ctypes.CDLL(CUDNN)  # the provider opens without cuDNN, and would fail only at the first image
+    except OSError as error:
+        raise CudaUnavailable(str(error)) from error
+
+
+def _explain_gpu_failure(error: Exception) -> str:
+    remedy = INSTALL_REMEDY if isinstance(error, CudaUnavailable) else DEVICE_REMEDY
+    return f"{_first_line(error)}; {remedy}"
 
 
 def _first_line(error: Exception) -> str:

@@ -158,6 +158,10 @@ AGGREGATORS: dict[str, Json] = {
             "service": {"type": "LoadBalancer", "annotations": {"example.org/scheme": "internal"}},
         },
     },
+    "serving on a gpu": {
+        **AGGREGATOR,
+        "serving": {"enabled": True, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}},
+    },
     "disruption": {**AGGREGATOR, "podDisruptionBudget": {"enabled": True}},
     "monitoring": {
         **AGGREGATOR,

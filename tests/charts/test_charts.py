@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -124,6 +125,8 @@ def test_a_wrong_value_of_the_agent_is_refused_by_its_name(helm: Path, change: J
         ),
         ({**AGGREGATOR, "operator": {"replicas": 2}}, "'replicas' not allowed"),
         ({**AGGREGATOR, "serving": {"web": True}}, "set serving.token"),
+        ({**AGGREGATORS["serving on a gpu"], "image": {"digest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
+        ({**AGGREGATORS["serving on a gpu"], "image": {"gpuDigest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
         ({**AGGREGATOR, "serving": {"largest": 0}}, "/serving/largest"),
         ({**AGGREGATOR, "networkPolicy": {"apiServerPorts": []}}, "/networkPolicy/apiServerPorts"),
         ({**AGGREGATOR, "serviceMonitor": {"interval": "often"}}, "/serviceMonitor/interval"),
@@ -496,6 +499,36 @@ def test_what_answers_sees_releases_and_neither_vectors_nor_the_receivers_key(he
 
     assert seen() == {"releases", "overview"}
     assert seen(web=True, token="serving-token") == {"releases", "seen", "overview"}
+
+
+def test_serving_gpu_gives_one_gpu_to_the_server_container_only(helm: Path):
+    objects = render(helm, "aggregator", AGGREGATORS["serving on a gpu"])
+    spec = pod(objects, "north-serving")["spec"]
+    assert spec["containers"][0]["resources"]["limits"] == {"memory": "4Gi", "nvidia.com/gpu": 1}
+    assert spec["runtimeClassName"] == "nvidia"
+    assert json.dumps(objects).count("nvidia.com/gpu") == 1
+    assert json.dumps(objects).count("datavector-aggregator-gpu") == 1
+
+
+def test_serving_gpu_rolls_out_without_a_spare_gpu(helm: Path):
+    deployment = find(render(helm, "aggregator", AGGREGATORS["serving on a gpu"]), "Deployment", "north-serving")
+    assert deployment["spec"]["strategy"] == {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
+
+
+@pytest.mark.parametrize(
+    ("image", "expected"),
+    [
+        ({"repository": "site", "tag": "test"}, "site-gpu:test"),
+        (
+            {"repository": "site", "digest": f"sha256:{'0' * 64}", "gpuDigest": f"sha256:{'1' * 64}"},
+            f"site-gpu@sha256:{'1' * 64}",
+        ),
+    ],
+)
+def test_serving_gpu_image_follows_the_image_values(helm: Path, image: dict[str, str], expected: str):
+    values = {**AGGREGATORS["serving on a gpu"], "image": image, "global": {"imageRegistry": "mirror.example.org"}}
+    (container,) = pod(render(helm, "aggregator", values), "north-serving")["spec"]["containers"]
+    assert container["image"] == f"mirror.example.org/{expected}"
 
 
 @pytest.mark.parametrize("name", ["serving", "scheduling"])

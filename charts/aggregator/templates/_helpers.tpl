@@ -46,6 +46,24 @@ datavector.dev/metrics: "true"
 {{ with .Values.global.imageRegistry }}{{ . }}/{{ end }}{{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
 {{- end -}}
 
+{{/* The image of the inference server. The one for GPUs is named after the other, and has the same tag. */}}
+{{- define "aggregator.servingImage" -}}
+{{- $image := .Values.image -}}
+{{- if .Values.serving.gpu.enabled -}}
+{{- $image = dict "repository" (printf "%s-gpu" $image.repository) "tag" $image.tag "digest" $image.gpuDigest -}}
+{{- end -}}
+{{ include "aggregator.image" (dict "Chart" .Chart "Values" (dict "global" .Values.global "image" $image)) }}
+{{- end -}}
+
+{{/* The resources of the inference server, which uses at most one GPU. */}}
+{{- define "aggregator.servingResources" -}}
+{{- $resources := deepCopy .resources -}}
+{{- if .gpu.enabled -}}
+{{- $_ := set $resources "limits" (merge (dict .gpu.resource 1) ($resources.limits | default dict)) -}}
+{{- end -}}
+{{- toYaml $resources -}}
+{{- end -}}
+
 {{/* Names of the Service inside the cluster, as a JSON list. */}}
 {{- define "aggregator.serviceNames" -}}
 {{- $short := printf "%s-receiver" .Release.Name -}}

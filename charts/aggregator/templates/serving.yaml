@@ -13,7 +13,11 @@ metadata:
     {{- include "aggregator.labels" $part | nindent 4 }}
 spec:
   replicas: {{ .replicas }}
+  {{- if .gpu.enabled }}
+  strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # an additional Pod might wait for a GPU forever
+  {{- else }}
   strategy: {rollingUpdate: {maxUnavailable: 0}}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "aggregator.selector" $part | nindent 6 }}
@@ -22,6 +26,9 @@ spec:
       {{- include "aggregator.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "aggregator.pod" $part | nindent 6 }}
+      {{- if and .gpu.enabled .gpu.runtimeClassName }}
+      runtimeClassName: {{ .gpu.runtimeClassName }}
+      {{- end }}
       terminationGracePeriodSeconds: 50  # 5 before SIGTERM, then up to 20 each for requests over HTTP and over gRPC
       # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, nothing could then write to it.
       initContainers:
@@ -45,7 +52,7 @@ spec:
             - {name: store, mountPath: /store, readOnly: true}
       containers:
         - name: serving
-          image: {{ include "aggregator.image" $ }}
+          image: {{ include "aggregator.servingImage" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args:
             - serve
@@ -104,7 +111,7 @@ spec:
           lifecycle:
             preStop: {sleep: {seconds: 5}}  # until every node has removed this Pod from the Service's endpoints
           resources:
-            {{- toYaml .resources | nindent 12 }}
+            {{- include "aggregator.servingResources" . | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import onnxruntime
 import pytest
+from onnxruntime.capi.onnxruntime_inference_collection import check_and_normalize_provider_args
 from onnxruntime.capi.onnxruntime_pybind11_state import Fail, InvalidArgument
 from PIL import Image
 from typer.testing import CliRunner
@@ -28,9 +29,15 @@ CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 
 @dataclass
 class Gpu:
-    """The stage at which the GPU fails; "" if it works."""
+    """The emulated GPU.
+
+    Attributes:
+        fails_at: the stage at which it fails; "" if it works.
+        options: the CUDA provider's options in the last session.
+    """
 
     fails_at: str = ""
+    options: dict[str, str] | None = None
 
 
 @pytest.fixture
@@ -42,6 +49,10 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
         return 0
 
     def load_driver(name: str, *arguments: Any, **options: Any) -> Any:
+        if name == "libcudnn.so.9":
+            if gpu.fails_at == "cuDNN":
+                raise OSError(f"{name}: cannot open shared object file")
+            return SimpleNamespace()
         if name != "libcuda.so.1":
             return load_library(name, *arguments, **options)
         if gpu.fails_at == "no driver":
@@ -53,7 +64,10 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
             raise OSError("libcudnn.so.9: file too short")
 
     class Session(onnxruntime.InferenceSession):
-        def __init__(self, model: Any, options: Any, providers: list[str], **more: Any) -> None:
+        def __init__(self, model: Any, options: Any, providers: list[Any], **more: Any) -> None:
+            providers, provider_options = check_and_normalize_provider_args(providers, None, [CUDA, CPU])
+            if CUDA in providers:
+                gpu.options = provider_options[providers.index(CUDA)]
             if CUDA in providers and gpu.fails_at == "session":
                 raise Fail("CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED")
             super().__init__(model, options, providers=[CPU], **more)
@@ -88,22 +102,31 @@ def run_predict(release: Path, image: Path) -> tuple[dict[str, Any], str]:
 
 
 @pytest.mark.parametrize(
-    ("stage", "cause"),
+    ("stage", "cause", "remedy"),
     [
-        ("driver", "803"),
-        ("libraries", "file too short"),
-        ("provider", "CUDA"),
-        ("session", "CUBLAS_STATUS_ALLOC_FAILED"),
-        ("inference", "cudaErrorNoKernelImageForDevice"),
+        ("driver", "803", "nvidia-smi"),
+        ("libraries", "file too short", "pip install '.[gpu]'"),
+        ("cuDNN", "libcudnn.so.9", "pip install '.[gpu]'"),
+        ("provider", CUDA, "pip install '.[gpu]'"),
+        ("session", "CUBLAS_STATUS_ALLOC_FAILED", "nvidia-smi"),
+        ("inference", "cudaErrorNoKernelImageForDevice", "nvidia-smi"),
     ],
 )
-def test_predict_falls_back_to_the_cpu_and_logs_why(gpu: Gpu, tiny_release: Path, image: Path, stage: str, cause: str):
+def test_predict_falls_back_to_the_cpu_and_logs_cause_and_remedy(
+    gpu: Gpu, tiny_release: Path, image: Path, stage: str, cause: str, remedy: str
+):
     expected, _ = run_predict(tiny_release, image)
     gpu.fails_at = stage
     prediction, log = run_predict(tiny_release, image)
     assert prediction == expected
     assert CPU in log
     assert cause in log.partition(CPU)[2]
+    assert remedy in log.partition(cause)[2]
+
+
+def test_gpu_session_disables_tf32(gpu: Gpu, tiny_release: Path):
+    Model.open(tiny_release, None)
+    assert gpu.options == {"use_tf32": "0"}
 
 
 @pytest.mark.parametrize(("stage", "provider"), [("", CUDA), ("no driver", CPU)])
