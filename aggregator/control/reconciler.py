@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 
-from aggregator.control.actions import Action, SaveStatus, WakeAt
+from aggregator.control.actions import Action, EraseVersion, SaveStatus, WakeAt
 from aggregator.control.executor import EventSink, execute_action, log_event
 from aggregator.control.garbage_collection import collect_garbage
 from aggregator.control.job_runner import JobRunner
@@ -139,6 +139,7 @@ class Reconciler:
                 plan = plan_round(snapshot, utc_now(), failed_scopes=errors)
                 if all(isinstance(action, WakeAt) for actions in plan.values() for action in actions):
                     return self._finish_round(snapshot, plan, errors)
+                self._publish_before_erasure(snapshot, plan)
                 for scope, actions in plan.items():
                     self._execute_scope(scope, actions, errors)
                 snapshot = self._take_snapshot(errors)
@@ -265,6 +266,23 @@ class Reconciler:
         except ApiUnavailable as error:
             errors["the inbox"] = error
         return bool(uploaded or snapshot.unrecorded_withdrawals)
+
+    def _publish_before_erasure(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
+        """Update the view's versions if the plan erases one that the view still shows as Ready.
+
+        A receiver in another process would otherwise find no files for its newest version until the round ends, and
+        tell hospitals that there is no new release. The rest of the view waits for the policies' new status.
+        """
+        erased = {action.version for actions in plan.values() for action in actions if isinstance(action, EraseVersion)}
+        if not erased:
+            return
+        view = self._last_view()
+        if not any(version.name in erased and version.status.phase is Phase.READY for version in view.versions):
+            return
+        # A version whose resource was lost stays in the view, from which it is restored.
+        versions = {version.name: version for version in (*view.versions, *snapshot.versions)}
+        with suppress(DataVectorError, OSError):  # a full disk must not prevent an erasure; `publish` reports it
+            view.model_copy(update={"versions": tuple(versions.values())}).write(self.store.root)
 
     def _execute_scope(self, scope: str, actions: list[Action], errors: ErrorsByScope) -> None:
         """Execute the actions of one scope, up to the first error."""

@@ -52,6 +52,7 @@ class ResourceView(ResourceReader):
         self._view = View()
         self._is_loaded = False
         self._view_file_version: tuple[int, int] | None = None  # (mtime in ns, inode) at the last read
+        self._unreadable_file_version: tuple[int, int] | None = None  # the same at the last failed read
         self._withdrawals_mtime_ns = 0  # at the last `_rebuild`
         self._vectors: dict[str, DataVector] = {}
         self._versions: list[ModelVersion] = []
@@ -217,10 +218,16 @@ class ResourceView(ResourceReader):
         if file_version != self._view_file_version:
             # List the inbox first: a vector that has left it by then is in the view that is read next.
             inbox_names = self._inbox.names()
-            self._view_file_version = file_version
             try:
                 self._view = View.read(self._view_path.parent)
+            except OSError as error:  # such as a stale NFS handle; the file may never change again, so retry
+                if file_version != self._unreadable_file_version:
+                    logger.error("%s cannot be read (%s); its previous content stays in use", self._view_path, error)
+                self._unreadable_file_version = file_version
+                self._rebuild()  # withdrawals still take effect
+                return
             except ValueError:  # a backup is being unpacked, or another version of the operator wrote the file
+                self._view_file_version = file_version
                 logger.error("%s cannot be parsed; its previous content stays in use", self._view_path)
                 return
             logger.debug(
@@ -229,6 +236,7 @@ class ResourceView(ResourceReader):
             self._is_loaded = True
             self._inbox_vectors = {name: vector for name, vector in self._inbox_vectors.items() if name in inbox_names}
             self._rebuild()
+            self._view_file_version = file_version  # last, so that the next call repeats whatever has failed
         elif self._inbox.withdrawals_mtime_ns() != self._withdrawals_mtime_ns:
             self._rebuild()
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,9 +20,10 @@ from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.embedded.registry import approve
 from aggregator.resources.version import ModelVersion
+from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT
-from datavector.errors import NotFound, NotReady, ProtocolError
+from datavector.errors import DiskFull, InternalError, NotFound, NotReady, ProtocolError
 from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.release import PROBES_FILE
 from datavector.release.checksums import write_checksums
@@ -223,6 +227,47 @@ def test_before_the_first_release_and_after_its_revocation_there_is_nothing_to_l
 def test_a_version_whose_files_were_just_erased_is_not_shown(receiver, hospital, first):
     receiver.store.weights(first.name).unlink()
     assert hospital("north").client.begin_visit().version == ""
+
+
+def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(receiver, hospital, first, monkeypatch):
+    """As in a cluster, the receiver answers while a round of the reconciler is still running."""
+    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    for name in ("north", "south"):
+        hospital(name).send(sequence=2)
+    erase_version = receiver.store.erase_version
+    offered = []
+
+    def erase_and_poll(name: str) -> None:
+        erase_version(name)
+        offered.append(hospital("west").client.begin_visit().version)
+
+    monkeypatch.setattr(receiver.store, "erase_version", erase_and_poll)
+    second = receiver.release()
+    assert second.name != first.name
+    assert offered == [second.name]
+
+
+def test_superseded_version_is_erased_when_the_view_cannot_be_written(receiver, hospital, first, monkeypatch):
+    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    for name in ("north", "south"):
+        hospital(name).send(sequence=2)
+    monkeypatch.setattr(View, "write", Mock(side_effect=DiskFull(receiver.store.root)))
+    with pytest.raises(DiskFull):
+        receiver.reconcile()
+    assert first.name not in receiver.store.versions()
+
+
+def test_poll_offers_the_new_version_after_a_failed_read_of_the_view(receiver, hospital, monkeypatch, caplog):
+    for name in ("north", "south"):
+        hospital(name).send()
+    version = receiver.release()
+    client = hospital("north").client
+    with monkeypatch.context() as outage:
+        outage.setattr(View, "read", Mock(side_effect=OSError(errno.ESTALE, "Stale file handle")))
+        with suppress(InternalError):
+            client.begin_visit()
+    assert client.begin_visit().version == version.name
+    assert caplog.text.count("view.json cannot be read") == 1
 
 
 def test_a_release_arrives_whole_though_a_hospital_comes_by_while_its_largest_file_is_fetched(
