@@ -24,11 +24,12 @@ def test_there_is_always_a_model_and_it_gets_better_with_every_contact(site: Sit
     assert first.status.head.kind == "site"
     assert first.status.evaluation
     assert first.status.evaluation.site
+    assert not aggregator.store.evaluators(first.name)
 
     # two come by, one after the other, and leave; the third stays, and looks at whatever is new
     for hospital in ("north", "south"):
         printed = site.agent(hospital, aggregator.address, "--once").succeed()
-        assert f"looking at {first.name}: its sums make the next version's head" in printed
+        assert f"looking at {first.name}: its sums make the next version's head" in printed, aggregator.process.output
     told = aggregator.told_of(first.name, "north", "south")
     assert told.all
     assert told.all.images == sum(score.images for score in told.hospitals.values())
