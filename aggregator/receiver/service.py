@@ -47,7 +47,16 @@ from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
-from datavector.errors import BaseModelError, NotFound, NotReady, OtherVersion, ProtocolError, Replaced, UsageError
+from datavector.errors import (
+    BaseModelError,
+    NotFound,
+    NotReady,
+    OtherVersion,
+    ProtocolError,
+    Replaced,
+    TryAgain,
+    UsageError,
+)
 from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import (
@@ -469,7 +478,7 @@ class Receiver:
             self._guest_visits.add_query_parameters(version, reply)
 
     async def _offer_weights(self, reply: BeginVisitReply, version: ModelVersion) -> bool:
-        """Add a version and its weights file to `reply`. Return False if the file has just been erased."""
+        """Add a version and its weights file to `reply`. Return False if it has no such file."""
         weights = await self._describe_weights(version)
         if weights is None:
             return False
@@ -479,10 +488,17 @@ class Receiver:
         return True
 
     async def _describe_weights(self, version: ModelVersion) -> FileInfo | None:
-        """Describe a version's weights file. Return None if it has just been erased."""
+        """Describe a version's weights file. Return None if it has none.
+
+        Raises:
+            TryAgain: The version was retired since the caller chose it. Another poll gets its successor.
+        """
         path = self.store.weights(version.name)
         with suppress(FileNotFoundError):
             return (await _describe_files({path.name: path}))[0]
+        current = self.resources.by_name(ModelVersion).get(version.name)
+        if current is None or current.status.phase is not version.status.phase:
+            raise TryAgain(f"{version.name!r} has just been superseded or revoked", remedy="try again")
         return None
 
     async def _retraining_request(self, hospital: str, policy_name: str) -> Network | None:

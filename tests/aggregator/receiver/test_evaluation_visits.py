@@ -247,6 +247,22 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(receiv
     assert offered == [second.name]
 
 
+def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(receiver, hospital, first, connect, monkeypatch):
+    """As in the embedded aggregator, a round of the reconciler runs while the poll's handler awaits."""
+    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    for name in ("north", "south"):
+        hospital(name).send(sequence=2)
+    offer_evaluation = receiver.receiver._offer_evaluation
+
+    async def reconcile_and_offer(*arguments: Any) -> None:
+        receiver.reconcile()
+        await offer_evaluation(*arguments)
+
+    monkeypatch.setattr(receiver.receiver, "_offer_evaluation", reconcile_and_offer)
+    offer = connect(receiver.address, "west", patience_seconds=None).begin_visit()
+    assert offer.version == receiver.release().name != first.name
+
+
 def test_superseded_version_is_erased_when_the_view_cannot_be_written(receiver, hospital, first, monkeypatch):
     receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
     for name in ("north", "south"):
