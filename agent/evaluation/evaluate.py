@@ -55,7 +55,7 @@ def evaluate(
     """
     data = settings.require_data()
     device = choose_device(settings.training.device)
-    model = Model.open(release, ca)
+    model = Model.open(release, ca, use_gpu=settings.training.device != "cpu")
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
     selected, caveats = _select_images(dataset, settings, use_all=use_all)

@@ -20,7 +20,7 @@ import torch
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.api.release import Release, load_release
+from datavector.api.release import Release
 from datavector.data import ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.demo import preparation, report
@@ -28,6 +28,7 @@ from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_f
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.release.predict import Model
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
@@ -85,7 +86,8 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             model = consortium.refit_head(model, hospitals)
         with steps.run(Step.RELEASE, "Release"):
             consortium.fetch(model, hospitals[-1])
-            release = load_release(output / "release", ca=output / "certs" / "ca.crt")
+            released = Model.open(output / "release", output / "certs" / "ca.crt", use_gpu=options.device != "cpu")
+            release = Release(released, prevalence=None)
             _print_predictions(release, images.test)
             example = _find_correctly_classified(release, images.test)
 

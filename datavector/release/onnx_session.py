@@ -48,14 +48,14 @@ class Runtime:
         ReleaseError: the model is missing or cannot be loaded.
     """
 
-    def __init__(self, model: Path | bytes) -> None:
+    def __init__(self, model: Path | bytes, *, use_gpu: bool = True) -> None:
         self.on_fallback: Callable[[str], None] = lambda _: None
         self._gpu_failure = ""
         self._lock = Lock()
         self._cpu_session: onnxruntime.InferenceSession | None = None
         self._model = b""  # kept while the GPU is in use: the file may be replaced before a fallback
         try:
-            if _has_gpu():
+            if use_gpu and _has_gpu():
                 self.session = self._open_on_gpu(model)
                 return
         except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
