@@ -11,6 +11,7 @@ that a busy machine slows both alike.
 from __future__ import annotations
 
 import argparse
+import mmap
 import statistics
 import sys
 import tempfile
@@ -28,16 +29,19 @@ from bench.network import BATCH_SIZE, CLASSES, random_images
 from bench.resources import Usage, measure_command
 from bench.tables import print_table
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import create_base
+from datavector.backbones.factory import build_model, create_base
+from datavector.training.device import CPU
+from datavector.training.precision import training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
+from datavector.training.trainer import forward_logits
 
 STEPS = 12
 WARM_UP_STEPS = 3
 
 
 class ProductRecorder(TorchDispatchMode):
-    """Records the matrix products of a block as calls that repeat them. Equal shapes share their operands."""
+    """Records the matrix products of a block, and repeats them. Those of equal shapes share their operands."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,29 +50,34 @@ class ProductRecorder(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in (torch.ops.aten.mm.default, torch.ops.aten.addmm.default):
-            operands = [operand.detach() for operand in args[-2:]]
-            shapes = tuple((operand.shape, operand.stride()) for operand in operands)
-            self.calls.append(self._by_shapes.setdefault(shapes, partial(torch.mm, *operands)))
+            shapes = tuple((operand.shape, operand.stride()) for operand in args[-2:])
+            if shapes not in self._by_shapes:
+                self._by_shapes[shapes] = partial(torch.mm, *(_copy_off_heap(operand) for operand in args[-2:]))
+            self.calls.append(self._by_shapes[shapes])
         return func(*args, **(kwargs or {}))
+
+
+def _copy_off_heap(tensor: torch.Tensor) -> torch.Tensor:
+    """Copy a matrix into memory of its own. On the heap, it would keep glibc from trimming as it does in training."""
+    memory = torch.frombuffer(mmap.mmap(-1, tensor.numel() * tensor.element_size()), dtype=tensor.dtype)
+    is_transposed = not tensor.is_contiguous()
+    copy = memory.view(tensor.shape[::-1]).T if is_transposed else memory.view(tensor.shape)
+    return copy.copy_(tensor.detach())
 
 
 def measure_step(base: BaseModel, folder: Path) -> tuple[float, float]:
     """Return the median CPU seconds of a training step, and of its products, which are repeated after each step."""
-    settings = TrainSettings(epochs=1, device="cpu")
     images = random_images(base.input.size, STEPS * BATCH_SIZE)
-    recorder = ProductRecorder()
+    dtype = training_dtype(CPU, base)
+    with ProductRecorder() as recorder:
+        forward_logits(build_model(base).train(), base, images.images[:BATCH_SIZE], (), dtype).sum().backward()
     step_seconds = []
     product_seconds = []
     step_began = 0.0
 
     def on_step(done: int, total: int) -> None:
         nonlocal step_began
-        step = STEPS - (total - done)  # The head's initialisation comes before step 1.
-        if step == 1:
-            recorder.__enter__()
-        elif step == 2:
-            recorder.__exit__(None, None, None)
-        elif step > WARM_UP_STEPS:
+        if total - done < STEPS - WARM_UP_STEPS:  # The head's initialisation counts as steps too.
             products_began = time.process_time()
             step_seconds.append(products_began - step_began)
             for call in recorder.calls:
@@ -76,7 +85,7 @@ def measure_step(base: BaseModel, folder: Path) -> tuple[float, float]:
             product_seconds.append(time.process_time() - products_began)
         step_began = time.process_time()
 
-    train(base, images, None, settings, folder, on_step=on_step)
+    train(base, images, None, TrainSettings(epochs=1, device="cpu"), folder, on_step=on_step)
     return statistics.median(step_seconds), statistics.median(product_seconds)
 
 
