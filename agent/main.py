@@ -49,6 +49,7 @@ from agent.transport.client import Client
 from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.card_fields import read_about
+from datavector.data import describe_training_minimum
 from datavector.errors import (
     AlreadyWithdrawn,
     ArtifactError,
@@ -140,18 +141,23 @@ def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
         poll_releases(agent, inputs, VectorInfo(), once=once, trains=False)
         return
     trains = trains and agent.settings.training.enabled
-    if trains:
-        vector_info = contribute(agent, inputs)
-    elif is_evaluation_only(agent.settings):
+    agent.can_train = inputs.images.can_train
+    if is_evaluation_only(agent.settings):
         logger.debug("training is disabled and no vector exists: evaluating releases only")
         vector_info = VectorInfo()
+    elif not agent.can_train:
+        shortage = describe_training_minimum(inputs.base.classes)
+        logger.warning("this hospital cannot train, as %s: it evaluates releases, and uploads no vector", shortage)
+        vector_info = VectorInfo()
+    elif trains:
+        vector_info = contribute(agent, inputs)
     else:
         announcement = read_stored(agent.state.announcement, VectorInfo())
         if announcement is None or announcement.base_digest != inputs.base.digest:
             logger.warning("releases are not evaluated before this hospital has trained: run `datavector agent --once`")
             return
         vector_info = announcement
-    poll_releases(agent, inputs, vector_info, once=once, trains=trains)
+    poll_releases(agent, inputs, vector_info, once=once, trains=trains and agent.can_train)
 
 
 def await_certificate(agent: Agent) -> None:
@@ -361,7 +367,7 @@ def poll_aggregator(agent: Agent, policy: str) -> BeginVisitReply:
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     offer = agent.client.begin_visit(
-        policy, fetched, as_guest=settings.visits.as_guest, trains=settings.accepts_retraining
+        policy, fetched, as_guest=settings.visits.as_guest, trains=settings.accepts_retraining and agent.can_train
     )
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", offer.version or "none", ", ".join(offer.revoked) or "none")

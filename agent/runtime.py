@@ -62,6 +62,7 @@ class Agent:
     Attributes:
         stop: set by SIGTERM or SIGINT.
         prepared: whether all preflight checks have passed.
+        can_train: False if those checks found too few images to train on.
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
         failed_retrainings: names of the merged models from which a retraining failed permanently; "" stands for the
@@ -73,6 +74,7 @@ class Agent:
     metrics: Metrics
     stop: threading.Event = field(default_factory=threading.Event)
     prepared: bool = False
+    can_train: bool = True
     revoked: set[str] = field(default_factory=set)
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)

@@ -13,7 +13,8 @@ from datavector.backbones.factory import NetworkOptions
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.records import collect_classes
-from datavector.simulation.partition import Partition, by_patient
+from datavector.simulation.deal import by_patient
+from datavector.simulation.partition import Partition
 
 DIRICHLET_CONCENTRATION = 0.3  # of the distribution that divides a class among hospitals
 

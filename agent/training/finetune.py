@@ -27,8 +27,14 @@ from agent.training.time_window import StopOrWindowEnd, must_wait
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import write_vector
-from datavector.data import DecodedImages, ImageDataset, check_decoded_images, report_decode_failures
-from datavector.errors import DataVectorError, Interrupted, Replaced
+from datavector.data import (
+    DecodedImages,
+    ImageDataset,
+    check_decoded_images,
+    describe_training_minimum,
+    report_decode_failures,
+)
+from datavector.errors import DataError, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import count_labels
 from datavector.utils.console import format_count, progress
@@ -160,6 +166,11 @@ def fine_tune(
     base = ready.base
     metrics = agent.metrics
     training_images, validation_images = load_images(agent, ready, ("train", "val"))
+    if training_images.corrupt and not ImageDataset(training_images.records, base.classes).can_train:
+        raise DataError(
+            f"without the images that cannot be decoded, {describe_training_minimum(base.classes)}",
+            remedy="repair or remove those images; `datavector check` lists them",
+        )
     _log_dataset_problems(agent, base, [training_images, validation_images])
     has_trained = False
 

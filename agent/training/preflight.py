@@ -331,6 +331,7 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
         return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
     if not (is_evaluation_only(settings) or state.training.is_dir()):
         state.test_split_marker.touch()
+    as_read = images
     images = assign_splits(images, settings)
     if is_evaluation_only(settings):
         images.require_known_labels()
@@ -342,7 +343,9 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
             "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
             "If a patient withdrew consent, run `datavector withdraw`."
         )
-    summary = images.summary().raise_for_faults()
+    summary = (images if images.can_train else as_read).summary().raise_for_faults()
+    if not images.can_train:
+        return images, " ".join((f"{format_count(len(images), base.classes.unit)}: too few to train on.", *notes))
     _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.image_refs)))
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 

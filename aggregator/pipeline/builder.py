@@ -11,7 +11,7 @@ its merged backbone.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -33,6 +33,7 @@ from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
+from datavector.merge.short_vectors import find_too_short, find_untrained, update_sizes
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.release.evaluation import evaluate_reference_set
 from datavector.release.ood import OodDetector, threshold_stds_for
@@ -95,14 +96,31 @@ class VersionBuilder:
         for generation in sorted({entry.generation for entry in available}):
             entries = [entry for entry in available if entry.generation == generation]
             gram = gram_matrix(self.base, [self.vectors[entry.data_vector] for entry in entries])
-            for entry, reason in zip(entries, self._find_outliers(entries, gram), strict=True):
+            for entry, reason in zip(entries, self._screen(entries, gram), strict=True):
                 if reason and not entry.held:
                     outliers[entry.data_vector] = reason
             similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
         return outliers, similarity
 
+    def _screen(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
+        """Return for each entry why it must not be merged, or an empty string.
+
+        Each check sees only the vectors that passed the earlier ones, so that untrained vectors cannot outvote trained
+        ones, and a far too long vector does not make the others seem too short.
+        """
+        sizes = update_sizes(self.base, [self.vectors[entry.data_vector] for entry in entries])
+        checks: tuple[Callable[[list[int]], list[str]], ...] = (
+            lambda passed: find_untrained(sizes[passed]),
+            lambda passed: self._find_outliers([entries[index] for index in passed], gram[np.ix_(passed, passed)]),
+            lambda passed: find_too_short(sizes[passed]),
+        )
+        reasons = dict.fromkeys(range(len(entries)), "")
+        for check in checks:
+            if passed := [index for index, reason in reasons.items() if not reason]:
+                reasons.update(zip(passed, check(passed), strict=True))
+        return [*reasons.values()]
+
     def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
-        """Return for each entry why it is an outlier, or an empty string."""
         paths = [self.vectors[entry.data_vector].path for entry in entries]
         if not self.base.recipe.is_full_fine_tuning:
             return find_outliers(gram, batchnorm_delta_norms(self.base, paths))

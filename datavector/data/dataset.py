@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from datavector.artifacts.base_model import Input
 from datavector.case_pooling import CaseSizes
 from datavector.data.case_input import Case, load_case
-from datavector.data.checks.class_counts import DataSummary, summarise
+from datavector.data.checks.class_counts import DataSummary, can_train, summarise
 from datavector.data.decode import read_images
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import clear_header_cache
@@ -116,6 +116,11 @@ class ImageDataset:
     def class_counts(self) -> Counter[str]:
         """The number of records per class. A multi-label record counts once for each of its labels."""
         return count_classes(self.records)
+
+    @property
+    def can_train(self) -> bool:
+        """Whether training would learn anything from the records outside the validation and test splits."""
+        return can_train(self.records, self.classes)
 
     def require_known_labels(self) -> None:
         """Raise DataError if a label is not one of `classes`."""

@@ -27,8 +27,7 @@ MAX_NORM_GROWTH = 5.0  # Caps that growth, because a hospital could overstate it
 MAX_HEAD_NORM_RATIO = 10.0
 MAX_NOISE_COSINE = 0.002  # Ten times the cosine of noise in 21 million dimensions. Honest vectors reach 0.02 or more.
 MIN_PEER_AGREEMENT = 0.02  # A direction is judged only if the other vectors have this mean cosine among themselves.
-# Vectors shorter than this fraction of the median norm are exempt from the direction check. A hospital with a single
-# class learns nothing, so its short vector is only weight decay.
+# Vectors shorter than this fraction of the median norm have no direction to judge; see short_vectors.py.
 NEGLIGIBLE_NORM_RATIO = 0.05
 
 
@@ -108,7 +107,7 @@ def _mean_cosines(gram: DoubleArray) -> DoubleArray:
 
 
 def _check_norm(norms: DoubleArray, index: int, allowed_growth: float = 1.0) -> str:
-    """Return a reason if the vector is zero or much longer than the others, otherwise "". A short one is harmless."""
+    """Return a reason if the vector is zero or much longer than the others, otherwise ""."""
     if norms[index] == 0:
         return "it is all zeros: nothing was learnt"
     median = float(np.median(norms))

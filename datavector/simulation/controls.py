@@ -46,8 +46,9 @@ def plain_sum(federation: Federation) -> Path:
 
 def pooled(federation: Federation) -> Federation:
     """Return the centralized baseline: a federation whose only hospital, POOLED, has every hospital's images."""
-    train = concatenate([hospital.train for hospital in federation.hospitals.values()])
-    val = concatenate([hospital.val for hospital in federation.hospitals.values()])
+    hospitals = [*federation.hospitals.values(), *federation.untrained.values()]
+    train = concatenate([hospital.train for hospital in hospitals])
+    val = concatenate([hospital.val for hospital in hospitals])
     return replace(
         federation, hospitals={POOLED: Hospital.from_images(train, val, federation.base, federation.settings)}
     )

@@ -16,9 +16,9 @@ from datavector.backbones.factory import build_model, load_weights
 from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages
 from datavector.head.linear import LinearHead
+from datavector.simulation.deal import patient_id
 from datavector.simulation.metrics import bootstrap
 from datavector.simulation.options import RowKind
-from datavector.simulation.partition import patient_id
 from datavector.simulation.results import Row
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, run_inference

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from agent.settings import AgentSettings
@@ -86,7 +86,9 @@ class Federation:
     """The hospitals and the aggregator of one simulation.
 
     Attributes:
+        hospitals: those that train.
         settings: of every agent.
+        untrained: those with too few images to train. They upload nothing, but pooled training has their images.
     """
 
     folder: Path
@@ -95,6 +97,7 @@ class Federation:
     settings: AgentSettings
     policy: MergePolicy
     evaluator: Evaluator
+    untrained: Mapping[str, Hospital] = field(default_factory=dict)
 
     @property
     def last_generation(self) -> int:

@@ -50,7 +50,10 @@ class Hospital:
         with prefix_data_errors(name):
             images = ImageDataset(records, base.classes)
             images = images.with_splits(validation=data.validation, seed=settings.training.seed, test=data.test)
-            summary = images.summary().raise_for_faults()
+            images.require_known_labels()
+            summary = images.summary()
+            if images.can_train:
+                summary.raise_for_faults()
             print_line(" ".join((f"{name}: {summary}.", *map(str, summary.remarks))))
             train = decode(name, images.subset("train"), base, cache, data.max_corrupt)
             val = decode(name, images.subset("val"), base, cache, data.max_corrupt)
@@ -62,6 +65,9 @@ class Hospital:
         for remark in remarks:
             print_line(f"{name}: {remark}")
         return cls.from_images(train, val, base, settings)
+
+    def can_train(self, base: BaseModel) -> bool:
+        return ImageDataset(self.train.records, base.classes).can_train
 
     @property
     def disclosed_classes(self) -> NDArray[np.bool_]:

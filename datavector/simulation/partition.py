@@ -10,21 +10,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
-
+from agent.settings import Data
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.loader import WHITESPACE
 from datavector.data.records import OTHER_LABELS_KEY
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
-from datavector.utils.console import format_count, format_list, print_line
+from datavector.simulation.deal import deal_patients, patient_id
+from datavector.utils.console import format_count, print_line
 from datavector.utils.names import normalize_name
 
 HOSPITAL_COLUMN = "hospital"
 DEFAULT_SKEW = 0.5
 TEST_SHARE = 0.2  # of the patients of each class, where the user gives no test images
-MAX_DRAWS = 100  # of class shares, until every hospital has two classes
 RESERVED_NAMES = ("aggregator", "ca", "pooled", "releases")
 
 
@@ -85,11 +84,12 @@ class Sources:
             raise UsageError("a hospital's images are named twice", remedy="name each folder or manifest once")
 
 
-def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Partition:
+def read_partition(sources: Sources, options: ManifestOptions, seed: int, data: Data) -> Partition:
     """Read all images as an agent does, and divide them. The images of a patient stay together.
 
     Args:
         options: the meaning of columns and labels. Without classes, these are the labels that the images have.
+        data: the agents' settings, whose splits decide how many images a dealt hospital needs.
     """
     if OTHER_LABELS_KEY in options.labels and not options.classes:
         raise UsageError(
@@ -107,7 +107,12 @@ def read_partition(sources: Sources, options: ManifestOptions, seed: int) -> Par
     unassigned = [record for record in by_hospital.pop("", ()) if record.split != "test"]
     if sources.num_hospitals:
         (records,) = by_hospital.values()
-        by_hospital = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed)
+
+        def split(dealt: Sequence[ImageRecord]) -> ImageDataset:
+            images = ImageDataset(dealt, options.classes)
+            return images.with_splits(validation=data.validation, seed=seed, test=data.test)
+
+        by_hospital = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed, split)
     aggregator = _aggregator_images(reference, unassigned)
     names = hospital_names(by_hospital)
     hospitals = dict(sorted((names[value], records) for value, records in by_hospital.items()))
@@ -250,45 +255,6 @@ def _notes_on_patients(
     shared = sum(count > 1 for count in hospital_counts.values())
     if shared:
         yield f"hospitals share {format_count(shared, 'patient ID')}; each ID counts as one person"
-
-
-def by_patient(records: Iterable[ImageRecord]) -> list[list[ImageRecord]]:
-    """Group records by patient, in a fixed order. An image without a patient counts as one."""
-    patients: dict[str, list[ImageRecord]] = {}
-    for record in sorted(records):
-        patients.setdefault(patient_id(record), []).append(record)
-    return [*patients.values()]
-
-
-def patient_id(record: ImageRecord) -> str:
-    return record.group or str(record.path)
-
-
-def deal_patients(
-    records: Sequence[ImageRecord], hospitals: int, skew: float, seed: int
-) -> dict[str, list[ImageRecord]]:
-    """Deal patients to hospitals with unequal class mixes: the usual non-IID split (arXiv 1909.06335).
-
-    The shares of each class are drawn from a symmetric Dirichlet distribution of concentration `skew`, and drawn again
-    until every hospital has training images of two classes.
-    """
-    random = np.random.default_rng(seed)
-    by_label: dict[str, list[list[ImageRecord]]] = {}
-    for patient in by_patient(records):
-        by_label.setdefault(patient[0].label, []).append(patient)
-    for _ in range(MAX_DRAWS):
-        dealt: list[list[ImageRecord]] = [[] for _ in range(hospitals)]
-        for _label, patients in sorted(by_label.items()):
-            bounds = random.dirichlet([skew] * hospitals).cumsum()[:-1]
-            for position, index in enumerate(random.permutation(len(patients))):
-                dealt[int(np.searchsorted(bounds, (position + 0.5) / len(patients)))].extend(patients[index])
-        if all(len({record.label for record in group if record.split != "test"}) > 1 for group in dealt):
-            return {f"hospital-{number}": sorted(group) for number, group in enumerate(dealt, start=1)}
-    raise DataError(
-        f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be dealt so that each of "
-        f"{hospitals} hospitals has two classes",
-        remedy="give fewer --hospitals, or a larger --skew",
-    )
 
 
 def hospital_names(values: Iterable[str]) -> dict[str, str]:

@@ -18,10 +18,9 @@ from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.checkpoints.locate import split_key
 from datavector.artifacts.reference_images import load_reference
 from datavector.backbones.factory import NetworkOptions
-from datavector.data import ImageDataset, ManifestOptions
+from datavector.data import ImageDataset, ManifestOptions, describe_training_minimum
 from datavector.data.index.manifest import write_manifest
-from datavector.errors import UsageError
-from datavector.labels import MIN_TRAINING_IMAGES, UNKNOWN, mask_rare_classes
+from datavector.errors import DataError, UsageError
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital, decode
@@ -133,6 +132,13 @@ def load_federation(
     hospitals = {
         name: Hospital.load(name, records, base, settings, image_cache) for name, records in partition.hospitals.items()
     }
+    untrained = {name: hospital for name, hospital in hospitals.items() if not hospital.can_train(base)}
+    trained = {name: hospital for name, hospital in hospitals.items() if name not in untrained}
+    if not trained:
+        raise DataError(
+            f"no hospital can train: at each, {describe_training_minimum(base.classes)}",
+            remedy="give each hospital more images, or divide them among fewer hospitals",
+        )
     max_corrupt = settings.require_data().max_corrupt
     with prefix_data_errors("test set"):
         images = ImageDataset(partition.test, base.classes)
@@ -142,7 +148,7 @@ def load_federation(
     evaluator = Evaluator(
         base, test, folder / "features", device, feature_dtype(device, base, settings.training.precision)
     )
-    return Federation(folder, base, hospitals, settings, policy.for_base(base), evaluator)
+    return Federation(folder, base, trained, settings, policy.for_base(base), evaluator, untrained)
 
 
 def notes_on_test_set(federation: Federation) -> list[str]:
@@ -150,9 +156,8 @@ def notes_on_test_set(federation: Federation) -> list[str]:
     test = federation.evaluator.test
     counts = ImageDataset(test.records, federation.base.classes).class_counts
     notes = [f"the test set has no image of {name!r}" for name in federation.base.classes if not counts[name]]
-    used = [
-        part.images.numpy() for hospital in federation.hospitals.values() for part in (hospital.train, hospital.val)
-    ]
+    hospitals = [*federation.hospitals.values(), *federation.untrained.values()]
+    used = [part.images.numpy() for hospital in hospitals for part in (hospital.train, hospital.val)]
     reference = load_reference(federation.base)
     if reference is not None:
         used.append(reference.images.transpose(0, 3, 1, 2))
@@ -166,9 +171,8 @@ def notes_on_test_set(federation: Federation) -> list[str]:
 def notes_on_training(federation: Federation, generations: int | None) -> list[str]:
     """Return warnings about hospitals that cannot train, and about requested generations that cannot run."""
     notes = [
-        f"{name} learns nothing: it has too few classes with {MIN_TRAINING_IMAGES} or more training images"
-        for name, hospital in federation.hospitals.items()
-        if (mask_rare_classes(hospital.train.labels.numpy(), len(federation.base.classes)) == UNKNOWN).all()
+        f"{name} cannot train, and uploads no vector: {describe_training_minimum(federation.base.classes)}"
+        for name in federation.untrained
     ]
     if generations is not None and federation.last_generation < generations:
         reason = (

@@ -68,6 +68,21 @@ def test_a_hospital_that_only_tries_releases_trains_nothing_and_is_told_from_tho
     assert HOSPITALS[2] not in {vector.spec.hospital for vector in aggregator.vectors()}
 
 
+def test_a_hospital_that_cannot_train_uploads_no_vector_but_evaluates_and_fetches(site: Site, tmp_path: Path):
+    for label, count in (("nevus", 12), ("melanoma", 3)):
+        (tmp_path / "few" / label).mkdir(parents=True)
+        for image in sorted((site.data / "west" / label).iterdir())[:count]:
+            shutil.copy(image, tmp_path / "few" / label)
+    site.start("certs", "issue", "--authority", site.certificates, "--hospital", "clinic", log="cert").succeed()
+    aggregator = site.aggregator(POLICY)
+    model = aggregator.wait_for("Ready", *HOSPITALS)
+    printed = site.agent("clinic", aggregator.address, "--once", data={"path": tmp_path / "few"}).succeed()
+    assert "this hospital cannot train, as no two classes have 5 training images" in printed
+    assert aggregator.told_of(model.name, "clinic").hospitals["clinic"].images == 15
+    assert {vector.spec.hospital for vector in aggregator.vectors()} == set(HOSPITALS)
+    assert model.name in site.run("clinic", "release", "fetch", "--output", tmp_path / "release").succeed()
+
+
 def test_sums_that_cannot_be_are_refused_and_those_that_lie_are_left_out(
     taught_site: Site, connect: Callable[..., Client], tmp_path: Path
 ):

@@ -119,6 +119,9 @@ def summarise(
     else:
         warnings = _check_class_counts(counts, effective_classes)
     faults = _collect_faults(records, effective_classes)
+    if not (faults or can_train(records, effective_classes)):
+        text = f"This hospital cannot train, as {describe_training_minimum(effective_classes)}. It can evaluate models."
+        warnings.append(Remark("warning", "nothing to teach", text))
     remarks = (
         *(Remark.from_error(fault, "classes") for fault in faults),
         *warnings,
@@ -137,6 +140,22 @@ def summarise(
     return DataSummary(
         effective_classes, counts, patient_count, remarks, splits, patient_counts, count_record_images(records), faults
     )
+
+
+def can_train(records: Iterable[ImageRecord], classes: Classes) -> bool:
+    """Return whether two classes that compete, such as a finding and its absence, have enough training samples."""
+    trainable = {label for label, count in _training_counts(records).items() if count >= MIN_TRAINING_IMAGES}
+    if classes.is_multilabel:
+        return any(NEGATIVE_PREFIX + finding in trainable for finding in trainable)
+    return len(trainable) >= 2
+
+
+def describe_training_minimum(classes: Classes) -> str:
+    """Say what a dataset lacks for which `can_train` is false."""
+    samples = f"{MIN_TRAINING_IMAGES} training {classes.unit}s"
+    if classes.is_multilabel:
+        return f"no finding is present in {samples} and absent in as many"
+    return f"no two classes have {samples}"
 
 
 # --- Faults ---------------------------------------------------------------------------------------------------
@@ -198,7 +217,6 @@ def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classe
     held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
     absent = [label for label in classes if label not in training]
     rare = [f"{label} ({count})" for label, count in training.items() if count < MIN_TRAINING_IMAGES]
-    trainable_count = len(training) - len(rare)
     rarely_held_out = [
         f"{label} ({held_out[label]})" for label in training if held_out and held_out[label] < MIN_HELD_OUT_PER_CLASS
     ]
@@ -214,11 +232,6 @@ def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classe
         classes.unit,
         ("absent classes", absent, "No training {unit} of {names}: this hospital cannot contribute to them."),
         ("rare classes", rare, TOO_FEW_TRAINING_TEXT),
-        (
-            "nothing to teach",
-            [] if trainable_count >= 2 else [f"{MIN_TRAINING_IMAGES}"],
-            "No two classes have {names} training {unit}s: this hospital cannot train.",
-        ),
         ("rare classes", rarely_held_out, TOO_FEW_HELD_OUT_TEXT),
         ("imbalance", imbalance, "Strong imbalance: {names}."),
     )

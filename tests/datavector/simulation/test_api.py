@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import datavector
-from datavector.errors import UsageError
+from datavector.errors import DataError, UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
@@ -84,8 +84,28 @@ def test_notes_name_copies_of_the_aggregators_images_a_hospital_that_cannot_trai
     data = [images / "north", tmp_path / "tiny"]
     copies, untrained, capped = simulate(data, aggregator_images=tmp_path / "copies", rows="base", generations=5).notes
     assert copies.startswith("36 of the 36 test images")
-    assert untrained.startswith("tiny learns nothing")
+    assert untrained.startswith("tiny cannot train, and uploads no vector")
     assert capped.startswith("the last generation is 3")
+
+
+def test_hospitals_that_cannot_train_are_left_out_of_the_merge_but_not_of_pooled_training(simulate, images, tmp_path):
+    idle = [tmp_path / name for name in ("few", "fewer", "screening")]
+    for seed, folder in enumerate(idle):
+        draw_images(folder, seed=10 + seed, images=4)
+    shutil.rmtree(tmp_path / "screening/melanoma")
+    shutil.rmtree(tmp_path / "screening/keratosis")
+    options = {"rows": "alone,merged,pooled", "generations": 0}
+    with_idle = simulate([*(images / name for name in HOSPITALS), *idle], **options)
+    assert [note.split()[0] for note in with_idle.notes if "cannot train" in note] == ["few", "fewer", "screening"]
+    simulate(output=tmp_path / "control", **options)
+
+    def is_unchanged(file):
+        return (tmp_path / "out" / file).read_bytes() == (tmp_path / "control" / file).read_bytes()
+
+    assert is_unchanged("work/logits/Merged, generation 0.npy")
+    assert not is_unchanged("work/logits/Pooled training.npy")
+    with pytest.raises(DataError, match="no hospital can train"):
+        simulate(idle, output=tmp_path / "none", **options)
 
 
 @pytest.mark.parametrize("kind", [{"labels": "multilabel"}, {"pictures": 2}], ids=["multi-label", "cases"])

@@ -69,9 +69,9 @@ def test_what_is_unusual_is_said_in_sentences() -> None:
     assert [str(remark) for remark in summary.remarks] == [
         "No training image of c: this hospital cannot contribute to them.",
         "Fewer than 5 training images of b (4): too few to train on.",
-        "No two classes have 5 training images: this hospital cannot train.",
         "Fewer than 2 images held out of b (1): too few to evaluate.",
         "Strong imbalance: a has 10 times as many training images as b.",
+        "This hospital cannot train, as no two classes have 5 training images. It can evaluate models.",
     ]
     assert compute_verdict(summary.remarks) == "fit with warnings"
 

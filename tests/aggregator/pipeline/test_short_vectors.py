@@ -1,0 +1,83 @@
+"""A vector that is too short to hide another does not count, whichever agent sends it."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from agent.transport.upload import upload
+from aggregator.resources.version import newest_ready
+from datavector.artifacts.vector import write_vector
+from datavector.merge import MergeInput
+from datavector.merge.short_vectors import update_sizes
+from datavector.pki.authority import issue_hospital
+from tests.serving import announce
+
+DEFAULT_TRAINING = 4.0  # its update size
+
+
+@pytest.fixture
+def write(small_base, tmp_path):
+    """Writes a vector of a given update size, plus weight decay."""
+
+    def write(name, size, decay=1e-4):
+        random = np.random.default_rng(list(name.encode()))
+        step = np.float32(size * small_base.recipe.learning_rate)
+        with small_base.open() as start:
+            weights = {
+                spec.name: np.float32(1 - decay) * start.read(spec.name)
+                + step * random.standard_normal(spec.shape, np.float32)
+                for spec in small_base.trainable_layout.tensors
+            }
+        write_vector(tmp_path / name, small_base, weights)
+        return tmp_path / name
+
+    return write
+
+
+@pytest.fixture
+def send(receiver, connect, small_base, write, authority):
+    """Uploads vectors of the given update sizes. Returns the newest model's hospitals, and the quarantined ones."""
+
+    def send(decay=1e-4, **sizes):
+        for name, size in sizes.items():
+            if not (authority / f"{name}.crt").is_file():
+                issue_hospital(authority, name)
+            path = write(name, size, decay)
+            upload(connect(receiver.address, name), path, announce(path, small_base))
+        receiver.reconcile()
+        newest = newest_ready(receiver.registry.versions())
+        quarantined = {vector.spec.hospital for vector in receiver.registry.vectors() if vector.quarantine_reason}
+        return set(newest.hospitals if newest else ()), quarantined
+
+    return send
+
+
+@pytest.mark.parametrize("size", [0, 0.5, DEFAULT_TRAINING])
+def test_the_update_size_ignores_weight_decay(small_base, write, size):
+    (measured,) = update_sizes(small_base, [MergeInput(write("north", size, decay=0.01))])
+    assert measured == pytest.approx(size, rel=0.1, abs=0.002)
+
+
+@pytest.mark.parametrize(("size", "decay"), [(0, 1e-4), (0, 0.05), (0.001, 0), (0.5, 0)])
+def test_a_short_vector_completes_no_cohort(send, size, decay):
+    assert send(north=DEFAULT_TRAINING, south=size, decay=decay) == (set(), {"south"})
+    assert send(west=DEFAULT_TRAINING) == ({"north", "west"}, {"south"})
+
+
+def test_an_untrained_vector_does_not_bring_in_a_hospital_that_joins_later(send):
+    send(north=DEFAULT_TRAINING, south=DEFAULT_TRAINING)
+    assert send(west=DEFAULT_TRAINING, idle1=0) == ({"north", "south"}, {"idle1"})
+
+
+def test_untrained_vectors_do_not_outvote_trained_ones(send):
+    merged, quarantined = send(north=DEFAULT_TRAINING, south=DEFAULT_TRAINING, idle1=0, idle2=0, idle3=0)
+    assert (merged, quarantined) == ({"north", "south"}, {"idle1", "idle2", "idle3"})
+
+
+def test_equally_short_vectors_hide_each_other(send):
+    assert send(north=0.3, south=0.5) == ({"north", "south"}, set())
+
+
+def test_a_far_too_long_vector_does_not_condemn_the_others(send):
+    assert send(north=0.5, south=0.5, west=500) == ({"north", "south"}, {"west"})
