@@ -91,12 +91,14 @@ def per_class_metrics(confusion: Confusion) -> list[ClassMetrics]:
 CONFIDENCE_BINS = 10  # confidence bins of the reliability diagram
 
 
-def reliability_bins(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.float64]:
+def reliability_bins(labels: ArrayLike, probabilities: ArrayLike, group_size: int = 1) -> NDArray[np.float64]:
     """Compute the bins of a reliability diagram (arXiv 1706.04599).
 
     Args:
         labels: integers, shape (images,).
         probabilities: shape (images, classes).
+        group_size: for privacy, images of similar confidence form groups of at least this size, or else a single group.
+            Each counts with the mean confidence of its group (microaggregation).
     Returns:
         float64, shape (CONFIDENCE_BINS, 3), for equally wide bins: the number of images, the number of correct
             predictions, and the sum of the confidences, which `quantize_scores` has coarsened for privacy.
@@ -106,6 +108,9 @@ def reliability_bins(labels: ArrayLike, probabilities: ArrayLike) -> NDArray[np.
     bins = np.zeros((CONFIDENCE_BINS, 3))
     if len(truth):
         confidence = scores.max(axis=1)
+        if group_size > 1:
+            for group in np.array_split(np.argsort(confidence), max(len(truth) // group_size, 1)):
+                confidence[group] = confidence[group].mean()
         is_correct = scores.argmax(axis=1) == truth
         bin_indices = np.clip((confidence * CONFIDENCE_BINS).astype(np.int64), 0, CONFIDENCE_BINS - 1)
         np.add.at(bins, bin_indices, np.stack([np.ones(len(truth)), is_correct, quantize_scores(confidence)], axis=1))

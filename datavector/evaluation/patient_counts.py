@@ -22,6 +22,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.classification import Confusion, cap_sample_counts, confusion_matrix, reliability_bins
 from datavector.evaluation.roc import ScoreHistograms, score_histograms
+from datavector.evaluation.score_noise import ScoreNoise
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
 MAX_SUBGROUPS = 16  # subgroups that a hospital may report
@@ -29,6 +30,7 @@ MAX_SUBGROUPS = 16  # subgroups that a hospital may report
 # large one to its own size.
 UNCAPPED_PATIENTS = 200
 MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
+RELIABILITY_GROUP_PATIENTS = 20  # in an uploaded reliability diagram, at least this many share one confidence
 
 Subgroup = tuple[str, str]
 """A subgroup: a patient attribute and its value, such as ("sex", "female")."""
@@ -249,6 +251,7 @@ def evaluate_logits(
     *,
     min_patients: int = 1,
     is_ood: NDArray[np.bool_] | None = None,
+    noise: ScoreNoise | None = None,
 ) -> EvaluationResults:
     """Compute patient-level evaluation results from per-image logits.
 
@@ -259,6 +262,8 @@ def evaluate_logits(
         min_patients: classes with fewer patients are suppressed. Their patients are pooled if they reach this number
             together.
         is_ood: a mask of out-of-distribution images. Clients must not use their predictions, so they are excluded.
+        noise: for results that leave a hospital. It is added to the scores in the histograms, and the reliability
+            diagram then has groups of patients. The confusion matrix stays exact.
     """
     full_index = PatientIndex.from_labels(labels, patients)
     softmax_size = _softmax_size(labels, logits)
@@ -266,6 +271,10 @@ def evaluate_logits(
     index = full_index if is_ood is None else PatientIndex.from_labels(mask_ood_labels(labels, is_ood), patients)
     probabilities = index.mean(softmax(logits, softmax_size))
     is_reported = is_reportable[index.labels]
+    scores = probabilities
+    reliability_group = RELIABILITY_GROUP_PATIENTS if noise else 1
+    if noise:  # the suppressed classes form one group
+        scores = noise.apply(probabilities, np.where(is_reported, index.labels, len(is_reportable)), softmax_size)
     truth = index.labels[is_reported]
     reported_probabilities = probabilities[is_reported]
     group_classes = competing_classes(truth, softmax_size)
@@ -279,30 +288,26 @@ def evaluate_logits(
         ood_patients = np.where(is_reportable, all_patients - in_distribution, 0)
     results = EvaluationResults(
         confusion_matrix(truth, predictions, reported_probabilities.shape[1]),
-        reliability_bins(group_labels, group_probabilities),
-        score_histograms(truth, reported_probabilities, softmax_size),
+        reliability_bins(group_labels, group_probabilities, reliability_group),
+        score_histograms(truth, scores[is_reported], softmax_size),
         index.is_multilabel,
         ood_patients=ood_patients,
     )
     if index.is_multilabel or (~is_reported).sum() < max(min_patients, 1):
         return results
-    return add_rare_classes(
-        results, _count_rare_classes(index.labels[~is_reported], probabilities[~is_reported], is_reportable)
+    rare_labels = index.labels[~is_reported]
+    rare_classes = RareClassCounts(
+        np.bincount(probabilities[~is_reported].argmax(axis=1), minlength=len(is_reportable)) * is_reportable,
+        reliability_bins(rare_labels, probabilities[~is_reported], reliability_group),
+        score_histograms(rare_labels, scores[~is_reported], softmax_size).sum(axis=1) * is_reportable[:, None],
     )
+    return add_rare_classes(results, rare_classes)
 
 
 def mask_ood_labels(labels: ArrayLike, is_ood: NDArray[np.bool_]) -> Labels:
     """Return the labels with those of out-of-distribution images set to UNKNOWN."""
     indices = np.asarray(labels, dtype=np.int64)
     return np.where(is_ood if indices.ndim == 1 else is_ood[:, None], UNKNOWN, indices)
-
-
-def _count_rare_classes(
-    labels: NDArray[np.int64], probabilities: NDArray[np.float64], is_reportable: NDArray[np.bool_]
-) -> RareClassCounts:
-    predictions = np.bincount(probabilities.argmax(axis=1), minlength=len(is_reportable)) * is_reportable
-    scores = score_histograms(labels, probabilities, len(is_reportable)).sum(axis=1) * is_reportable[:, None]
-    return RareClassCounts(predictions, reliability_bins(labels, probabilities), scores)
 
 
 def add_rare_classes(counts: EvaluationResults, rest: RareClassCounts) -> EvaluationResults:
@@ -345,6 +350,7 @@ def evaluate_subgroups(
     patients: Sequence[str],
     traits: Sequence[Mapping[str, str]],
     min_patients: int,
+    noise: ScoreNoise | None = None,
 ) -> dict[Subgroup, ScoreHistograms]:
     """Compute patient-level score histograms for each subgroup.
 
@@ -354,11 +360,14 @@ def evaluate_subgroups(
     Args:
         traits: the patient attributes of each image, such as {"sex": "female"}.
         min_patients: the smallest number of patients that may be reported.
+        noise: as for `evaluate_logits`, with whose histograms these then agree.
     """
     index = PatientIndex.from_labels(labels, patients)
     classes = np.shape(logits)[1]
     softmax_size = _softmax_size(labels, logits)
     probabilities = index.mean(softmax(logits, softmax_size))
+    if noise:
+        probabilities = noise.apply(probabilities, index.labels, softmax_size)
     is_reportable = index.reportable_classes(classes, min_patients)
     # A patient's attributes are taken from the first image of each entry.
     first_images = index.images[np.unique(index.entry_indices, return_index=True)[1]]
