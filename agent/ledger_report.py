@@ -24,15 +24,18 @@ from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import WITHDRAWALS, Entry, EntryKind, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import read_local_layers
 from datavector.artifacts.vector import open_vector
 from datavector.differential_privacy import DELTA, auroc_from_mu, epsilon_from_mu
 from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS
 from datavector.head.linear import one_vs_rest_classes
+from datavector.head.nested_statistics import without_padding
 from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
+from datavector.wire.evaluation_visits import from_statistics_message
 from datavector.wire.private_visits import from_guest_message
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, VectorInfo, VisitReport
 
@@ -131,6 +134,8 @@ def _describe_vector(entry: Entry, path: Path, base: BaseModel) -> Iterator[str]
         yield f"{path} is gone or holds another vector, so there are no numbers to show."
         return
     yield f"The file itself is {path} (safetensors)."
+    if read_local_layers(path, base):
+        yield "The hospital's own head is not in it: the head's tensors are made from the base model's."
     yield f"{'numbers':>10}  {'root mean square':>16}  tensor"
     with open_vector(path, base) as vector:
         for spec in vector.layout.tensors:
@@ -204,6 +209,9 @@ def _describe_feature_statistics(statistics: FeatureSums, base: BaseModel) -> It
     yield from _format_matrix(statistics.sums, dimensions)
     yield "Second moment of these features, summed over all classes:"
     yield from _format_matrix(statistics.second, dimensions)
+    disclosed = without_padding(from_statistics_message(statistics, dimensions, statistics.counts)).dimensions
+    if disclosed < dimensions:
+        yield f"The images allow only {format_count(disclosed, 'dimension')}. The others are padding."
 
 
 def describe_guarantee(entries: Sequence[Entry]) -> str:

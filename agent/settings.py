@@ -27,7 +27,7 @@ from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.data import CellMeaning, ManifestOptions
 from datavector.errors import ConfigError, UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
-from datavector.head.ridge import MIN_IMAGES_PER_DIMENSION
+from datavector.head.nested_statistics import MIN_IMAGES_PER_DIMENSION
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
 
@@ -221,13 +221,14 @@ class VisitSettings(Section):
     images_per_direction: int = Field(
         default=MIN_IMAGES_PER_DIMENSION,
         ge=1,
-        description="Training images required per projection dimension before feature statistics are sent.",
+        description="Training images required per projection dimension of the feature statistics. Whatever the "
+        "value, d dimensions also need 4d² images.",
     )
     smallest_class: int = Field(
         default=MIN_CLASS_PATIENTS,
         ge=1,
         description="Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and "
-        "feature statistics.",
+        "feature statistics, and are not trained on.",
     )
     a_day: int = Field(default=24, ge=0, description="Maximum number of evaluation visits within 24 hours.")
     guarantee: float = Field(

@@ -2,6 +2,7 @@
 
 ledger.jsonl            disclosure ledger: everything that was sent, and the hospital's decisions
 vector.safetensors      the data vector: this hospital's fine-tuned weights minus the base model's
+vector.local.*          the hospital's own head and last block, if the vector leaves them out; never sent
 vector.json             its announcement: the metadata that is sent first (digest, size, image counts)
 policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models

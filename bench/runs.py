@@ -7,6 +7,7 @@ with the federations that deviate from the default one.
 from __future__ import annotations
 
 import argparse
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from agent.settings import AgentSettings
 from bench.cli import create_training_parser
 from bench.consortia import CONSORTIA, Consortium
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input
+from datavector.artifacts.local_layers import local_layers_path
 from datavector.backbones.factory import NetworkOptions, build_model, create_base
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
@@ -134,7 +136,10 @@ def create_variant(federation: Federation, name: str, hospitals: Mapping[str, Ho
     variant = replace(federation, folder=folder, hospitals=hospitals or federation.hospitals)
     for hospital, images in variant.hospitals.items():
         if images is federation.hospitals.get(hospital) and not variant.vector_path(hospital).is_file():
-            variant.vector_path(hospital).hardlink_to(federation.train(hospital))
+            vector = federation.train(hospital)
+            if local_layers_path(vector).is_file():
+                shutil.copyfile(local_layers_path(vector), local_layers_path(variant.vector_path(hospital)))
+            variant.vector_path(hospital).hardlink_to(vector)
     return variant
 
 

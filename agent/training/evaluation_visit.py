@@ -8,7 +8,7 @@ The protocol calls this a "visit", as the model visits the data; it has nothing 
   moment of the backbone's features, after a projection (a matrix that reduces the features to fewer dimensions).
 
 The aggregator chooses both the weights and the projection, and could craft them to leak images. So the hospital's
-settings bound the weights' distance from the base model, and the number of projection dimensions.
+settings bound the weights' distance from the base model, and its size bounds the number of projection dimensions.
 
 The hospital's vector is its weight delta from fine-tuning. The announcement is the metadata that was uploaded with the
 vector; in it, a class with too few patients is suppressed (reported as 0). A case is a set of images with one label,
@@ -17,6 +17,7 @@ such as the slices of a scan. In an `ImageRecord`, `group` is the patient ID.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -52,7 +53,9 @@ from datavector.evaluation.patient_counts import (
     evaluate_subgroups,
     mask_ood_labels,
 )
+from datavector.evaluation.score_noise import ScoreNoise
 from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_rest_labels
+from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import Classes, Labels, count_images, drop_labels, encode_labels, keep_classes
 from datavector.release.ood import OodDetector
@@ -220,12 +223,15 @@ class Visitor:
         """
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
-        results = evaluate_logits(labels, logits, patients, min_patients=self.settings.smallest_class, is_ood=is_ood)
+        min_patients = self.settings.smallest_class
+        # The pixels are a secret that every evaluation of these patients shares, even after the state folder is lost.
+        noise = ScoreNoise(int.from_bytes(hashlib.sha256(images.images.contiguous().numpy().data).digest()))
+        results = evaluate_logits(labels, logits, patients, min_patients=min_patients, is_ood=is_ood, noise=noise)
         if not (results.confusion.any() or (results.ood_patients is not None and results.ood_patients.any())):
             return None
         attributes = [record.subgroups for record in images.records]
         non_abstained_labels = labels if is_ood is None else mask_ood_labels(labels, is_ood)
-        subgroups = evaluate_subgroups(non_abstained_labels, logits, patients, attributes, self.settings.smallest_class)
+        subgroups = evaluate_subgroups(non_abstained_labels, logits, patients, attributes, min_patients, noise)
         largest_subgroups = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MAX_SUBGROUPS]
         reported = {name: subgroups[name] for name in largest_subgroups}
         flow = self._patient_flow(results, labels, patients)
@@ -264,21 +270,11 @@ class Visitor:
     def _feature_statistics(
         self, outputs: ModelOutputs, images: DecodedImages, projection: FloatArray
     ) -> FeatureStatistics | None:
-        """Compute the projected feature statistics; None if there are too few images per projection dimension.
-
-        Classes that were suppressed in the announcement, or that have too few patients, are left out.
-        """
+        """Compute the feature statistics to upload, after checking the aggregator's projection."""
         if not np.allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-3):
             raise VisitDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
         is_announced = np.array(self.announced) > 0
-        sample_count, statistics = compute_disclosable_statistics(
-            outputs, images, projection, self.base.classes, is_announced, self.settings.smallest_class
-        )
-        required = self.settings.images_per_direction * len(projection)
-        if sample_count < required:
-            logger.debug("no feature statistics are sent: %d training samples, %d required", sample_count, required)
-            return None
-        return statistics
+        return statistics_to_upload(outputs, images, projection, self.base.classes, is_announced, self.settings)
 
 
 def _round_up(number: int, step: int) -> int:
@@ -325,6 +321,27 @@ def fetch_weights(client: Client, offer: BeginVisitReply, target: Path) -> None:
         if offer.weights.sha256[:16] not in partial_file.name:
             partial_file.unlink()
     client.fetch(offer.weights, target, visit=offer.version)
+
+
+def statistics_to_upload(
+    outputs: ModelOutputs,
+    images: DecodedImages,
+    projection: FloatArray,
+    classes: Classes,
+    is_announced: NDArray[np.bool_],
+    limits: VisitSettings,
+) -> FeatureStatistics | None:
+    """Compute the disclosable statistics in as many leading dimensions as the hospital's size allows, and pad the rest.
+
+    Returns:
+        None if the hospital has too few images for a single dimension.
+    """
+    sample_count, statistics = compute_disclosable_statistics(
+        outputs, images, projection, classes, is_announced, limits.smallest_class
+    )
+    dimensions = min(allowed_dimensions(sample_count, limits.images_per_direction), len(projection))
+    logger.debug("%d training samples allow %d of %d projection dimensions", sample_count, dimensions, len(projection))
+    return pad(leading_dimensions(statistics, dimensions), len(projection)) if dimensions else None
 
 
 def compute_disclosable_statistics(

@@ -9,10 +9,10 @@ the hospital's decisions. The parameter `ready` is always the `TrainingInputs`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, compress, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,14 +24,17 @@ from agent.runtime import Agent
 from agent.state_folder import read_stored
 from agent.training.gpu_wait import PAUSES_SECONDS, retry_while_gpu_busy
 from agent.training.time_window import StopOrWindowEnd, must_wait
+from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.vector import write_vector
+from datavector.artifacts.local_layers import write_vector_for_upload
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.vector import vector_sha256, write_vector
 from datavector.data import DecodedImages, ImageDataset, check_decoded_images, report_decode_failures
 from datavector.errors import DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
-from datavector.labels import count_labels
-from datavector.utils.console import format_count, progress
+from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
+from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
@@ -161,6 +164,9 @@ def fine_tune(
     metrics = agent.metrics
     training_images, validation_images = load_images(agent, ready, ("train", "val"))
     _log_dataset_problems(agent, base, [training_images, validation_images])
+    min_patients = agent.settings.visits.smallest_class
+    labelled_images = without_suppressed_labels(training_images, base, min_patients)
+    _log_suppressed_classes(base, training_images, labelled_images, min_patients)
     has_trained = False
 
     def on_epoch(report: EpochReport) -> None:
@@ -184,7 +190,7 @@ def fine_tune(
     with progress("training") as on_step:
         result = train(
             base,
-            training_images,
+            labelled_images,
             validation_images,
             settings.model_copy(update={"seed": seed}),
             folder,
@@ -192,7 +198,7 @@ def fine_tune(
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
-    sha256 = write_vector(vector, base, result.tensors(base))
+    sha256 = _write_vector(vector, base, result.tensors(base), agent.state.ledger)
     samples = format_count(result.num_samples, base.classes.unit)
     size = format_count(vector.stat().st_size, "byte")
     if has_trained:
@@ -200,6 +206,17 @@ def fine_tune(
     else:
         logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
     return training_images, sha256
+
+
+def _write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray], ledger: Ledger) -> str:
+    """Write the vector to upload, and return its SHA-256. One that an older agent has sent whole stays whole.
+
+    Without its local layers it would count as a new vector, and complete a cohort although it adds nothing. The
+    difference of two releases would then be the other hospital's vector.
+    """
+    if base.keeps_heads_local and (base.digest, vector_sha256(base, tuned)) in ledger.vectors():
+        return write_vector(path, base, tuned)
+    return write_vector_for_upload(path, base, tuned)
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
@@ -242,6 +259,28 @@ def disclosable_counts(training: DecodedImages, base: BaseModel, min_patients: i
     if len(suppressed) == 1:
         total -= suppressed[0]
     return int(total), reported
+
+
+def without_suppressed_labels(training: DecodedImages, base: BaseModel, min_patients: int) -> DecodedImages:
+    """Mark the labels of classes with fewer than `min_patients` patients as unknown, so that they shape no vector."""
+    labels = training.labels.numpy()
+    patients = PatientIndex.from_labels(labels, [record.group for record in training.records])
+    is_large_enough = np.bincount(patients.labels, minlength=len(base.classes)) >= min_patients
+    return replace(training, labels=training.labels.new_tensor(keep_classes(labels, is_large_enough)))
+
+
+def _log_suppressed_classes(
+    base: BaseModel, training: DecodedImages, labelled: DecodedImages, min_patients: int
+) -> None:
+    """Warn of suppressed classes that have enough images to train on. The data check names the others."""
+    counts, remaining = (count_labels(images.labels.numpy(), len(base.classes)) for images in (training, labelled))
+    names = list(compress(base.classes, (counts >= MIN_TRAINING_IMAGES) & (remaining == 0)))
+    if names:
+        logger.warning(
+            "not training on %s: fewer than %d patients (visits.smallest_class), whom the vector could reveal",
+            format_list(names),
+            min_patients,
+        )
 
 
 def load_images(agent: Agent, ready: TrainingInputs, splits: Sequence[str]) -> list[DecodedImages]:

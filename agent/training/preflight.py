@@ -29,6 +29,7 @@ from agent.transport.connection import require_hospital
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import describe_head_disclosure
 from datavector.card_fields import HOSPITAL_FIELDS, read_about
 from datavector.data import ImageDataset
 from datavector.differential_privacy import auroc_from_mu
@@ -310,6 +311,8 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
         detail += f"; warning: {base.origin.licence_warning}"
     if base.origin.source:
         detail += f"; weights of {base.origin}"
+    if not (settings.visits.as_guest or is_evaluation_only(settings)):
+        detail += f"; {describe_head_disclosure(base)}"
     return base, detail
 
 

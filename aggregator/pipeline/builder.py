@@ -28,7 +28,6 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.labels import count_images
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
@@ -141,12 +140,6 @@ class VersionBuilder:
         """
         store = self.store
         spec = self.version.spec
-        # Sorted, so that each hospital's latest generation overwrites its earlier ones.
-        by_generation = sorted(spec.inputs, key=lambda entry: entry.generation)
-        # `told_count` is the number of training images in the classes whose counts the hospital did not suppress.
-        image_counts = {entry.hospital: entry.told_count for entry in by_generation}
-        for hospital, class_counts in (spec.class_counts or {}).items():  # multi-label models only
-            image_counts[hospital] = count_images(np.array(class_counts), 2)  # per finding: absent, present
         # Hospitals download the projection, so it must not expose a single hospital's vector. It therefore depends
         # only on the added vectors, which form complete anonymity sets (cohorts).
         vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
@@ -154,9 +147,8 @@ class VersionBuilder:
         statistics = {visit.hospital: store.load_feature_statistics(spec.body, visit.hospital) for visit in spec.visits}
         guest_store = GuestStore(store.root)
         guests = guest_store.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
-        refit = fit_head(
-            self.base, self.weights_path, vector_paths, [*image_counts.values()], statistics, stored_projection, guests
-        )
+        sizes = [*self.version.disclosed_sizes.values()]
+        refit = fit_head(self.base, self.weights_path, vector_paths, sizes, statistics, stored_projection, guests)
         replace_tensors(self.weights_path, self.base, refit.head)
         store.save_projection(spec.body, refit.projection)
         if refit.frame:

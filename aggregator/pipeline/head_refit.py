@@ -1,7 +1,8 @@
 """Refits the linear head of a merged model by ridge regression, in two stages.
 
 1. The *provisional* head is fitted on the *reference set* (the aggregator's own labelled images), shrunk towards the
-   *merged head*, which results from merging the hospitals' vectors (their fine-tuning weight deltas).
+   *merged head*, which results from merging the hospitals' vectors (their fine-tuning weight deltas). If hospitals
+   keep their heads (`BaseModel.keeps_heads_local`), it is shrunk towards zero.
 2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
    towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
 
@@ -29,17 +30,16 @@ from datavector.artifacts.vector import open_vector
 from datavector.evaluation.classification import balanced_accuracy, mean_accuracy_margins
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.head.linear import LinearHead, one_vs_rest_classes
+from datavector.head.nested_statistics import allowed_dimensions, impute_missing_dimensions, without_padding
 from datavector.head.private_statistics import ClippingFrame, GuestStatistics, effective_statistics_by_guest
 from datavector.head.ridge import (
     FeatureStatistics,
     cap_participant_weights,
     choose_projection,
-    count_head_dimensions,
-    extend_projection,
     is_solvable,
     pool_statistics,
 )
-from datavector.labels import count_images
+from datavector.labels import Classes, count_images
 
 # Ridge penalty that shrinks the provisional head towards the merged head.
 PROVISIONAL_RIDGE_PENALTY = 20.0
@@ -109,12 +109,8 @@ def fit_head(
     classes = one_vs_rest_classes(base.classes)
     head, report = merged.fit_provisional_head()
     if projection is None:
-        # The minimum is the head's degrees of freedom: a softmax over k classes has k - 1.
-        dimensions = count_head_dimensions(image_counts, len(classes) - len(classes) // classes.softmax_size)
-        hospital_weights = [hospital_head.weight for hospital_head in hospital_heads(base, vectors)]
-        projection = choose_projection(head.weight, hospital_weights, dimensions, classes.softmax_size)
-        if reference and len(projection):
-            projection = extend_projection(projection, reference.train.features, image_counts)
+        heads = [] if base.keeps_heads_local else hospital_heads(base, vectors)
+        projection = merged.choose_projection(head, heads, image_counts)
     frame = guests.frame
     if reference and frame is None and len(projection):
         frame = ClippingFrame.fit(*reference.train.labelled_features(head, projection))
@@ -140,6 +136,11 @@ def fit_head(
     return HeadRefit(head.tensors(base), projection, report, results, screening_results, features, frame)
 
 
+def _degrees_of_freedom(classes: Classes) -> int:
+    """Return the fewest dimensions that can separate all classes: k - 1 for each softmax over k classes."""
+    return len(classes) - len(classes) // classes.softmax_size
+
+
 def _significant_drop(
     provisional: EvaluationResults | None, final: EvaluationResults | None, softmax_size: int
 ) -> float:
@@ -159,7 +160,7 @@ class MergedModel:
     """A merged model before its head is refitted.
 
     Attributes:
-        head: The head as merged.
+        head: The head as merged, or zeros if hospitals keep theirs.
         reference: The reference set, embedded by the merged backbone; None if the aggregator has none.
         bias_retention: Fraction of the prior head's logits at the mean feature vector that a refitted head keeps.
         recipe: The base model's training recipe.
@@ -174,6 +175,8 @@ class MergedModel:
     def load(cls, base: BaseModel, weights: Path) -> MergedModel:
         with base.open_weights(weights) as file:
             head = LinearHead.read(file, base)
+        if base.keeps_heads_local:  # Older agents upload theirs all the same, and these must not reach a release.
+            head = LinearHead(np.zeros_like(head.weight), np.zeros_like(head.bias), base.classes)
         return cls(
             head, ReferenceSet.load(base, weights), BIAS_RETENTION if base.caches_activations else 0.0, base.recipe
         )
@@ -204,6 +207,26 @@ class MergedModel:
                 return merged_head, HeadReport(kind="merged", note=note)
         return head, report
 
+    def choose_projection(
+        self, provisional_head: LinearHead, heads: Sequence[LinearHead], image_counts: Sequence[int]
+    ) -> FloatArray:
+        """Choose the projection, with as many rows as the largest hospital may use.
+
+        A head needs a minimum of dimensions. The reference set supplies those that no hospital may send. Without a
+        reference set, the projection is then empty.
+
+        Args:
+            heads: The hospitals' heads, if they upload them.
+            image_counts: Each hospital's number of training images.
+        """
+        classes = one_vs_rest_classes(provisional_head.classes)
+        dimensions = allowed_dimensions(max(image_counts, default=0))
+        if 0 < dimensions < _degrees_of_freedom(classes):
+            dimensions = _degrees_of_freedom(classes) if self.reference else 0
+        features = self.reference.train.features if self.reference else None
+        weights = [head.weight for head in heads]
+        return choose_projection(provisional_head.weight, weights, features, dimensions, classes.softmax_size)
+
     def fit_final_head(
         self,
         provisional_head: LinearHead,
@@ -222,18 +245,32 @@ class MergedModel:
         """
         reference = self.reference
         classes = one_vs_rest_classes(provisional_head.classes)
+        statistics = {name: without_padding(sums) for name, sums in statistics.items()}
+        if not reference:
+            dimensions = max(sums.dimensions for sums in statistics.values())
+            if dimensions < min(_degrees_of_freedom(classes), len(projection)):
+                note = "the hospitals' feature statistics have too few dimensions to separate all classes"
+                return provisional_head, provisional_report.model_copy(update={"note": note})
+            projection = projection[:dimensions]
         projected_head = provisional_head.project(projection.T)
         excluded: dict[str, str] = {}  # reason by hospital or guest
         reference_statistics: list[FeatureStatistics] = []
         if reference:
             features, labels = reference.full.labelled_features(provisional_head, projection)
-            excluded = find_contradicting_hospitals(
-                projected_head.weight, features, labels, statistics, classes, sampling_error=self.recipe.refits_head
-            )
             # Without the reference set's statistics, accuracy on skin lesions was 4 points lower.
             reference_statistics = [reference.train.feature_statistics(provisional_head, projection)]
+            # For screening, only the reference set completes a hospital's statistics: another hospital may be wrong.
+            screened = {
+                name: impute_missing_dimensions([sums, *reference_statistics], classes.softmax_size)[0]
+                for name, sums in statistics.items()
+            }
+            excluded = find_contradicting_hospitals(
+                projected_head.weight, features, labels, screened, classes, sampling_error=self.recipe.refits_head
+            )
         accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
         has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD
+        completed = impute_missing_dimensions([*accepted.values(), *reference_statistics], classes.softmax_size)
+        accepted = dict(zip(accepted, completed, strict=False))
 
         guest_statistics: dict[str, FeatureStatistics] = {}
         if reference and has_enough_hospitals and guests.frame:

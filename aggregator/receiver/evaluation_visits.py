@@ -17,6 +17,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.head.linear import one_vs_rest_counts
+from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.utils.console import format_count
 from datavector.wire.evaluation_visits import from_statistics_message, parse_evaluation
 from datavector.wire.v1.exchange_pb2 import VisitReport
@@ -45,8 +46,18 @@ class EvaluationVisits:
     def requested_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
         """Return the projection in which a hospital should compute feature statistics, or None if none are needed.
 
-        Statistics are requested only from hospitals with a vector in the version, and once per merged backbone
-        (`spec.body`).
+        It has only as many rows as the hospital's size allows. Older agents would send more, or else nothing.
+        """
+        projection = self._awaited_projection(hospital, version)
+        if projection is None:
+            return None
+        dimensions = allowed_dimensions(version.disclosed_sizes[hospital])
+        return projection[:dimensions] if dimensions else None
+
+    def _awaited_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
+        """Return the whole projection of a version, or None if the hospital's feature statistics are not needed.
+
+        They are needed only from hospitals with a vector in the version, and once per merged backbone (`spec.body`).
         """
         if hospital not in version.hospitals or hospital in self._store.visits(version.spec.body):
             return None
@@ -71,11 +82,12 @@ class EvaluationVisits:
         uses: list[str] = []
         # In the protocol, `validation` holds the evaluation results and `sums` the feature statistics.
         evaluation = parse_evaluation(report, base.classes) if report.HasField("validation") else None
-        projection = self.requested_projection(hospital, version) if report.HasField("sums") else None
+        projection = self._awaited_projection(hospital, version) if report.HasField("sums") else None
         if projection is not None:
             max_counts = one_vs_rest_counts(self._max_announced_counts(hospital, base), base.classes)
             statistics = from_statistics_message(report.sums, len(projection), max_counts)
-            self._store.save_feature_statistics(version.spec.body, hospital, statistics)
+            # Stored with the padding, so that an older aggregator can read them after a rollback.
+            self._store.save_feature_statistics(version.spec.body, hospital, pad(statistics, len(projection)))
             self._metrics.visits.labels("sums").inc()
             # Do not reword "its sums make the next version's": users' scripts match it.
             uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
+from operator import add
 from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field
@@ -187,6 +188,16 @@ class ModelVersion(Resource):
     def hospitals(self) -> tuple[str, ...]:
         """The hospitals with a vector in the version, sorted."""
         return tuple(sorted({entry.hospital for entry in self.spec.inputs}))
+
+    @property
+    def disclosed_sizes(self) -> dict[str, int]:
+        """Each hospital's number of training images in the classes whose counts it did not suppress."""
+        # Sorted, so that each hospital's latest generation overwrites its earlier ones.
+        by_generation = sorted(self.spec.inputs, key=lambda entry: entry.generation)
+        sizes = {entry.hospital: entry.told_count for entry in by_generation}
+        for hospital, counts in (self.spec.class_counts or {}).items():  # multi-label: absent and present, by finding
+            sizes[hospital] = max(map(add, counts[::2], counts[1::2]), default=0)
+        return sizes
 
     @property
     def latest_contributors(self) -> frozenset[str]:

@@ -140,9 +140,11 @@ visits:
   # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
   # releases stay below 3, unless this hospital learnt far less than the others.
   largestDistance: 10
-  # Training images required per projection dimension before feature statistics are sent.
+  # Training images required per projection dimension of the feature statistics. Whatever the value, d dimensions also
+  # need 4d² images.
   imagesPerDirection: 8
-  # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics.
+  # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics,
+  # and are not trained on.
   smallestClass: 5
   # Maximum number of evaluation visits within 24 hours.
   aDay: 24

@@ -8,7 +8,7 @@ that all values are finite.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -30,10 +30,16 @@ def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -
     Returns:
         SHA-256 of the file, 64 hexadecimal digits.
     """
-    with base.open_start_weights() as start:
-        deltas = (_weight_delta(start, tuned, spec.name) for spec in base.trainable_layout.tensors)
-        write_tensors(path, base.vector_layout, deltas, mode=0o600)
+    write_tensors(path, base.vector_layout, _weight_deltas(base, tuned), mode=0o600)
     return sha256_file(path)
+
+
+def vector_sha256(base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
+    """Return what `write_vector` would, without writing a file."""
+    digest = hashlib.sha256(base.vector_layout.header)
+    for delta in _weight_deltas(base, tuned):
+        digest.update(delta.tobytes())
+    return digest.hexdigest()
 
 
 def open_vector(path: Path, base: BaseModel) -> TensorFile:
@@ -102,6 +108,12 @@ class VectorScanner:
                 f"{self.offset}",
                 remedy="if training diverged, lower learning_rate, and train again",
             )
+
+
+def _weight_deltas(base: BaseModel, tuned: Mapping[str, FloatArray]) -> Iterator[FloatArray]:
+    with base.open_start_weights() as start:
+        for spec in base.trainable_layout.tensors:
+            yield _weight_delta(start, tuned, spec.name)
 
 
 def _weight_delta(start: TensorFile, tuned: Mapping[str, FloatArray], name: str) -> FloatArray:

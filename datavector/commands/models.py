@@ -121,6 +121,7 @@ def base_create(
 ) -> None:
     """Create the base model that the aggregator distributes to every hospital."""
     from datavector.artifacts.base_model import BASE_GRAPH_FILE
+    from datavector.artifacts.local_layers import describe_head_disclosure
     from datavector.data import ManifestOptions
     from datavector.labels import Classes
     from datavector.training.create_base import create_and_warm_start
@@ -168,6 +169,7 @@ def base_create(
         typer.echo(f"pretrained weights: {base.origin}")
     if base.origin.licence_warning:
         typer.echo(f"warning: {base.origin.licence_warning}", err=True)
+    typer.echo(describe_head_disclosure(base), err=not base.keeps_heads_local)
     typer.echo(base.digest)
 
 

@@ -3,8 +3,8 @@
 The *features* are the inputs of the classifier head. Each *participant* (a hospital, or the aggregator with its own
 labelled images, the *reference set*) computes per-class counts and feature sums, and one second moment over all
 classes. The pooled statistics determine the head, even if participants hold different classes. The aggregator can use
-its own features in full. Hospitals first project theirs to a few dimensions, because a second moment with as many
-dimensions as images would allow membership inference.
+its own features in full. Hospitals first project theirs to a few dimensions, because more would allow membership
+inference (see `datavector.head.nested_statistics`).
 
 The method is ridge regression on one-hot targets (Hoerl and Kennard, doi 10.1080/00401706.1970.10488634). All classes
 weigh the same, whatever their size, and are assumed to share one within-class covariance. The solution is shrunk
@@ -28,12 +28,9 @@ from datavector.evaluation.classification import cap_sample_counts
 from datavector.labels import known_labels
 from datavector.merge.vector_set import DoubleArray
 
-# A hospital needs this many images per projection dimension. docs/privacy.md shows what fewer would reveal.
-MIN_IMAGES_PER_DIMENSION = 8
-# The most dimensions that `choose_projection` takes from the heads' weights, so that 256 images always suffice.
-MAX_HEAD_DIMENSIONS = 32
-MAX_PROJECTION_DIMENSIONS = 100  # Including `extend_projection`. More did not improve the models of large hospitals.
-RANK_TOLERANCE = 1e-6  # Singular values below this fraction of the largest count as zero.
+# Each principal component of the reference set needs this many of its images, about which it would reveal too much.
+REFERENCE_IMAGES_PER_COMPONENT = 8
+RANK_TOLERANCE = 1e-6  # Singular values below this fraction of a matrix's norm count as zero.
 TINY = 1e-30  # Lower bound for values that must not be zero.
 
 
@@ -65,6 +62,11 @@ class FeatureStatistics:
             )
         if not all(np.isfinite(array).all() for array in (self.counts, self.sums, self.second)):
             raise ArtifactError("feature statistics contain NaN or infinity", remedy=remedy)
+
+    @property
+    def dimensions(self) -> int:
+        """The number of features, after any projection."""
+        return len(self.second)
 
 
 # --- Statistics --------------------------------------------------------------------------------------------------
@@ -135,63 +137,35 @@ def pool_statistics(participants: Sequence[FeatureStatistics]) -> FeatureStatist
 
 
 def choose_projection(
-    head: FloatArray, hospital_heads: Sequence[FloatArray], max_dimensions: int, softmax_size: int
+    head: FloatArray,
+    hospital_heads: Sequence[FloatArray],
+    reference_features: FloatArray | None,
+    max_dimensions: int,
+    softmax_size: int,
 ) -> FloatArray:
-    """Choose a projection that preserves the directions in which the heads separate the classes.
+    """Choose a projection whose leading rows separate the classes best, so that any prefix is a projection too.
 
-    The span of the aggregator's head comes first, then the principal directions that the hospitals' heads add to it.
+    The span of the aggregator's head comes first, then the principal directions that the hospitals' heads add to it,
+    and then the principal components that the reference set adds to both.
 
     Args:
         head: Weight of the aggregator's head, `(num_classes, num_features)`.
-        hospital_heads: Weights of the hospitals' heads, of the same shape.
+        hospital_heads: Weights of the hospitals' heads, of the same shape. Empty if hospitals keep them.
+        reference_features: `(num_images, num_features)`; None without a reference set.
         softmax_size: Number of mutually exclusive classes in each softmax group.
 
     Returns:
         float32 `(num_dimensions, num_features)` with orthonormal rows.
     """
     basis = _orthonormal_basis(_centre_groups(head, softmax_size))
-    hospital_rows = np.concatenate([_centre_groups(weight, softmax_size) for weight in hospital_heads])
-    residual = hospital_rows - hospital_rows @ basis.T @ basis
-    basis = np.concatenate([basis, _orthonormal_basis(residual)])
+    if hospital_heads:
+        hospital_rows = np.concatenate([_centre_groups(weight, softmax_size) for weight in hospital_heads])
+        basis = np.concatenate([basis, _orthonormal_basis(hospital_rows, orthogonal_to=basis)])
+    if reference_features is not None:
+        centred = _centre_groups(reference_features, group_size=len(reference_features))
+        components = _orthonormal_basis(centred, orthogonal_to=basis)
+        basis = np.concatenate([basis, components[: len(centred) // REFERENCE_IMAGES_PER_COMPONENT]])
     return basis[:max_dimensions].astype(FLOAT)
-
-
-def extend_projection(projection: FloatArray, features: FloatArray, hospital_sizes: Sequence[int]) -> FloatArray:
-    """Append the principal components of the reference features that are orthogonal to `projection`.
-
-    Each dimension needs MIN_IMAGES_PER_DIMENSION images. Components are added only while every hospital with enough
-    images for `projection` still has enough for the result, and the reference set has enough for the added ones.
-
-    Args:
-        projection: `(num_dimensions, num_features)` with orthonormal rows.
-        features: The reference set's features, `(num_images, num_features)`.
-        hospital_sizes: Number of training images of each hospital.
-    """
-    hospital_limits = [size // MIN_IMAGES_PER_DIMENSION for size in hospital_sizes]
-    hospital_limit = min((limit for limit in hospital_limits if limit >= len(projection)), default=0)
-    reference_limit = len(projection) + len(features) // MIN_IMAGES_PER_DIMENSION
-    num_dimensions = min(hospital_limit, reference_limit, MAX_PROJECTION_DIMENSIONS)
-    num_added = max(num_dimensions - len(projection), 0)
-
-    centred = _centre_groups(features, group_size=len(features))
-    components = _orthonormal_basis(centred - centred @ projection.T @ projection)
-    return np.concatenate([projection, components[:num_added]]).astype(FLOAT)
-
-
-def count_head_dimensions(hospital_sizes: Sequence[int], min_dimensions: int) -> int:
-    """Return how many dimensions `choose_projection` may take from the heads.
-
-    That is the largest number for which half of the hospitals, and at least two, have enough images. A single hospital
-    decides alone.
-
-    Args:
-        hospital_sizes: Number of training images of each hospital.
-        min_dimensions: The fewest dimensions that can separate all classes. If the result would be lower, it is 0.
-    """
-    limits = sorted((size // MIN_IMAGES_PER_DIMENSION for size in hospital_sizes), reverse=True)
-    num_required_hospitals = max((len(limits) + 1) // 2, 2)
-    num_dimensions = min(*limits[:num_required_hospitals], MAX_HEAD_DIMENSIONS)
-    return num_dimensions if num_dimensions >= min_dimensions else 0
 
 
 def _centre_groups(rows: FloatArray, group_size: int) -> DoubleArray:
@@ -201,10 +175,13 @@ def _centre_groups(rows: FloatArray, group_size: int) -> DoubleArray:
     return centred
 
 
-def _orthonormal_basis(rows: DoubleArray) -> DoubleArray:
-    """Return an orthonormal basis of the row space, ordered by decreasing singular value."""
+def _orthonormal_basis(rows: DoubleArray, *, orthogonal_to: DoubleArray | None = None) -> DoubleArray:
+    """Return an orthonormal basis of the row space, or of what it adds to another, by decreasing singular value."""
+    # Relative to the rows themselves: if they add nothing, the residual is only rounding error.
+    threshold = RANK_TOLERANCE * max(float(np.linalg.norm(rows)), TINY)
+    if orthogonal_to is not None:
+        rows = rows - rows @ orthogonal_to.T @ orthogonal_to
     _, singular_values, right_vectors = np.linalg.svd(rows, full_matrices=False)
-    threshold = RANK_TOLERANCE * max(singular_values.max(initial=0.0), TINY)
     basis: DoubleArray = right_vectors[singular_values > threshold]
     return basis
 

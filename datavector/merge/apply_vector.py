@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import read_local_layers
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
 from datavector.utils.fs import write_at
@@ -32,10 +33,18 @@ def replace_tensors(weights: Path, base: BaseModel, tensors: Mapping[str, FloatA
 
 
 def write_local_weights(output: Path, base: BaseModel, vector: Path) -> None:
-    """Write the trainable tensors of a hospital's local model: the weights that it started from plus its vector."""
+    """Write the trainable tensors of a hospital's local model: the weights that it started from plus its vector.
+
+    The layers that were kept out of the vector are put back.
+    """
     layout = base.trainable_layout
+    local_layers = read_local_layers(vector, base)
     with base.open_start_weights() as start, open_vector(vector, base) as delta:
-        write_tensors(output, layout, (start.read(spec.name) + delta.read(spec.name) for spec in layout.tensors))
+
+        def read_tensor(name: str) -> FloatArray:
+            return local_layers[name] if name in local_layers else start.read(name) + delta.read(name)
+
+        write_tensors(output, layout, (read_tensor(spec.name) for spec in layout.tensors))
 
 
 def write_full_weights(output: Path, base: BaseModel, weights: Path) -> None:

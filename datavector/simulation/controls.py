@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
 
 from agent.training.evaluation_visit import compute_disclosable_statistics
+from agent.training.finetune import without_suppressed_labels
 from aggregator.pipeline.head_refit import BIAS_RETENTION
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray
@@ -30,17 +32,12 @@ POOLED = "pooled"  # the name of the hospital that has all images
 
 def plain_sum(federation: Federation) -> Path:
     """Write the base model plus the sum of all vectors, without refitting the head, as in arXiv 2408.13038."""
-    vectors = [*federation.vectors().values()]
+    base = federation.base
     path = federation.folder / "sum.safetensors"
-    inputs = [MergeInput(vector, vector.name) for vector in vectors]
-    merge_vectors(
-        federation.base,
-        inputs,
-        "sum",
-        {},
-        path,
-        batchnorm_statistics=pool_batchnorm_statistics(federation.base, vectors),
-    )
+    with TemporaryDirectory(dir=federation.folder) as folder:
+        vectors = [federation.whole_vector(vector, Path(folder)) for vector in federation.vectors().values()]
+        inputs = [MergeInput(vector, vector.name) for vector in vectors]
+        merge_vectors(base, inputs, "sum", {}, path, batchnorm_statistics=pool_batchnorm_statistics(base, vectors))
     return path
 
 
@@ -79,21 +76,22 @@ def random_vectors(federation: Federation) -> dict[str, Path]:
 
 
 def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArray]:
-    """The base model's weights with a ridge head on a hospital's frozen features.
+    """The base model's weights with a ridge head on a hospital's frozen features, if hospitals upload their heads.
 
-    The aggregator refits the head in a low-dimensional projection of the features, which it derives from the hospitals'
-    heads. Without fitted heads, a baseline would get a worse projection, and the comparison would be unfair.
+    The aggregator then derives the projection in which it refits the head from the hospitals' heads. Without fitted
+    heads, a baseline would get a worse projection, and the comparison would be unfair.
     """
     base = federation.base
     with base.open() as file:
         weights = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors}
-        if not base.head:
+        if not base.head or base.keeps_heads_local:
             return weights
         head = LinearHead.read(file, base)
     images = federation.hospitals[name].train
     outputs = federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, images)
     if base.recipe.refits_head:  # hospitals fit their own heads before training; not the aggregator's refit
-        labels = mask_rare_classes(images.labels.numpy(), len(base.classes))
+        trained_on = without_suppressed_labels(images, base, federation.settings.visits.smallest_class)
+        labels = mask_rare_classes(trained_on.labels.numpy(), len(base.classes))
         chosen = sample_probe_indices(torch.from_numpy(labels))
         return weights | solve_initial_head(base, outputs.features.numpy()[chosen], labels[chosen])
     every_class = np.ones(len(base.classes), dtype=np.bool_)

@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from agent.settings import AgentSettings
-from agent.training.evaluation_visit import VisitDeclined, compute_disclosable_statistics, require_near_base
+from agent.training.evaluation_visit import VisitDeclined, require_near_base, statistics_to_upload
+from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
 from aggregator.control.generations import last_generation
 from aggregator.control.policy_state import PolicyState
@@ -26,9 +27,11 @@ from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus, ve
 from aggregator.resources.version import HeadReport, ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import write_vector
 from datavector.errors import DataVectorError
+from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import write_local_weights
 from datavector.simulation.evaluator import Evaluator
@@ -124,9 +127,10 @@ class Federation:
             settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, previous.provisional.name)})
         hospital = self.hospitals[name]
         checkpoints = self.folder / "training" / path.stem
+        images = without_suppressed_labels(hospital.train, base, self.settings.visits.smallest_class)
         with prefix_data_errors(name):
-            result = train(base, hospital.train, hospital.val, settings, checkpoints, on_step=on_step)
-        write_vector(path, base, result.tensors(base))
+            result = train(base, images, hospital.val, settings, checkpoints, on_step=on_step)
+        write_vector_for_upload(path, base, result.tensors(base))
         shutil.rmtree(checkpoints)
         return path
 
@@ -140,14 +144,21 @@ class Federation:
         write_local_weights(path, self.base, vector)
         return path
 
+    def whole_vector(self, vector: Path, folder: Path) -> Path:
+        """A vector with the layers that stay at its hospital, for baselines. It is written to `folder` if need be."""
+        if not self.base.keeps_heads_local:
+            return vector
+        path = folder / vector.name
+        with self.base.open_weights(self.local_model(vector)) as file:
+            write_vector(path, self.base, {spec.name: file.read(spec.name) for spec in file.layout.tensors})
+        return path
+
     def statistics(self, hospital: Hospital, weights: Path, projection: FloatArray) -> FeatureStatistics | None:
         """The feature statistics that a hospital sends for a network; None if it has too few images for them."""
-        limits = self.settings.visits
         outputs = self.evaluator.outputs(weights, hospital.train)
-        images, statistics = compute_disclosable_statistics(
-            outputs, hospital.train, projection, self.base.classes, hospital.disclosed_classes, limits.smallest_class
+        return statistics_to_upload(
+            outputs, hospital.train, projection, self.base.classes, hospital.disclosed_classes, self.settings.visits
         )
-        return statistics if images >= limits.images_per_direction * len(projection) else None
 
     # --- The aggregator
 
@@ -219,10 +230,11 @@ class Federation:
         projection = store.load_projection(version.spec.body)
         if projection is None or not len(projection):
             return
-        for name in visitors:
-            statistics = self.statistics(self.hospitals[name], store.weights(version.name), projection)
+        for name in visitors:  # as the receiver requests and stores them
+            requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
+            statistics = self.statistics(self.hospitals[name], store.weights(version.name), requested)
             if statistics is not None:
-                store.save_feature_statistics(version.spec.body, name, statistics)
+                store.save_feature_statistics(version.spec.body, name, pad(statistics, len(projection)))
 
 
 def _merge(store: Store, state: PolicyState, notes: list[str], *, quarantine: bool) -> tuple[PolicyState, ModelVersion]:

@@ -21,6 +21,7 @@ for one label of a multi-label model.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -224,12 +225,12 @@ def to_statistics_message(sums: FeatureStatistics) -> exchange_pb2.FeatureSums:
 
 
 def from_statistics_message(
-    message: exchange_pb2.FeatureSums, dimensions: int, announced_counts: Sequence[int]
+    message: exchange_pb2.FeatureSums, max_dimensions: int, announced_counts: Sequence[int]
 ) -> FeatureStatistics:
     """Parse and validate feature statistics.
 
     Args:
-        dimensions: the number of projection dimensions that was requested.
+        max_dimensions: the number of the projection's rows. The statistics may be in fewer, the leading ones.
         announced_counts: training images per class, as the hospital reported them with its weight delta. The statistics
             may not cover more.
 
@@ -237,6 +238,7 @@ def from_statistics_message(
         ProtocolError: the shapes are wrong, or no set of images could have these statistics.
     """
     num_classes = len(announced_counts)
+    dimensions = min(max(math.isqrt(len(message.second)), 1), max_dimensions)
     expected_lengths = (num_classes, num_classes * dimensions, dimensions * dimensions)
     if (len(message.counts), len(message.sums), len(message.second)) != expected_lengths:
         raise _invalid_statistics_error("have other classes or projection dimensions than requested")

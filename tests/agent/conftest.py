@@ -88,7 +88,7 @@ class AggregatorWithVector:
     base: BaseModel
     vector: Path
 
-    def release(self, *, weights: float = 1, statistics: float = 1, directions: int = 3) -> BeginVisitReply:
+    def release(self, *, weights: float = 1, statistics: float = 1, directions: int = 2) -> BeginVisitReply:
         """Publish north's vector, scaled by `weights` and BatchNorm `statistics`, as a version, and poll."""
         store = self.receiver.store
         (stored,) = self.receiver.records.vectors()

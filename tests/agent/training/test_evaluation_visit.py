@@ -18,7 +18,7 @@ from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
-from datavector.evaluation.patient_counts import PatientFlow
+from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.head.ridge import compute_feature_statistics
 from datavector.release.ood import OodDetector
 from datavector.training.inference import ModelOutputs, run_inference
@@ -87,6 +87,17 @@ def test_what_leaves_are_counts_of_held_out_images_and_sums_over_training_images
     for kind in ("counts", "sums", "second"):
         np.testing.assert_allclose(getattr(found, kind), getattr(sums, kind), rtol=1e-4, atol=1e-5)
     assert np.abs(sums.sums).max() > 0.01
+
+
+def test_uploaded_histograms_have_noise_that_a_repeated_visit_does_not_redraw(site, look):
+    offer = site.release()
+    look(offer)
+    look(offer)
+    first, second = (entry.payload["validation"]["scores"] for entry in visits(site) if entry.payload)
+    network = build_model(site.base)
+    load_weights(network, site.base, site.receiver.store.weights(VERSION))
+    exact = evaluate_logits(VALIDATION.labels, run_inference(network, site.base, VALIDATION.images).logits)
+    assert first == second != [str(count) for count in exact.scores.ravel()]
 
 
 def test_the_ledger_has_every_number_that_leaves(site, look):
@@ -159,8 +170,27 @@ def test_a_class_that_was_not_announced_is_in_no_sum(site, look):
     assert site.receiver.store.load_feature_statistics(BODY, "north").counts.tolist() == [9, 0, 8]
 
 
-def test_in_more_directions_than_an_eighth_of_its_images_a_hospital_sums_nothing(site, look):
-    assert look(site.release(directions=4)) == "its results on 9 patients are in the evaluation"
+def test_the_aggregator_requests_only_the_dimensions_that_the_hospital_may_send(site):
+    offer = site.release(directions=6)
+    assert offer.directions == site.receiver.store.load_projection(BODY)[:2].tobytes()  # 26 images allow two
+
+
+@pytest.mark.parametrize(
+    ("settings", "allowed"), [({}, 2), ({"images_per_direction": 1}, 2), ({"images_per_direction": 20}, 1)]
+)
+def test_dimensions_beyond_the_limit_are_padding_whatever_the_aggregator_requests(site, look, settings, allowed):
+    offer = site.release(directions=6)
+    look(with_directions(offer, site.receiver.store.load_projection(BODY)), **settings)
+    sent = visits(site)[0].payload["sums"]
+    sums = np.reshape(sent["sums"], (3, 6))  # the shape on which an older aggregator insists
+    second = np.reshape(sent["second"], (6, 6))
+    assert sums[:, :allowed].all()
+    assert not sums[:, allowed:].any()
+    np.testing.assert_array_equal(second[allowed:], second[-1, -1] * np.eye(6)[allowed:])
+
+
+def test_a_hospital_with_too_few_images_for_one_dimension_sends_no_statistics(site, look):
+    assert look(site.release(), images_per_direction=27) == "its results on 9 patients are in the evaluation"
     assert set(visits(site)[0].payload) == {"version", "validation", "touched", "patients"}
 
 

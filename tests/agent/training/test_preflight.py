@@ -86,7 +86,10 @@ def test_a_base_model_that_a_power_cut_damages_is_fetched_again(receiver, connec
     for file in sorted(base.path.iterdir()):
         for damage in damages(file):
             assert "fetched again, as " in preflight.check_base_model(settings, client, policy)[1], damage
-    assert preflight.check_base_model(settings, client, policy)[1].endswith("cached")
+    assert (
+        ", cached; warning: each vector includes its hospital's head"
+        in preflight.check_base_model(settings, client, policy)[1]
+    )
 
     shutil.rmtree(base.path)  # the power is cut in the middle of a download
     for info in policy.base_files:

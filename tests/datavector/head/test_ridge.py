@@ -7,8 +7,6 @@ from datavector.head.ridge import (
     cap_participant_weights,
     choose_projection,
     compute_feature_statistics,
-    count_head_dimensions,
-    extend_projection,
     is_solvable,
     pool_statistics,
     solve_ridge_head,
@@ -97,52 +95,35 @@ def test_sums_that_do_not_belong_together_are_refused():
 def test_directions_are_first_those_of_the_sites_head_then_the_strongest_of_the_hospitals():
     site, strong, weak = np.eye(12, dtype=np.float32)[:3], np.eye(12)[5], np.eye(12)[7]
     hospitals = [site + np.outer([1, -1, 0], 3 * strong + weak), site + np.outer([1, -1, 0], 3 * strong - weak)]
-    found = choose_projection(site, [each.astype(np.float32) for each in hospitals], 9, len(site))
+    found = choose_projection(site, [each.astype(np.float32) for each in hospitals], None, 9, len(site))
     assert found.dtype == np.float32
     assert found.shape == (4, 12)  # three classes differ in two directions, and nobody knows more than these
     np.testing.assert_allclose(found @ found.T, np.eye(4), atol=1e-6)
     centred = site - site.mean(axis=0)
     np.testing.assert_allclose(centred @ found[:2].T @ found[:2], centred, atol=1e-6)
     np.testing.assert_allclose(np.abs(found[2:] @ np.stack([strong, weak]).T), np.eye(2), atol=1e-6)
-    np.testing.assert_array_equal(choose_projection(site, hospitals, 3, len(site)), found[:3])
+    np.testing.assert_array_equal(choose_projection(site, hospitals, None, 3, len(site)), found[:3])
 
 
 @pytest.mark.parametrize(
-    ("images", "classes", "directions"),
-    [
-        ([100, 100, 100, 100], 4, 12),
-        ([800, 90, 40], 4, 11),  # the middle one has enough for them
-        ([800, 90, 40, 8], 4, 11),
-        ([10_000, 10_000], 4, 32),
-        ([400, 115], 7, 14),  # of two hospitals both are needed
-        ([20, 20], 4, 0),  # two do not tell four classes apart
-        ([20, 20], 3, 2),
-    ],
+    ("reference_images", "max_dimensions", "expected"), [(256, 12, 12), (256, 100, 34), (40, 12, 7)]
 )
-def test_half_of_the_hospitals_have_images_for_all_directions(images, classes, directions):
-    assert count_head_dimensions(images, classes - 1) == directions
+def test_principal_components_follow_the_head_and_need_8_reference_images_each(
+    reference_images, max_dimensions, expected
+):
+    head = np.eye(3, 128, dtype=np.float32)
+    features = np.random.default_rng(0).normal(size=(reference_images, 128)).astype(np.float32)
+    features[:, [50, 60]] *= [30, 10]
+    projection = choose_projection(head, [], features, max_dimensions, 3)
+    assert projection.shape == (expected, 128)
+    np.testing.assert_allclose(projection @ projection.T, np.eye(expected), atol=1e-5)
+    np.testing.assert_array_equal(projection[:2], choose_projection(head, [], None, max_dimensions, 3))
+    assert np.abs(projection[2:4]).argmax(axis=1).tolist() == [50, 60]
 
 
-@pytest.mark.parametrize(
-    ("images", "site", "directions"),
-    [
-        ([399, 400, 115], 256, 49),  # who has too few for the first 24 decides nothing
-        ([399, 400, 200], 256, 25),  # nobody is left out who has enough for these
-        ([10_000, 10_000], 10_000, 100),
-        ([10_000, 10_000], 100, 36),  # nor may they tell of single images of the site
-        ([100, 100], 256, 24),
-    ],
-)
-def test_there_are_as_many_more_directions_as_leave_nobody_out(images, site, directions):
-    random = np.random.default_rng(0)
-    first = np.eye(24, 128, dtype=np.float32)
-    features = random.normal(size=(site, 128)).astype(np.float32) * np.linspace(1, 2, 128, dtype=np.float32)
-    found = extend_projection(first, features, images)
-    assert found.shape == (directions, 128)
-    np.testing.assert_array_equal(found[:24], first)
-    np.testing.assert_allclose(found @ found.T, np.eye(directions), atol=1e-5)
-    if directions > 30:
-        assert np.abs(found[24:30, 100:]).max() > np.abs(found[24:30, 24:50]).max(), "the strongest come first"
+def test_hospital_heads_that_add_nothing_add_no_dimension():
+    head = np.random.default_rng(0).normal(size=(3, 12)).astype(np.float32)
+    assert len(choose_projection(head, [head, 2 * head], None, 9, 3)) == 2
 
 
 def test_a_head_in_the_directions_that_matter_is_the_one_in_all():

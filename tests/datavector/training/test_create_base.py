@@ -15,7 +15,9 @@ def test_labels_selects_the_kind_of_classes(tmp_path, monkeypatch, spelling):
     (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
     network = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
     arguments = ["base", "create", *network, "--labels", spelling, "--output", str(tmp_path / "base")]
-    assert CliRunner().invoke(command_line(), arguments).exit_code == 0
+    result = CliRunner().invoke(command_line(), arguments)
+    assert result.exit_code == 0
+    assert "warning: each vector includes its hospital's head" in result.stderr
     assert BaseModel.load(tmp_path / "base").classes.is_multilabel == (spelling != "one")
 
 

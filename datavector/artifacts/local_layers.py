@@ -1,0 +1,86 @@
+"""The layers that stay at a hospital if the aggregator can do without them: its head, and DINOv2's last block.
+
+A head that is fitted on a few hundred images holds their class means in all feature dimensions, and so reveals who was
+a patient. So does the last block: the gradients of its output layers are combinations of the head's rows, which the
+singular vectors of their change give back.
+
+Where `BaseModel.keeps_heads_local`, a vector therefore has placeholders for these tensors, which no image influences.
+The trained ones are saved in a file beside the vector, and only complete the hospital's local model.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.safetensors_io import FloatArray, Layout, TensorFile, write_tensors
+from datavector.artifacts.vector import open_vector, write_vector
+
+DINOV2_BLOCK = re.compile(r"encoder\.layers\.encoder_layer_(\d+)\.")
+DINOV2_FINAL_NORM = "encoder.ln."
+
+
+def local_layers_path(vector: Path) -> Path:
+    """Return the file of the layers that were kept out of a vector."""
+    return vector.with_suffix(".local.safetensors")
+
+
+def write_vector_for_upload(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
+    """Write a hospital's vector as `write_vector` does, but without the layers that stay at the hospital.
+
+    Returns:
+        SHA-256 of the vector's file.
+    """
+    if not base.keeps_heads_local:
+        return write_vector(path, base, tuned)
+    layout = _local_layout(base)
+    write_tensors(local_layers_path(path), layout, (tuned[spec.name] for spec in layout.tensors), mode=0o600)
+    return write_vector(path, base, {**tuned, **_placeholders(base)})
+
+
+def read_local_layers(vector: Path, base: BaseModel) -> dict[str, FloatArray]:
+    """Read the trained tensors that were kept out of a vector, by name; none if the vector is complete."""
+    path = local_layers_path(vector)
+    if not (base.keeps_heads_local and path.is_file()):
+        return {}
+    with base.open_start_weights() as start, open_vector(vector, base) as delta:
+        for name, placeholder in _placeholders(base).items():
+            if not np.array_equal(delta.read(name), placeholder - start.read(name)):
+                return {}  # an older version has replaced the vector
+    with TensorFile(path, _local_layout(base)) as file:
+        return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
+
+
+def describe_head_disclosure(base: BaseModel) -> str:
+    """Say for users whether the vectors of a base model contain the hospitals' heads, and what that reveals."""
+    if base.keeps_heads_local and base.timm is None:
+        return "each hospital's head and last block stay at the hospital"
+    if base.keeps_heads_local:
+        warning = "each hospital's head stays at the hospital, but its last layers can reveal who was a patient"
+    else:
+        warning = "each vector includes its hospital's head, which can reveal who was a patient"
+        if base.recipe.refits_head:
+            warning += ", at a small hospital almost with certainty, unless the base model has a reference set"
+    return f"warning: {warning} (see docs/privacy.md#membership-inference)"
+
+
+def _placeholders(base: BaseModel) -> dict[str, FloatArray]:
+    """Return the local layers as they were before training, and the base model's head, scaled as a hospital's would be.
+
+    Unscaled, the head could be far longer than those that older agents upload, and the vector would be quarantined.
+    """
+    with base.open_start_weights() as start:
+        tensors = {spec.name: start.read(spec.name) for spec in _local_layout(base).tensors}
+    return tensors | {name: np.float32(base.recipe.head_scale) * tensors[name] for name in base.head_tensors}
+
+
+def _local_layout(base: BaseModel) -> Layout:
+    """Select the head, and a built-in DINOv2's last block and final norm. timm's networks may need theirs."""
+    tensors = base.trainable_layout.tensors
+    blocks = {int(match[1]): match[0] for spec in tensors if (match := DINOV2_BLOCK.match(spec.name))}
+    prefixes = (f"{base.head}.", *((blocks[max(blocks)], DINOV2_FINAL_NORM) if blocks else ()))
+    return Layout(tuple(spec for spec in tensors if spec.name.startswith(prefixes)))

@@ -1,0 +1,86 @@
+"""The head and the projection of a release, from hospitals that keep their heads and differ in size."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from aggregator.pipeline.head_refit import HeadRefit, fit_head
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.vector import write_vector
+from datavector.head.nested_statistics import leading_dimensions, pad
+from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
+from datavector.merge.apply_vector import write_local_weights
+from datavector.release.onnx_graph import extract_features
+from tests.aggregator.images import reference, synthetic_images
+from tests.serving import make_base
+
+
+@pytest.fixture
+def base(tmp_path: Path) -> BaseModel:
+    """A base model with a reference set, for which each hospital fits a head of its own."""
+    return replace(
+        make_base(tmp_path / "base", reference=reference()),
+        recipe=full_fine_tuning_recipe(any_orientation=False),
+        reference_summary={"images": {"a": 32, "b": 32}},
+    )
+
+
+def refit(base: BaseModel, sizes: list[int], statistics: dict[str, FeatureStatistics] | None = None) -> HeadRefit:
+    return fit_head(base, base.path / BASE_WEIGHTS_FILE, [], sizes, statistics or {})
+
+
+def hospital_statistics(
+    base: BaseModel, projection: FloatArray, seed: int, dimensions: int, *, swap: bool = False
+) -> FeatureStatistics:
+    images, labels = synthetic_images(50, seed)
+    features = extract_features(base, base.path / BASE_WEIGHTS_FILE, images) @ projection.T
+    statistics = compute_feature_statistics(features, 1 - labels if swap else labels, 2)
+    return pad(leading_dimensions(statistics, dimensions), len(projection))
+
+
+def test_the_head_that_an_older_agent_uploads_reaches_neither_release_nor_projection(base, tmp_path):
+    with base.open() as file:
+        tuned = {spec.name: file.read(spec.name) for spec in base.layout.tensors}
+    tuned["head.weight"] = np.random.default_rng(1).normal(size=(2, base.features)).astype(np.float32)
+    write_vector(tmp_path / "vector", base, tuned)
+    write_local_weights(tmp_path / "merged", base, tmp_path / "vector")
+    with_head = fit_head(base, tmp_path / "merged", [tmp_path / "vector"], [100], {})
+    without_head = refit(base, [100])
+    np.testing.assert_array_equal(with_head.projection, without_head.projection)
+    np.testing.assert_array_equal(with_head.head["head.weight"], without_head.head["head.weight"])
+
+
+def test_a_small_hospital_does_not_shorten_the_projection(base):
+    assert [len(refit(base, sizes).projection) for sizes in ([16, 16], [16, 64], [7, 7])] == [2, 4, 0]
+
+
+def test_hospitals_of_different_dimensions_all_count_and_swapped_labels_are_still_noticed(base):
+    projection = refit(base, [36]).projection
+    statistics = {
+        "small": hospital_statistics(base, projection, 1, 1),
+        "large": hospital_statistics(base, projection, 2, 3),
+        "swapped": hospital_statistics(base, projection, 3, 1, swap=True),
+    }
+    result = refit(base, [36], statistics)
+    assert result.report.hospitals.keys() == {"small", "large"}
+    assert result.report.note.startswith("the feature statistics of swapped are excluded")
+    images, labels = synthetic_images(200, 99)
+    logits = extract_features(base, base.path / BASE_WEIGHTS_FILE, images) @ result.head["head.weight"].T
+    assert ((logits + result.head["head.bias"]).argmax(axis=1) == labels).mean() > 0.8
+
+
+def test_without_a_reference_set_the_head_uses_only_dimensions_that_a_hospital_has_sent(base):
+    projection = refit(base, [36]).projection
+    statistics = {
+        name: hospital_statistics(base, projection, seed, seed) for name, seed in (("north", 1), ("south", 2))
+    }
+    without_reference = replace(base, reference_summary={})
+    result = fit_head(without_reference, base.path / BASE_WEIGHTS_FILE, [], [], statistics, projection)
+    assert result.report.kind == "hospitals"
+    np.testing.assert_allclose(result.head["head.weight"] @ projection[2], 0, atol=1e-4)
