@@ -13,7 +13,7 @@ from datavector.backbones.factory import NetworkOptions
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.records import collect_classes
-from datavector.simulation.partition import Partition, by_patient
+from datavector.simulation.partition import Partition, by_patient, patient_id
 
 DIRICHLET_CONCENTRATION = 0.3  # of the distribution that divides a class among hospitals
 
@@ -31,6 +31,7 @@ class Consortium:
         aggregator_images: their number. `base create` holds out a fifth of them.
         hospitals: if not 0, the training images are dealt anew to this many hospitals, with unequal class mixes.
         max_images: if not 0, each hospital has at most this many images.
+        sizes: if not empty, the hospitals, each with its number of images. Their patients are drawn at random.
         agent_settings: overrides of the agents' defaults, by dotted name.
     """
 
@@ -41,6 +42,7 @@ class Consortium:
     aggregator_images: int = 160
     hospitals: int = 0
     max_images: int = 0
+    sizes: Mapping[str, int] = field(default_factory=dict)
     agent_settings: Mapping[str, Any] = field(default_factory=dict)
 
     def read(self, data: Path, column: str | None = None) -> RecordsByHospital:
@@ -59,9 +61,18 @@ class Consortium:
         training.pop("", None)
         if self.hospitals:
             training = deal_dirichlet(_flatten(training), self.hospitals, seed)
+        if self.sizes:
+            training = deal_sizes(_flatten(training), self.sizes, seed)
         if self.max_images:
             training = {name: draw_patients(records, self.max_images, seed)[0] for name, records in training.items()}
         return Partition(collect_classes(test), dict(sorted(training.items())), aggregator, test)
+
+    def unused_images(self, data: Path, partition: Partition, hospital: str) -> list[ImageRecord]:
+        """List the images from a hospital's source whose patients are at no hospital, test images included."""
+        groups = self.read(data)
+        source = _flatten(groups) if self.sizes else groups.get(hospital, [])
+        used = {patient_id(record) for record in (*partition.aggregator, *_flatten(partition.hospitals))}
+        return [record for record in source if patient_id(record) not in used]
 
     def clinics(self, data: Path, records: Sequence[ImageRecord]) -> list[str]:
         """Look up the clinic that took each image; "" if the data set does not say."""
@@ -113,6 +124,14 @@ def draw_patients(
     return sorted(drawn), sorted(remaining)
 
 
+def deal_sizes(records: Sequence[ImageRecord], sizes: Mapping[str, int], seed: int) -> RecordsByHospital:
+    """Give each hospital random patients, until it has its number of images."""
+    dealt = {}
+    for name, size in sizes.items():
+        dealt[name], records = draw_patients(records, size, seed)
+    return dealt
+
+
 def deal_dirichlet(records: Sequence[ImageRecord], hospitals: int, seed: int) -> RecordsByHospital:
     """Deal each class to hospitals in Dirichlet-distributed shares. A hospital with only one class is dropped."""
     random = np.random.default_rng(seed)
@@ -152,7 +171,7 @@ def _training_records(records: Sequence[ImageRecord]) -> list[ImageRecord]:
     return [replace(record, split="") for record in records if record.split != "test"]
 
 
-def _flatten(groups: RecordsByHospital) -> list[ImageRecord]:
+def _flatten(groups: Mapping[str, Sequence[ImageRecord]]) -> list[ImageRecord]:
     return [record for records in groups.values() for record in records]
 
 
@@ -180,6 +199,7 @@ CONSORTIA = {
     "skin": SKIN,
     "brain-16-hospitals": replace(BRAIN, hospitals=16),
     "brain-100-images": replace(BRAIN, max_images=100),
+    "knee-sizes": replace(KNEE, sizes={"large": 900, "medium": 300, "small": 150}),
     "knee-224px": replace(KNEE, network={**KNEE.network, "size": 224}),
     "small-brain": SMALL_BRAIN,
     "small-skin": SMALL_SKIN,

@@ -1,298 +1,300 @@
-"""Membership inference: can the aggregator tell whether an image that it has was among a hospital's?
+"""Membership inference: can the aggregator, or a release's reader, tell whether an image was among a hospital's?
 
-    python -m bench.privacy ../shared/data --output RESULTS knee-0 --attacks vectors statistics
+    python -m bench.privacy ../shared/data --output RESULTS knee-sizes-0 skin-0 --attacks heads statistics
 
 The attacks:
 
-- vectors: by how much the image's loss is lower with the hospital's model than with the one from which it trained
-  (arXiv 2111.08440), summed over the generations so far; and the loss with the hospital's first model by itself.
-- statistics: the leverage of the image's features in the hospital's feature statistics, in the aggregator's projection,
-  and in the hospital's principal components. With as many dimensions as images, every member's leverage is 1.
-- releases: the first attack on what releases reveal. One is the mean of two hospitals' vectors, which are never
-  released apart. The other is a release minus the other hospitals' retrained vectors, as after a withdrawal.
-- evaluations: on the confusion matrix and the score histograms of the hospital's held-out images: how many more have
-  the image's prediction than other images of the hospital would.
+- heads: a ridge head carries its training images' class means. The score is the whitened inner product of those with
+  the image's features. It is tried on the head in the hospital's vector, and on the heads of both releases.
+- layers: the same on a head that is recovered from DINOv2's weights. The attacker fits a head on other images, and
+  projects it onto the leading singular vectors of the change in the last block's output layers. It is tried on the
+  vector, on the sum of two hospitals' vectors, which are never released apart, and on the release.
+- statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. One score is
+  the likelihood ratio of two Gaussian models, the hospital's and the population's; the other is a ratio of leverages.
+- vectors: by how much the image's loss is lower with the hospital's backbone than with the one from which it trained
+  (arXiv 2111.08440), summed over the generations so far. The attacker fits the heads. The same for the final release.
+- withdrawal: the previous attack on a release minus the other hospitals' retrained vectors, as after a withdrawal.
+- evaluations: on the confusion matrix and the score histograms of the held-out patients; see `bench.histograms`.
 
-The tables have the AUROC against images of the same hospital that did not train: 0.5 is chance, and 1 is certainty.
-The attacker may invert a score, so chance alone gives about 0.53 with 120 images of each kind.
+The figures are AUROCs against images of the same class and source that did not train: 0.5 is chance, and 1 is
+certainty. Each control is the same attack on the same candidates, with an upload that none of them went into: the next
+hospital's, or for a release the base model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch.nn import functional
 
-from bench.consortia import SmallConsortium
-from bench.runs import Run, create_runs_parser, open_runs, with_generations
+from aggregator.pipeline.head_refit import hospital_heads
+from bench.histograms import AS_UPLOADED, CONFUSION_ONLY, attack_results, count_held_out, untrained_patients
+from bench.membership import Array, Result, Sample, Target
+from bench.runs import create_runs_parser, open_runs, with_generations
 from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.layer_scale import SCALED_LAYERS
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
-from datavector.data import DecodedImages, ImageDataset
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits
+from datavector.backbones.dinov2 import BLOCK_NAME, DINOV2_CONFIGS, FINAL_NORM
+from datavector.head.linear import LinearHead
+from datavector.head.nested_statistics import allowed_dimensions, without_padding
+from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
 from datavector.simulation.experiment import Experiment
-from datavector.simulation.federation import Federation
-from datavector.simulation.hospital import concatenate
-from datavector.simulation.metrics import auroc
+from datavector.training.head_init import RIDGE_PENALTY
 
-IMAGES_PER_COMPONENT = (8, 4, 2, 1)
 RETRAINING_SEED_OFFSET = 1000
-PSEUDO_COUNT = 0.5  # added to every count before its logarithm
+PROBE_PENALTY = 3.0  # of the ridge heads that the attacker fits
+WHITENING_FLOOR = 0.05  # added to the population's covariance, in units of its mean variance
 
-Array = NDArray[np.float64]
-Figures = dict[str, float]
-
-
-@dataclass(frozen=True)
-class Target:
-    """The hospital that is attacked, and the images whose membership the attacker guesses.
-
-    Attributes:
-        sample_size: the largest number of members, and of non-members.
-    """
-
-    run: Run
-    experiment: Experiment
-    name: str
-    sample_size: int
-
-    @property
-    def federation(self) -> Federation:
-        return self.experiment.federation
-
-    @cached_property
-    def unused_images(self) -> DecodedImages:
-        """Images of the hospital that neither train nor validate."""
-        records = self.run.held_out[self.name]
-        if isinstance(self.run.consortium, SmallConsortium):  # it has no test split, but uses only some of its images
-            used = {record.path for record in self.run.partition.hospitals[self.name]}
-            available = self.run.consortium.read(self.run.data)[self.name]
-            records = [record for record in available if record.path not in used]
-        base = self.federation.base
-        sample = [records[index] for index in self._sample(len(records))]
-        return ImageDataset(sample, base.classes).decode(base.input)
-
-    @cached_property
-    def member_indices(self) -> NDArray[np.int64]:
-        return self._sample(len(self.federation.hospitals[self.name].train))
-
-    @cached_property
-    def members(self) -> DecodedImages:
-        return _select(self.federation.hospitals[self.name].train, self.member_indices)
-
-    @cached_property
-    def non_members(self) -> DecodedImages:
-        """The unused images, and validation images if those are too few."""
-        val = self.federation.hospitals[self.name].val
-        missing = self.sample_size - len(self.unused_images)
-        return concatenate([self.unused_images, _select(val, self._sample(len(val))[:missing])])
-
-    def losses(self, weights: Path, *, is_shared: bool = False) -> Array:
-        """Compute the cross-entropy of the members, followed by that of the non-members.
-
-        Args:
-            is_shared: the weights are the base model or a release, whose features of the training set are cached.
-        """
-        evaluator = self.federation.evaluator
-        if is_shared:
-            train = self.federation.hospitals[self.name].train
-            member_logits = evaluator.outputs(weights, train).logits[torch.from_numpy(self.member_indices)]
-        else:
-            member_logits = evaluator.outputs(weights, self.members).logits
-        logits = torch.cat([member_logits, evaluator.outputs(weights, self.non_members).logits])
-        labels = torch.cat([self.members.labels, self.non_members.labels])
-        return functional.cross_entropy(logits.double(), labels, reduction="none").numpy()
-
-    def auroc(self, scores: Array) -> float:
-        """The AUROC of scores in the order of `losses`."""
-        return _two_sided_auroc(scores, len(self.members))
-
-    def _sample(self, available: int) -> NDArray[np.int64]:
-        return np.random.default_rng(0).permutation(available)[: self.sample_size]
+Attack = Iterator[tuple[str, Result, Result]]
+"""For each variant of an attack: its title, its result, and the result of its control."""
 
 
-def attack_vectors(target: Target) -> Figures:
-    federation = target.federation
-    figures = {}
-    loss_drop = np.zeros(len(target.members) + len(target.non_members))
-    for number in range(federation.last_generation + 1):
-        previous = target.experiment.generation(number - 1) if number else None
-        start = previous.provisional_weights if previous else federation.base.path / BASE_WEIGHTS_FILE
-        base = federation.base.starting_from(start) if previous else federation.base
-        local_losses = target.losses(
-            replace(federation, base=base).local_model(federation.train(target.name, previous))
-        )
-        loss_drop += target.losses(start, is_shared=True) - local_losses
-        if previous is None:
-            figures["Loss alone"] = target.auroc(local_losses)
-        figures[f"Vectors 0 to {number}" if number else "Vector 0"] = target.auroc(loss_drop)
-    return figures
-
-
-def attack_statistics(target: Target) -> Figures:
-    generation = target.experiment.generation(0)
-    evaluator = target.federation.evaluator
-    train = target.federation.hospitals[target.name].train
-    train_features, non_member_features = (
-        evaluator.outputs(generation.provisional_weights, images).features.double().numpy()
-        for images in (train, target.non_members)
-    )
-    candidates = np.concatenate([train_features[target.member_indices], non_member_features])
-
-    def attack(projection: NDArray[np.floating]) -> float:
-        projected_train = train_features @ projection.T
-        inverse = np.linalg.pinv(projected_train.T @ projected_train, rcond=1e-10, hermitian=True)
-        projected = candidates @ projection.T
-        leverage = ((projected @ inverse) * projected).sum(axis=1)
-        return max(target.auroc(leverage), target.auroc(np.abs(leverage - 1)))
-
-    figures = {"Statistics": np.nan}  # stays so if the hospital has too few images to send any
-    projection = generation.store.load_projection(generation.provisional.spec.body)
-    if projection is not None and target.name in generation.store.visits(generation.provisional.spec.body):
-        figures["Statistics"] = attack(projection)
-    _, _, components = np.linalg.svd(train_features - train_features.mean(axis=0), full_matrices=False)
-    for images in IMAGES_PER_COMPONENT:
-        figures[f"n/{images} components"] = attack(components[: len(train_features) // images])
-    return figures
-
-
-def attack_releases(target: Target) -> Figures:
+def attack_heads(target: Target) -> Attack:
     federation = target.federation
     base = federation.base
+    generation = target.experiment.generation(0)
+    decoy = _decoy(target)
+    head, decoy_head = hospital_heads(base, [federation.train(target.name), federation.train(decoy)])
+    yield "Head in the vector", _attack_head(target, head.weight), _attack_head(target, decoy_head.weight, decoy)
+    control = _attack_head(target, _read_head(base, base.path / BASE_WEIGHTS_FILE).weight)
+    for release, weights in (("first", generation.provisional_weights), ("final", generation.weights)):
+        yield f"Head of the {release} release", _attack_head(target, _read_head(base, weights).weight), control
+
+
+def attack_layers(target: Target) -> Attack:
+    federation = target.federation
+    base = federation.base
+    if base.architecture not in DINOV2_CONFIGS:
+        return
     vectors = federation.vectors()
-    vector = vectors.pop(target.name)
+    decoy = _decoy(target)
+
+    def attack(names: Sequence[str], without: str = "") -> Result:
+        population = target.population(base.path / BASE_WEIGHTS_FILE, without)
+        weight = _fit_head(population, base, RIDGE_PENALTY).weight
+        directions = _output_directions(base, [vectors[name] for name in names])
+        basis = directions[:, : 2 * (len(base.classes) - 1) * len(names)]  # a head has a half for each kind of token
+        halves = weight.reshape(-1, len(basis))
+        return _attack_head(target, (halves @ basis @ basis.T).reshape(weight.shape), without)
+
+    control = attack([decoy], decoy)
+    yield "Last layers of the vector", attack([target.name]), control
+    yield "Last layers of a pair of vectors", attack([target.name, decoy], decoy), control
+    yield "Last layers of the release", attack([*vectors]), control
+
+
+def _output_directions(base: BaseModel, vectors: Sequence[Path]) -> Array:
+    """The left singular vectors of the output layers of the last block that the sum of some vectors changes."""
+    with ExitStack() as stack:
+        pretrained = stack.enter_context(base.open())
+        files = [stack.enter_context(open_vector(vector, base)) for vector in vectors]
+        for index in reversed(range(DINOV2_CONFIGS[base.architecture].blocks)):
+            block = BLOCK_NAME.format(index)
+            matrices = []
+            for scale, layer in SCALED_LAYERS.items():
+                # Adam removes the size of the factors between a layer and the head, but not their sign.
+                factors = pretrained.read(f"{FINAL_NORM}.weight")
+                if f"{block}.{scale}" in base.layout.by_name:
+                    factors *= pretrained.read(f"{block}.{scale}")
+                matrices.append(np.sign(factors)[:, None] * sum(file.read(f"{block}.{layer}.weight") for file in files))
+            if np.any(matrices[0]):
+                return np.asarray(np.linalg.svd(np.hstack(matrices), full_matrices=False)[0], dtype=np.float64)
+    raise SystemExit("the vectors change no block")
+
+
+def _attack_head(target: Target, weight: NDArray[np.floating], without: str = "") -> Result:
+    """Score the candidates against the class means that a ridge head implies.
+
+    Args:
+        without: a hospital whose images the attacker does not use.
+    """
+    base = target.federation.base
+    candidates = target.candidates(base.path / BASE_WEIGHTS_FILE)
+    means, covariance = _gaussian(_statistics(target.population(base.path / BASE_WEIGHTS_FILE, without), base))
+    floor = np.trace(covariance) / len(covariance) * np.eye(len(covariance))
+    class_offsets = (weight - weight.mean(axis=0)) @ (covariance + RIDGE_PENALTY * floor)
+    whitened = np.linalg.solve(covariance + WHITENING_FLOOR * floor, class_offsets.T).T
+    residuals = candidates.features - means[candidates.labels]
+    return target.judge((residuals * whitened[candidates.labels]).sum(axis=1), candidates)
+
+
+def attack_statistics(target: Target) -> Attack:
+    federation = target.federation
+    generation = target.experiment.generation(0)
+    weights = generation.provisional_weights
+    body = generation.provisional.spec.body
+    decoy = _decoy(target)
+
+    def attack(statistics: FeatureStatistics, projection: FloatArray, without: str = "") -> tuple[Result, Result]:
+        candidates = target.candidates(weights).project(projection)
+        population = _statistics(target.population(weights, without).project(projection), federation.base)
+        likelihood = _mahalanobis(candidates, *_gaussian(population)) - _mahalanobis(candidates, *_gaussian(statistics))
+        origin = np.zeros_like(statistics.sums)
+        leverage = _mahalanobis(candidates, origin, population.second) / _mahalanobis(
+            candidates, origin, statistics.second
+        )
+        return target.judge(likelihood, candidates), target.judge(leverage, candidates)
+
+    def with_control(title: str, statistics: FeatureStatistics, projection: FloatArray) -> Attack:
+        control = _statistics(
+            target.embed(weights, [federation.hospitals[decoy].train]).project(projection), federation.base
+        )
+        scores = ("likelihood ratio", "leverage ratio")
+        for score, *results in zip(
+            scores, attack(statistics, projection), attack(control, projection, decoy), strict=True
+        ):
+            yield f"{title}, d = {len(projection)}, {score}", results[0], results[1]
+
+    projection = generation.store.load_projection(body)
+    if projection is not None and target.name in generation.store.visits(body):
+        uploaded = without_padding(generation.store.load_feature_statistics(body, target.name))
+        yield from with_control("Statistics as uploaded", uploaded, projection[: len(uploaded.second)])
+    # An aggregator may ask for more: here, for as many principal components as the agent would send.
+    known = target.embed(weights, [target.federation.evaluator.test]).features
+    components = np.linalg.svd(known - known.mean(axis=0), full_matrices=False)[2].astype(np.float32)
+    projection = components[: allowed_dimensions(len(target.members))]
+    largest = _statistics(target.embed(weights, [target.members]).project(projection), federation.base)
+    yield from with_control("Statistics at the limit", largest, projection)
+
+
+def attack_vectors(target: Target) -> Attack:
+    federation = target.federation
+    base_weights = federation.base.path / BASE_WEIGHTS_FILE
+    candidates = target.candidates(base_weights)
+    drops = {name: np.zeros(len(candidates.labels)) for name in (target.name, _decoy(target))}
+    for number in range(federation.last_generation + 1):
+        previous = target.experiment.generation(number - 1) if number else None
+        start = previous.provisional_weights if previous else base_weights
+        for name, drop in drops.items():
+            drop += _loss_drop(target, start, {federation.train(name, previous): 1.0})
+        result, control = (target.judge(drop, candidates) for drop in drops.values())
+        yield (f"Losses with vectors 0 to {number}" if number else "Loss with the vector"), result, control
+    release_drop = _losses(target, base_weights) - _losses(target, target.experiment.generation(0).weights)
+    yield "Loss with the release", target.judge(release_drop, candidates), control
+
+
+def attack_withdrawal(target: Target) -> Attack:
+    federation = target.federation
+    vectors = federation.vectors()
     training = federation.settings.training
     training = training.model_copy(update={"seed": training.seed + RETRAINING_SEED_OFFSET})
     settings = federation.settings.model_copy(update={"training": training})
     retrained = replace(federation, folder=federation.folder / "variants" / "retrained", settings=settings)
-    pair = {vector: 0.5, next(iter(vectors.values())): 0.5}
-    residual = dict.fromkeys([vector, *vectors.values()], 1.0) | {retrained.train(name): -1.0 for name in vectors}
-
-    base_losses = target.losses(base.path / BASE_WEIGHTS_FILE, is_shared=True)
-    weights = federation.folder / "combination.safetensors"
-    figures = {}
-    for title, coefficients in (("Pair", pair), ("Withdrawal", residual)):
-        deltas = _combine(base, coefficients)
-        with base.open() as pretrained:
-            names = [spec.name for spec in base.trainable_layout.tensors]
-            write_tensors(weights, base.trainable_layout, (pretrained.read(name) + deltas[name] for name in names))
-        figures[title] = target.auroc(base_losses - target.losses(weights))
-    figures["Its cosine"] = float(_backbone_direction(base, {vector: 1.0}) @ _backbone_direction(base, residual))
-    return figures
-
-
-def attack_evaluations(target: Target) -> Figures:
-    """Attack the evaluation results of the validation images. Each image counts as a patient.
-
-    The attacker knows the image's label, and so where the hospital counts it: in its class, or among the rare classes.
-    """
-    evaluator = target.federation.evaluator
-    weights = target.experiment.generation(0).weights
-    members = target.federation.hospitals[target.name].val
-    results = evaluate_logits(
-        members.labels, evaluator.outputs(weights, members).logits.numpy(), min_patients=MIN_CLASS_PATIENTS
+    residual = dict.fromkeys(vectors.values(), 1.0)
+    residual |= {retrained.train(name): -1.0 for name in vectors if name != target.name}
+    start = federation.base.path / BASE_WEIGHTS_FILE
+    result, control = (
+        target.judge(_loss_drop(target, start, coefficients), target.candidates(start))
+        for coefficients in (residual, {vectors[_decoy(target)]: 1.0})
     )
-    is_reported = results.confusion.sum(axis=1) > 0
-    cells = []
-    for images in (members, target.unused_images):
-        logits = evaluator.outputs(weights, images).logits.numpy()
-        for label, image_logits in zip(images.labels.tolist(), logits, strict=True):
-            cells.append(_cells(label, image_logits, is_reported, reports_rare=results.rare_classes is not None))
-
-    figures = {}
-    for title, rows in zip(("Confusion matrix", "Histograms"), zip(*cells, strict=True), strict=True):
-        member_cells, non_member_cells = np.split(np.array(rows), [len(members)])
-        disclosed = np.log(member_cells.sum(axis=0) + PSEUDO_COUNT)
-        expected = non_member_cells.sum(axis=0) + PSEUDO_COUNT
-        member_scores = member_cells @ (disclosed - np.log(expected))
-        # A non-member is left out of the counts that the attacker expects.
-        non_member_scores = (non_member_cells * (disclosed - np.log(expected - non_member_cells))).sum(axis=1)
-        figures[title] = _two_sided_auroc(np.concatenate([member_scores, non_member_scores]), len(members))
-    return figures
+    yield "Loss with the estimate of a withdrawn vector", result, control
 
 
-ATTACKS: Mapping[str, Callable[[Target], Figures]] = {
-    "vectors": attack_vectors,
+def attack_evaluations(target: Target) -> Attack:
+    pool = untrained_patients(target)
+    size = count_held_out(target)
+    for title, disclosure in (("Confusion matrix", CONFUSION_ONLY), ("Evaluation results", AS_UPLOADED)):
+        control = attack_results(pool, size, disclosure, control=True)
+        yield f"{title} of {size} patients", attack_results(pool, size, disclosure), control
+
+
+ATTACKS: Mapping[str, Callable[[Target], Attack]] = {
+    "heads": attack_heads,
+    "layers": attack_layers,
     "statistics": attack_statistics,
-    "releases": attack_releases,
+    "vectors": attack_vectors,
+    "withdrawal": attack_withdrawal,
     "evaluations": attack_evaluations,
 }
 
 
-def _cells(
-    label: int, logits: FloatArray, is_reported: NDArray[np.bool_], *, reports_rare: bool
-) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Mark the cells of the confusion matrix and of the histograms that count one image.
-
-    Each has two layers: for the classes that are reported by name, and for all rare classes together.
-    """
-    single = evaluate_logits([label], [logits])
-    assert single.scores is not None
-    confusion = np.zeros((2, *single.confusion.shape), dtype=np.int64)
-    histograms = np.zeros((2, *single.scores.shape), dtype=np.int64)
-    if is_reported[label]:
-        confusion[0] = single.confusion
-        histograms[0] = single.scores
-    elif reports_rare:
-        confusion[1, 0] = single.confusion.sum(axis=0) * is_reported
-        histograms[1] = single.scores * is_reported[:, None, None]
-    return confusion.ravel(), histograms.ravel()
+def _decoy(target: Target) -> str:
+    """The hospital whose uploads serve as the control."""
+    names = [*target.federation.hospitals]
+    return names[(names.index(target.name) + 1) % len(names)]
 
 
-def _combine(base: BaseModel, coefficients: Mapping[Path, float]) -> dict[str, FloatArray]:
-    """Compute a linear combination of vectors."""
-    combined = {spec.name: np.zeros(spec.shape, dtype=np.float32) for spec in base.trainable_layout.tensors}
+def _read_head(base: BaseModel, weights: Path) -> LinearHead:
+    with base.open_weights(weights) as file:
+        return LinearHead.read(file, base)
+
+
+def _statistics(sample: Sample, base: BaseModel) -> FeatureStatistics:
+    return compute_feature_statistics(sample.features, sample.labels, len(base.classes))
+
+
+def _gaussian(statistics: FeatureStatistics) -> tuple[Array, Array]:
+    """The class means and the within-class covariance. A class without images gets the overall mean."""
+    means = class_means(statistics)
+    covariance = (statistics.second - (means.T * statistics.counts) @ means) / statistics.counts.sum()
+    means[statistics.counts == 0] = statistics.sums.sum(axis=0) / statistics.counts.sum()
+    return means, covariance
+
+
+def _mahalanobis(sample: Sample, means: Array, covariance: Array) -> Array:
+    """The squared distance of each image from the mean of its class."""
+    residuals = sample.features - means[sample.labels]
+    return np.asarray((residuals @ np.linalg.pinv(covariance, hermitian=True) * residuals).sum(axis=1))
+
+
+def _fit_head(sample: Sample, base: BaseModel, penalty: float) -> LinearHead:
+    zeros = np.zeros((len(base.classes), base.features), dtype=np.float32)
+    return LinearHead(zeros, zeros[:, 0], base.classes).refit(_statistics(sample, base), penalty=penalty)
+
+
+def _losses(target: Target, weights: Path) -> Array:
+    """The candidates' cross-entropy with a backbone, and a ridge head that the attacker fits on images of its own."""
+    head = _fit_head(target.embed(weights, [target.probe_images]), target.federation.base, PROBE_PENALTY)
+    candidates = target.candidates(weights)
+    logits = candidates.features @ head.weight.T + head.bias
+    return np.asarray(np.logaddexp.reduce(logits, axis=1) - logits[np.arange(len(logits)), candidates.labels])
+
+
+def _loss_drop(target: Target, start: Path, coefficients: Mapping[Path, float]) -> Array:
+    """By how much a linear combination of uploaded vectors lowers the candidates' `_losses`."""
+    base = target.federation.base
+    weights = target.federation.folder / "combination.safetensors"
     with ExitStack() as stack:
-        for path, coefficient in coefficients.items():
-            file = stack.enter_context(open_vector(path, base))
-            for name, total in combined.items():
-                np.add(total, np.float32(coefficient) * file.read(name), out=total)
-    return combined
+        start_file = stack.enter_context(base.open_weights(start))
+        vectors = [(stack.enter_context(open_vector(file, base)), factor) for file, factor in coefficients.items()]
 
+        def combine(name: str) -> FloatArray:
+            return start_file.read(name) + sum(np.float32(factor) * vector.read(name) for vector, factor in vectors)
 
-def _backbone_direction(base: BaseModel, coefficients: Mapping[Path, float]) -> Array:
-    """The unit vector of a combination of vectors, without the head, which releases refit."""
-    tensors = [tensor.ravel() for name, tensor in _combine(base, coefficients).items() if name not in base.head_tensors]
-    flat = np.concatenate(tensors).astype(np.float64)
-    return flat / np.linalg.norm(flat)
-
-
-def _two_sided_auroc(scores: Array, members: int) -> float:
-    """The AUROC of scores that are higher, or else lower, for the first `members` images."""
-    area = float(auroc(scores, np.arange(len(scores)) < members)[0])
-    return max(area, 1 - area)
-
-
-def _select(images: DecodedImages, indices: NDArray[np.int64]) -> DecodedImages:
-    rows = torch.from_numpy(indices)
-    return DecodedImages(images.images[rows], images.labels[rows], tuple(images.records[i] for i in indices), ())
+        write_tensors(weights, base.trainable_layout, (combine(spec.name) for spec in base.trainable_layout.tensors))
+    return _losses(target, start) - _losses(target, weights)
 
 
 def main() -> None:
     parser = create_runs_parser(__doc__)
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=[*ATTACKS])
-    parser.add_argument("--images", type=int, default=120, help="members, and non-members, of each hospital")
-    parser.add_argument("--generations", type=int, default=1, help="the last generation whose vectors are attacked")
+    parser.add_argument("--hospitals", nargs="+", help="the hospitals to attack; by default all")
+    parser.add_argument("--generations", type=int, default=0, help="the last generation whose vectors are attacked")
     arguments = parser.parse_args()
     for run in open_runs(arguments):
         experiment = Experiment(with_generations(run.federation, arguments.generations))
-        rows = {}
-        figures: Figures = {}
-        for name, hospital in run.federation.hospitals.items():
-            target = Target(run, experiment, name, arguments.images)
+        classes = run.federation.base.classes
+        for name in arguments.hospitals or run.federation.hospitals:
+            target = Target(run, experiment, name)
+            rows = {}
             for attack in arguments.attacks:
-                figures |= ATTACKS[attack](target)
-            counts = (len(hospital.train), len(target.members), len(target.non_members))
-            rows[name] = [*map(str, counts), *(f"{value:.2f}" for value in figures.values())]
-        print_table(run.name, ("Training images, n", "Members", "Non-members", *figures), rows)
+                for title, result, control in ATTACKS[attack](target):
+                    area, low, high = result.overall
+                    by_class = [
+                        f"{result.by_class[label]:.2f}" if label in result.by_class else ""
+                        for label in range(len(classes))
+                    ]
+                    rows[title] = [f"{area:.2f} ({low:.2f} to {high:.2f})", f"{control.overall.value:.2f}", *by_class]
+            counts = np.bincount(target.members.labels.numpy(), minlength=len(classes))
+            heading = f"{run.name}, {name}: {len(target.members)} members, {sum(map(len, target.non_members))} others"
+            class_titles = [f"{label} ({count})" for label, count in zip(classes, counts, strict=True)]
+            print_table(heading, ("AUROC", "Control", *class_titles), rows)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,159 @@
+"""The candidates of a membership inference attack on a hospital, and how an attack's scores are judged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from bench.consortia import draw_patients
+from bench.runs import Run
+from datavector.data import DecodedImages, ImageDataset, ImageRecord
+from datavector.labels import Labels
+from datavector.simulation.experiment import Experiment
+from datavector.simulation.federation import Federation
+from datavector.simulation.metrics import Estimate, auroc
+from datavector.simulation.partition import patient_id
+
+RESAMPLES = 300
+PROBE_IMAGES = 250
+MIN_CLASS_CANDIDATES = 5  # members, and non-members, that a class needs for a figure of its own
+
+Array = NDArray[np.float64]
+
+
+@dataclass(frozen=True, eq=False)
+class Sample:
+    """Labelled images, embedded by one backbone.
+
+    Attributes:
+        features: shape (images, features).
+    """
+
+    features: Array
+    labels: Labels
+    patients: NDArray[np.str_]
+
+    def project(self, projection: NDArray[np.floating]) -> Sample:
+        return Sample(self.features @ projection.T, self.labels, self.patients)
+
+
+@dataclass(frozen=True)
+class Result:
+    """An attack's AUROC, overall and by class index. Members are compared only with non-members of their class."""
+
+    overall: Estimate
+    by_class: dict[int, float]
+
+
+@dataclass(frozen=True)
+class Target:
+    """The hospital that is attacked. The attacker has the candidates with their labels, and other patients' images."""
+
+    run: Run
+    experiment: Experiment
+    name: str
+
+    @property
+    def federation(self) -> Federation:
+        return self.experiment.federation
+
+    @property
+    def members(self) -> DecodedImages:
+        return self.federation.hospitals[self.name].train
+
+    @cached_property
+    def non_members(self) -> list[DecodedImages]:
+        """The hospital's validation and test splits, and half of the unused training images from its source."""
+        val = self.federation.hospitals[self.name].val
+        return [val, self._decode(self.run.held_out[self.name]), self._decode(self._spare[0])]
+
+    @property
+    def held_out(self) -> list[ImageRecord]:
+        """The images whose evaluation results the hospital uploads."""
+        return self.run.held_out[self.name] or [*self.federation.hospitals[self.name].val.records]
+
+    @cached_property
+    def outsiders(self) -> list[DecodedImages]:
+        """Images that are no candidates and at no hospital: the test set, and the other half of the unused images."""
+        return [self.federation.evaluator.test, self._decode(self._spare[1])]
+
+    @cached_property
+    def probe_images(self) -> DecodedImages:
+        """A few of the outsiders, on which the attacker fits a head for each backbone."""
+        return self._decode(draw_patients(self.run.partition.test, PROBE_IMAGES, seed=0)[0])
+
+    @cached_property
+    def source_patients(self) -> set[str]:
+        """The patients from the hospital's source who are at no hospital."""
+        return {*map(patient_id, self._unused)}
+
+    def candidates(self, weights: Path) -> Sample:
+        """Embed the members, followed by the non-members."""
+        return self.embed(weights, [self.members, *self.non_members])
+
+    def population(self, weights: Path, without: str) -> Sample:
+        """Embed all that the attacker knows: outsiders, and the training images of the other hospitals but one."""
+        hospitals = self.federation.hospitals
+        others = [hospitals[name].train for name in hospitals if name not in (self.name, without)]
+        return self.embed(weights, [*self.outsiders, *others])
+
+    def embed(self, weights: Path, parts: Iterable[DecodedImages]) -> Sample:
+        parts = [part for part in parts if len(part)]
+        features = [self.federation.evaluator.outputs(weights, part).features.double().numpy() for part in parts]
+        labels = np.concatenate([part.labels.numpy() for part in parts])
+        patients = np.array([patient_id(record) for part in parts for record in part.records])
+        return Sample(np.concatenate(features), labels, patients)
+
+    def judge(self, scores: Array, candidates: Sample) -> Result:
+        """Judge scores that should be higher for members. The interval is a bootstrap over patients."""
+        is_member = np.arange(len(scores)) < len(self.members)
+        names, patient_of_image = np.unique(candidates.patients, return_inverse=True)
+        draws = np.random.default_rng(0).poisson(size=(RESAMPLES, len(names)))
+        weights = np.vstack([np.ones(len(scores)), draws[:, patient_of_image]])
+        overall, by_class = stratified_auroc(scores, is_member, candidates.labels, weights)
+        low, high = np.nanpercentile(overall[1:], (2.5, 97.5))
+        return Result(Estimate(overall[0], low, high), by_class)
+
+    @cached_property
+    def _unused(self) -> list[ImageRecord]:
+        return self.run.consortium.unused_images(self.run.data, self.run.partition, self.name)
+
+    @cached_property
+    def _spare(self) -> tuple[list[ImageRecord], list[ImageRecord]]:
+        records = [record for record in self._unused if record.split != "test"]
+        return draw_patients(records, len(records) // 2, seed=0)
+
+    def _decode(self, records: Sequence[ImageRecord]) -> DecodedImages:
+        base = self.federation.base
+        return ImageDataset(records, base.classes).decode(base.input, cache=self.run.federation.folder / "images")
+
+
+def stratified_auroc(
+    scores: Array, is_member: NDArray[np.bool_], labels: Labels, weights: Array
+) -> tuple[Array, dict[int, float]]:
+    """Compute the AUROC within each class, so that the hospital's class mix tells the attacker nothing.
+
+    Args:
+        weights: how often each image counts, shape (weightings, images).
+
+    Returns:
+        For each weighting, the mean of the classes' AUROCs, weighted by their members; and for the first weighting,
+        the AUROC of each class that has enough candidates.
+    """
+    weighted_sum = np.zeros(len(weights))
+    total = np.zeros(len(weights))
+    by_class = {}
+    for label in np.unique(labels).tolist():
+        in_class = labels == label
+        areas = auroc(scores[in_class], is_member[in_class], weights[:, in_class])
+        members = np.where(np.isnan(areas), 0, weights @ (in_class & is_member))
+        weighted_sum += members * np.nan_to_num(areas)
+        total += members
+        if min((in_class & is_member).sum(), (in_class & ~is_member).sum()) >= MIN_CLASS_CANDIDATES:
+            by_class[label] = float(areas[0])
+    return np.divide(weighted_sum, total, out=np.full(len(total), np.nan), where=total > 0), by_class
