@@ -31,11 +31,11 @@ from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS
 from datavector.head.linear import one_vs_rest_classes
 from datavector.head.nested_statistics import without_padding
+from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
-from datavector.wire.evaluation_visits import from_statistics_message
 from datavector.wire.private_visits import from_guest_message
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, VectorInfo, VisitReport
 
@@ -209,7 +209,8 @@ def _describe_feature_statistics(statistics: FeatureSums, base: BaseModel) -> It
     yield from _format_matrix(statistics.sums, dimensions)
     yield "Second moment of these features, summed over all classes:"
     yield from _format_matrix(statistics.second, dimensions)
-    disclosed = without_padding(from_statistics_message(statistics, dimensions, statistics.counts)).dimensions
+    sums, second_moment = (np.reshape(values, (-1, dimensions)) for values in (statistics.sums, statistics.second))
+    disclosed = without_padding(FeatureStatistics(np.array(statistics.counts), sums, second_moment)).dimensions
     if disclosed < dimensions:
         yield f"The images allow only {format_count(disclosed, 'dimension')}. The others are padding."
 

@@ -25,6 +25,7 @@ from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import unmerged_layers
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
@@ -132,6 +133,7 @@ class VersionBuilder:
             participation=participation,
             batchnorm_statistics=statistics,
         )
+        replace_tensors(output, self.base, unmerged_layers(self.base, [vector.path for vector in inputs]))
 
     def refit_head(self) -> HeadRefit:
         """Refit the head, write it into the merged weights, and save the projection of the features.

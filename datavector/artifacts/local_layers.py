@@ -11,7 +11,7 @@ The trained ones are saved in a file beside the vector, and only complete the ho
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -53,6 +53,21 @@ def read_local_layers(vector: Path, base: BaseModel) -> dict[str, FloatArray]:
                 return {}  # an older version has replaced the vector
     with TensorFile(path, _local_layout(base)) as file:
         return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
+
+
+def unmerged_layers(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
+    """Return the start weights of the backbone's local layers if a vector leaves them out, and otherwise no tensors.
+
+    Merged, these layers would be those of the older agents alone, and perhaps of a single one, whom no cohort hides.
+    """
+    if not base.keeps_heads_local:
+        return {}
+    names = [spec.name for spec in _local_layout(base).tensors if spec.name not in base.head_tensors]
+    for vector in vectors:
+        with open_vector(vector, base) as delta, base.open_start_weights() as start:
+            if not any(delta.read(name).any() for name in names):
+                return {name: start.read(name) for name in names}
+    return {}
 
 
 def describe_head_disclosure(base: BaseModel) -> str:

@@ -6,6 +6,10 @@ import numpy as np
 import pytest
 
 import datavector
+from aggregator.store.files import Store
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import write_vector_for_upload
+from datavector.artifacts.vector import write_vector
 from datavector.errors import UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
@@ -51,6 +55,23 @@ def test_the_table_has_every_row_and_the_release_predicts_as_its_row_says(simula
     assert saved["rows"][5]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
     assert (tmp_path / "out/results.txt").read_text(encoding="utf-8") == f"{result}\n"
     assert (tmp_path / "out/results.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(("older_agents", "is_merged"), [(("north",), False), (HOSPITALS, True)])
+def test_last_blocks_are_merged_only_if_all_agents_are_older_ones(
+    simulate, images, tmp_path, monkeypatch, older_agents, is_merged
+):
+    def upload(path, base, tuned):
+        return (write_vector if path.name.startswith(older_agents) else write_vector_for_upload)(path, base, tuned)
+
+    monkeypatch.setattr("datavector.simulation.federation.write_vector_for_upload", upload)
+    simulate(aggregator_images=images / "aggregator", rows=["merged"], generations=0)
+    (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
+    base = BaseModel.load(folder / "base")
+    store = Store(folder / "stores/default")
+    with base.open() as pretrained, base.open_weights(store.weights(min(store.versions()))) as merged:
+        names = [f"encoder.layers.encoder_layer_{block}.mlp.3.weight" for block in (1, 2)]
+        assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
 
 
 def test_an_interrupted_simulation_resumes_and_other_inputs_are_refused(simulate, tmp_path, monkeypatch):
