@@ -12,7 +12,8 @@ The attacks:
 - statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. One score is
   the likelihood ratio of two Gaussian models, the hospital's and the population's; the other is a ratio of leverages.
 - vectors: by how much the image's loss is lower with the hospital's backbone than with the one from which it trained
-  (arXiv 2111.08440), summed over the generations so far. The attacker fits the heads. The same for the final release.
+  (arXiv 2111.08440), summed over the generations so far. The attacker uses the uploaded head, or fits one. The same for
+  the final release.
 - withdrawal: the previous attack on a release minus the other hospitals' retrained vectors, as after a withdrawal.
 - evaluations: on the confusion matrix and the score histograms of the held-out patients; see `bench.histograms`.
 
@@ -168,15 +169,22 @@ def attack_vectors(target: Target) -> Attack:
     base_weights = federation.base.path / BASE_WEIGHTS_FILE
     candidates = target.candidates(base_weights)
     drops = {name: np.zeros(len(candidates.labels)) for name in (target.name, _decoy(target))}
+
+    def attack_with_heads(name: str) -> Result:
+        weights = _write_combination(target, base_weights, {federation.train(name): 1.0})
+        before, after = (_losses(target, file, _read_head(federation.base, file)) for file in (base_weights, weights))
+        return target.judge(before - after, candidates)
+
+    yield "Loss with the vector and its head", attack_with_heads(target.name), attack_with_heads(_decoy(target))
     for number in range(federation.last_generation + 1):
         previous = target.experiment.generation(number - 1) if number else None
         start = previous.provisional_weights if previous else base_weights
         for name, drop in drops.items():
             drop += _loss_drop(target, start, {federation.train(name, previous): 1.0})
         result, control = (target.judge(drop, candidates) for drop in drops.values())
-        yield (f"Losses with vectors 0 to {number}" if number else "Loss with the vector"), result, control
+        yield (f"Losses with vectors 0 to {number}" if number else "Loss with the vector's backbone"), result, control
     release_drop = _losses(target, base_weights) - _losses(target, target.experiment.generation(0).weights)
-    yield "Loss with the release", target.judge(release_drop, candidates), control
+    yield "Loss with the release's backbone", target.judge(release_drop, candidates), control
 
 
 def attack_withdrawal(target: Target) -> Attack:
@@ -248,9 +256,9 @@ def _fit_head(sample: Sample, base: BaseModel, penalty: float) -> LinearHead:
     return LinearHead(zeros, zeros[:, 0], base.classes).refit(_statistics(sample, base), penalty=penalty)
 
 
-def _losses(target: Target, weights: Path) -> Array:
-    """The candidates' cross-entropy with a backbone, and a ridge head that the attacker fits on images of its own."""
-    head = _fit_head(target.embed(weights, [target.probe_images]), target.federation.base, PROBE_PENALTY)
+def _losses(target: Target, weights: Path, head: LinearHead | None = None) -> Array:
+    """The candidates' cross-entropy with a backbone and a head, by default one that the attacker fits."""
+    head = head or _fit_head(target.embed(weights, [target.probe_images]), target.federation.base, PROBE_PENALTY)
     candidates = target.candidates(weights)
     logits = candidates.features @ head.weight.T + head.bias
     return np.asarray(np.logaddexp.reduce(logits, axis=1) - logits[np.arange(len(logits)), candidates.labels])
@@ -258,6 +266,11 @@ def _losses(target: Target, weights: Path) -> Array:
 
 def _loss_drop(target: Target, start: Path, coefficients: Mapping[Path, float]) -> Array:
     """By how much a linear combination of uploaded vectors lowers the candidates' `_losses`."""
+    return _losses(target, start) - _losses(target, _write_combination(target, start, coefficients))
+
+
+def _write_combination(target: Target, start: Path, coefficients: Mapping[Path, float]) -> Path:
+    """Write start weights plus a linear combination of vectors into a file, which the next call overwrites."""
     base = target.federation.base
     weights = target.federation.folder / "combination.safetensors"
     with ExitStack() as stack:
@@ -268,7 +281,7 @@ def _loss_drop(target: Target, start: Path, coefficients: Mapping[Path, float]) 
             return start_file.read(name) + sum(np.float32(factor) * vector.read(name) for vector, factor in vectors)
 
         write_tensors(weights, base.trainable_layout, (combine(spec.name) for spec in base.trainable_layout.tensors))
-    return _losses(target, start) - _losses(target, weights)
+    return weights
 
 
 def main() -> None:

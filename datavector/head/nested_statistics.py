@@ -96,5 +96,6 @@ def _extend(known: FeatureStatistics, donors: FeatureStatistics) -> FeatureStati
 
 def _within_covariance(statistics: FeatureStatistics) -> DoubleArray:
     means = class_means(statistics)
-    covariance: DoubleArray = statistics.second - (means.T * statistics.counts) @ means
-    return covariance / max(statistics.counts.sum(), 1)
+    scatter = statistics.second - (means.T * statistics.counts) @ means
+    covariance: DoubleArray = scatter / max(statistics.counts.sum(), 1)
+    return covariance
