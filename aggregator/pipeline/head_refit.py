@@ -45,6 +45,8 @@ from datavector.labels import Classes, count_images
 PROVISIONAL_RIDGE_PENALTY = 20.0
 # Ridge penalty of a case-level model's final head. With the recipe's `head_ridge`, balanced accuracy is 4 points lower.
 CASE_LEVEL_RIDGE_PENALTY = 3.0
+# Lowest ridge penalty if some dimensions are imputed. With 0.01, knee and skin lose 0.7 and 0.8 points of accuracy.
+IMPUTED_RIDGE_PENALTY = 0.1
 # A case-level provisional head is fitted repeatedly, because each pass pools a case's images by the previous head.
 CASE_LEVEL_PASSES = 2
 # A refit chooses the bias so that all logits are 0 at the mean feature vector, and then adds this fraction of the
@@ -290,6 +292,8 @@ class MergedModel:
             return provisional_head, provisional_report.model_copy(update={"note": note})
 
         penalty = CASE_LEVEL_RIDGE_PENALTY if classes.is_case_level else self.recipe.head_ridge
+        if any(statistics[name].dimensions < len(projection) for name in accepted):
+            penalty = max(penalty, IMPUTED_RIDGE_PENALTY)
         head = projected_head.refit(pooled, penalty=penalty, prior_bias_fraction=self.bias_retention).project(
             projection
         )

@@ -3,7 +3,7 @@
 Statistics in d dimensions are about d²/2 numbers, each a mean over n images, so what they reveal about one image grows
 with d²/n. The projection's rows are ordered by usefulness, and a small hospital sends only the first few. It pads the
 others, so that its statistics have the shape that the aggregator asked for. Before pooling, the aggregator replaces the
-padding by regression on the larger participants: the maximum likelihood estimate for a monotone missing data pattern.
+padding by regression on the larger participants, as usual for a monotone pattern of missing data.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from datavector.merge.vector_set import DoubleArray
 IMAGES_PER_SQUARED_DIMENSION = 4
 MIN_IMAGES_PER_DIMENSION = 8  # The default of a further, linear limit, and the only one that older agents apply.
 MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
-INTERCEPT_PRIOR_IMAGES = 5
+# Donors need this many images of a class for its imputed means to follow theirs halfway. With 5, the head relied on the
+# few melanomas of the largest skin clinic, and lost 3 points of AUROC.
+INTERCEPT_PRIOR_IMAGES = 200
 
 
 def allowed_dimensions(images: int, images_per_dimension: int = MIN_IMAGES_PER_DIMENSION) -> int:
@@ -41,12 +43,15 @@ def leading_dimensions(statistics: FeatureStatistics, dimensions: int) -> Featur
     )
 
 
-def pad(statistics: FeatureStatistics, dimensions: int, variance: float = 1) -> FeatureStatistics:
-    """Append dimensions that hold no information."""
+def pad(statistics: FeatureStatistics, dimensions: int) -> FeatureStatistics:
+    """Append dimensions that hold no information: sums of 0, no correlation, and the others' mean second moment.
+
+    That variance keeps an older aggregator, which takes the padding for features, from relying on these dimensions.
+    """
     added = dimensions - statistics.dimensions
     second = np.pad(statistics.second, (0, added))
     padding = np.arange(statistics.dimensions, dimensions)
-    second[padding, padding] = variance * np.trace(statistics.second) / statistics.dimensions
+    second[padding, padding] = np.trace(statistics.second) / statistics.dimensions
     return FeatureStatistics(statistics.counts, np.pad(statistics.sums, ((0, 0), (0, added))), second)
 
 

@@ -63,7 +63,7 @@ def test_statistics_of_equal_length_stay_as_they_are():
 
 
 def test_imputation_keeps_the_disclosed_dimensions_and_estimates_the_others():
-    whole = [statistics(3000, 1, (0, 1)), statistics(3000, 2), statistics(3000, 3)]
+    whole = [statistics(10**5, 1, (0, 1)), statistics(10**5, 2), statistics(10**5, 3)]
     disclosed = [leading_dimensions(full, length) for full, length in zip(whole, (2, 4, DIMENSIONS), strict=True)]
     for completed, sent, full in zip(impute_missing_dimensions(disclosed, CLASSES), disclosed, whole, strict=True):
         assert_equal(leading_dimensions(completed, sent.dimensions), sent)
