@@ -141,12 +141,13 @@ def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
         poll_releases(agent, inputs, VectorInfo(), once=once, trains=False)
         return
     trains = trains and agent.settings.training.enabled
-    agent.can_train = inputs.images.can_train
+    min_patients = agent.settings.visits.smallest_class
+    agent.can_train = inputs.images.can_train(min_patients)
     if is_evaluation_only(agent.settings):
         logger.debug("training is disabled and no vector exists: evaluating releases only")
         vector_info = VectorInfo()
     elif not agent.can_train:
-        shortage = describe_training_minimum(inputs.base.classes)
+        shortage = describe_training_minimum(inputs.base.classes, min_patients)
         logger.warning("this hospital cannot train, as %s: it evaluates releases, and uploads no vector", shortage)
         vector_info = VectorInfo()
     elif trains:

@@ -22,9 +22,9 @@ from datavector.data import DecodedImages
 from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import GuestStatistics
 from datavector.head.ridge import FeatureStatistics
+from datavector.simulation.deal import patient_id
 from datavector.simulation.federation import Federation
 from datavector.simulation.metrics import Array, metrics
-from datavector.simulation.partition import patient_id
 from datavector.simulation.results import METRIC_TITLES
 
 NOISE_DRAWS = 5

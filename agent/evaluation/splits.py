@@ -37,7 +37,9 @@ def assign_splits(images: ImageDataset, settings: AgentSettings) -> ImageDataset
         test=data.test if has_test_split else 0,
         was_trained_on=partial(TrainingHistory.read(state).contains, folder=data.folder),
     )
-    return with_splits if with_splits.can_train or state.vector.is_file() else _all_for_testing(images)
+    if state.vector.is_file() or with_splits.can_train(settings.visits.smallest_class):
+        return with_splits
+    return _all_for_testing(images)
 
 
 def _all_for_testing(images: ImageDataset) -> ImageDataset:

@@ -169,13 +169,13 @@ def fine_tune(
     base = ready.base
     metrics = agent.metrics
     training_images, validation_images = load_images(agent, ready, ("train", "val"))
-    if training_images.corrupt and not ImageDataset(training_images.records, base.classes).can_train:
+    min_patients = agent.settings.visits.smallest_class
+    if training_images.corrupt and not ImageDataset(training_images.records, base.classes).can_train(min_patients):
         raise DataError(
-            f"without the images that cannot be decoded, {describe_training_minimum(base.classes)}",
+            f"without the images that cannot be decoded, {describe_training_minimum(base.classes, min_patients)}",
             remedy="repair or remove those images; `datavector check` lists them",
         )
     _log_dataset_problems(agent, base, [training_images, validation_images])
-    min_patients = agent.settings.visits.smallest_class
     labelled_images = without_suppressed_labels(training_images, base, min_patients)
     _log_suppressed_classes(base, training_images, labelled_images, min_patients)
     has_trained = False

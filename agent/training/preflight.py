@@ -346,9 +346,11 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
             "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
             "If a patient withdrew consent, run `datavector withdraw`."
         )
-    summary = (images if images.can_train else as_read).summary().raise_for_faults()
-    if not images.can_train:
+    if not images.can_train(settings.visits.smallest_class):
+        as_read.summary().raise_for_faults()
+        _require_disk_space(state, base, images)
         return images, " ".join((f"{format_count(len(images), base.classes.unit)}: too few to train on.", *notes))
+    summary = images.summary().raise_for_faults()
     _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.image_refs)))
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 

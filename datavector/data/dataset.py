@@ -117,10 +117,9 @@ class ImageDataset:
         """The number of records per class. A multi-label record counts once for each of its labels."""
         return count_classes(self.records)
 
-    @property
-    def can_train(self) -> bool:
-        """Whether training would learn anything from the records outside the validation and test splits."""
-        return can_train(self.records, self.classes)
+    def can_train(self, min_patients: int) -> bool:
+        """Return whether the training split has enough to learn from, without classes of fewer patients."""
+        return can_train(self.records, self.classes, min_patients)
 
     def require_known_labels(self) -> None:
         """Raise DataError if a label is not one of `classes`."""

@@ -78,8 +78,7 @@ def simulate(
     base_model = None if base is None else BaseModel.load(Path(base))
 
     classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", pictures=pictures)
-    data_settings = agent.require_data()
-    partition = read_partition(sources, data_settings.manifest_options(classes), agent.training.seed, data_settings)
+    partition = read_partition(sources, agent.require_data().manifest_options(classes), agent)
 
     folder = Path(output)
     folder.mkdir(parents=True, exist_ok=True)

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
-from datavector.data import ImageDataset, ImageRecord
+from agent.settings import AgentSettings
+from datavector.data import ImageDataset, ImageRecord, describe_training_minimum
+from datavector.data.checks.class_counts import trainable_classes
 from datavector.errors import DataError
-from datavector.labels import MIN_TRAINING_IMAGES
+from datavector.labels import Classes
 from datavector.utils.console import format_list
 
 Patient = list[ImageRecord]
 Hand = defaultdict[str, list[Patient]]
 """A hospital's patients, by label."""
-
-Splitter = Callable[[Sequence[ImageRecord]], ImageDataset]
-"""Splits a hospital's images as its agent would."""
 
 
 def by_patient(records: Iterable[ImageRecord]) -> list[Patient]:
@@ -33,14 +33,17 @@ def patient_id(record: ImageRecord) -> str:
 
 
 def deal_patients(
-    records: Sequence[ImageRecord], hospitals: int, skew: float, seed: int, split: Splitter
+    records: Sequence[ImageRecord], hospitals: int, skew: float, classes: Classes, agent: AgentSettings
 ) -> dict[str, list[ImageRecord]]:
     """Deal patients to hospitals, each of which can train.
 
     The shares of each class are drawn from a symmetric Dirichlet distribution of concentration `skew`. A hospital that
     could not train then gets patients from those that have most. Drawing again instead would favour equal shares.
+
+    Args:
+        agent: the settings of every agent, whose seed draws the shares.
     """
-    random = np.random.default_rng(seed)
+    random = np.random.default_rng(agent.training.seed)
     by_label: Hand = defaultdict(list)
     for patient in by_patient(records):
         by_label[patient[0].label].append(patient)
@@ -51,31 +54,54 @@ def deal_patients(
             hands[int(np.searchsorted(bounds, (position + 0.5) / len(patients)))][label].append(patients[index])
 
     commonest_first = sorted(by_label, key=lambda label: (-len(by_label[label]), label))
+    dealer = _Dealer(hands, [by_label[label][0][0] for label in commonest_first], classes, agent)
     for hand in hands:
-        while not split(_records(hand)).can_train:
-            if not _take_patient(hand, hands, commonest_first, split):
+        while not dealer.can_train(hand):
+            if not dealer.top_up(hand):
+                shortage = describe_training_minimum(classes, agent.visits.smallest_class)
                 raise DataError(
-                    f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be dealt so that "
-                    f"each of {hospitals} hospitals has {MIN_TRAINING_IMAGES} training images of two classes",
+                    f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be dealt to "
+                    f"{hospitals} hospitals: at some, {shortage}",
                     remedy="give fewer --hospitals, or more images",
                 )
     return {f"hospital-{number}": _records(hand) for number, hand in enumerate(hands, start=1)}
 
 
-def _take_patient(hand: Hand, hands: Sequence[Hand], labels: Sequence[str], split: Splitter) -> bool:
-    """Move one patient of a class that `hand` nearly has enough of. Return False if no hospital can spare any."""
-    counts = Counter(record.label for record in split(_records(hand)).subset("train"))
-    lacking = [label for label in labels if counts[label] < MIN_TRAINING_IMAGES]
-    for label in sorted(lacking, key=lambda label: -counts[label]):
-        donors = [donor for donor in hands if donor is not hand and donor[label]]
-        for donor in sorted(donors, key=lambda donor: -len(donor[label])):
-            could_train = split(_records(donor)).can_train
-            patient = donor[label].pop()
-            if not could_train or split(_records(donor)).can_train:
-                hand[label].append(patient)
-                return True
-            donor[label].append(patient)
-    return False
+@dataclass(frozen=True)
+class _Dealer:
+    """Moves patients between hospitals, judging each as its agent would.
+
+    Attributes:
+        examples: a record with each label, the commonest first.
+    """
+
+    hands: Sequence[Hand]
+    examples: Sequence[ImageRecord]
+    classes: Classes
+    agent: AgentSettings
+
+    def can_train(self, hand: Hand) -> bool:
+        return self._split(hand).can_train(self.agent.visits.smallest_class)
+
+    def top_up(self, hand: Hand) -> bool:
+        """Give `hand` one patient of a class that it nearly has enough of. Return False if nobody can spare any."""
+        trainable = trainable_classes(self._split(hand), self.agent.visits.smallest_class)
+        lacking = [example.label for example in self.examples if not trainable.issuperset(example.labels)]
+        for label in sorted(lacking, key=lambda label: -len(hand[label])):
+            donors = [donor for donor in self.hands if donor is not hand and donor[label]]
+            for donor in sorted(donors, key=lambda donor: -len(donor[label])):
+                could_train = self.can_train(donor)
+                patient = donor[label].pop()
+                if not could_train or self.can_train(donor):
+                    hand[label].append(patient)
+                    return True
+                donor[label].append(patient)
+        return False
+
+    def _split(self, hand: Hand) -> ImageDataset:
+        data = self.agent.require_data()
+        images = ImageDataset(_records(hand), self.classes)
+        return images.with_splits(validation=data.validation, seed=self.agent.training.seed, test=data.test)
 
 
 def _records(hand: Hand) -> list[ImageRecord]:

@@ -52,7 +52,7 @@ class Hospital:
             images = images.with_splits(validation=data.validation, seed=settings.training.seed, test=data.test)
             images.require_known_labels()
             summary = images.summary()
-            if images.can_train:
+            if images.can_train(settings.visits.smallest_class):
                 summary.raise_for_faults()
             print_line(" ".join((f"{name}: {summary}.", *map(str, summary.remarks))))
             train = decode(name, images.subset("train"), base, cache, data.max_corrupt)
@@ -66,8 +66,8 @@ class Hospital:
             print_line(f"{name}: {remark}")
         return cls.from_images(train, val, base, settings)
 
-    def can_train(self, base: BaseModel) -> bool:
-        return ImageDataset(self.train.records, base.classes).can_train
+    def can_train(self, base: BaseModel, min_patients: int) -> bool:
+        return ImageDataset(self.train.records, base.classes).can_train(min_patients)
 
     @property
     def disclosed_classes(self) -> NDArray[np.bool_]:

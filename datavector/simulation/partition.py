@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from agent.settings import Data
+from agent.settings import AgentSettings
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.loader import WHITESPACE
@@ -84,12 +84,12 @@ class Sources:
             raise UsageError("a hospital's images are named twice", remedy="name each folder or manifest once")
 
 
-def read_partition(sources: Sources, options: ManifestOptions, seed: int, data: Data) -> Partition:
+def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSettings) -> Partition:
     """Read all images as an agent does, and divide them. The images of a patient stay together.
 
     Args:
         options: the meaning of columns and labels. Without classes, these are the labels that the images have.
-        data: the agents' settings, whose splits decide how many images a dealt hospital needs.
+        agent: the settings of every agent. They seed the deal, and decide how many images a hospital needs.
     """
     if OTHER_LABELS_KEY in options.labels and not options.classes:
         raise UsageError(
@@ -107,12 +107,9 @@ def read_partition(sources: Sources, options: ManifestOptions, seed: int, data: 
     unassigned = [record for record in by_hospital.pop("", ()) if record.split != "test"]
     if sources.num_hospitals:
         (records,) = by_hospital.values()
-
-        def split(dealt: Sequence[ImageRecord]) -> ImageDataset:
-            images = ImageDataset(dealt, options.classes)
-            return images.with_splits(validation=data.validation, seed=seed, test=data.test)
-
-        by_hospital = deal_patients(records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, seed, split)
+        by_hospital = deal_patients(
+            records, sources.num_hospitals, sources.skew or DEFAULT_SKEW, options.classes, agent
+        )
     aggregator = _aggregator_images(reference, unassigned)
     names = hospital_names(by_hospital)
     hospitals = dict(sorted((names[value], records) for value, records in by_hospital.items()))

@@ -132,11 +132,12 @@ def load_federation(
     hospitals = {
         name: Hospital.load(name, records, base, settings, image_cache) for name, records in partition.hospitals.items()
     }
-    untrained = {name: hospital for name, hospital in hospitals.items() if not hospital.can_train(base)}
+    min_patients = settings.visits.smallest_class
+    untrained = {name: hospital for name, hospital in hospitals.items() if not hospital.can_train(base, min_patients)}
     trained = {name: hospital for name, hospital in hospitals.items() if name not in untrained}
     if not trained:
         raise DataError(
-            f"no hospital can train: at each, {describe_training_minimum(base.classes)}",
+            f"no hospital can train: at each, {describe_training_minimum(base.classes, min_patients)}",
             remedy="give each hospital more images, or divide them among fewer hospitals",
         )
     max_corrupt = settings.require_data().max_corrupt
@@ -170,10 +171,8 @@ def notes_on_test_set(federation: Federation) -> list[str]:
 
 def notes_on_training(federation: Federation, generations: int | None) -> list[str]:
     """Return warnings about hospitals that cannot train, and about requested generations that cannot run."""
-    notes = [
-        f"{name} cannot train, and uploads no vector: {describe_training_minimum(federation.base.classes)}"
-        for name in federation.untrained
-    ]
+    shortage = describe_training_minimum(federation.base.classes, federation.settings.visits.smallest_class)
+    notes = [f"{name} cannot train, and uploads no vector: {shortage}" for name in federation.untrained]
     if generations is not None and federation.last_generation < generations:
         reason = (
             "the agents' settings, such as training.max_generation," if federation.base.trained else "such networks"

@@ -78,6 +78,8 @@ def test_todays_agent_takes_part_at_a_released_site(commit: str, release: Releas
 def test_a_released_agent_names_the_format_of_a_base_model_that_it_cannot_train(
     code: Path, release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
+    if (code / "datavector/artifacts/training_recipe.py").is_file():
+        pytest.skip("this release reads every format of today")
     register_tiny_dinov2(monkeypatch)
     shared = tmp_path / "shared"
     shared.mkdir()

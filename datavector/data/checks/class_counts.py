@@ -142,19 +142,30 @@ def summarise(
     )
 
 
-def can_train(records: Iterable[ImageRecord], classes: Classes) -> bool:
-    """Return whether two classes that compete, such as a finding and its absence, have enough training samples."""
-    trainable = {label for label, count in _training_counts(records).items() if count >= MIN_TRAINING_IMAGES}
+def trainable_classes(records: Iterable[ImageRecord], min_patients: int) -> set[str]:
+    """Return the classes with enough training samples, and `min_patients` patients. A sample without an ID is one."""
+    training = [record for record in records if record.split in ("", "train")]
+    pairs = {(label, record.group or index) for index, record in enumerate(training) for label in record.labels}
+    patients = Counter(label for label, _ in pairs)
+    samples = count_classes(training)
+    return {label for label in samples if samples[label] >= MIN_TRAINING_IMAGES and patients[label] >= min_patients}
+
+
+def can_train(records: Iterable[ImageRecord], classes: Classes, min_patients: int = 1) -> bool:
+    """Return whether two of the `trainable_classes` compete, as any two do, or else a finding and its absence."""
+    trainable = trainable_classes(records, min_patients)
     if classes.is_multilabel:
         return any(NEGATIVE_PREFIX + finding in trainable for finding in trainable)
     return len(trainable) >= 2
 
 
-def describe_training_minimum(classes: Classes) -> str:
+def describe_training_minimum(classes: Classes, min_patients: int = 1) -> str:
     """Say what a dataset lacks for which `can_train` is false."""
     samples = f"{MIN_TRAINING_IMAGES} training {classes.unit}s"
+    if min_patients > 1:
+        samples += f" and {min_patients} patients (visits.smallest_class)"
     if classes.is_multilabel:
-        return f"no finding is present in {samples} and absent in as many"
+        return f"no finding is present in {samples}, and absent in as many"
     return f"no two classes have {samples}"
 
 

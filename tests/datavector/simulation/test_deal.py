@@ -1,15 +1,21 @@
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError
-from datavector.labels import Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.simulation.deal import deal_patients
+from datavector.simulation.options import load_agent_settings
 
 
-def split(records, classes=Classes()):  # noqa: B008
-    return ImageDataset(records, classes).with_splits(validation=0.15, seed=0, test=0.2)
+def deal(records, hospitals, skew, seed=0, classes=UNNAMED_CLASSES):
+    return deal_patients(records, hospitals, skew, classes, load_agent_settings(None, {"training.seed": seed}))
+
+
+def split(records, classes=UNNAMED_CLASSES, seed=0):
+    return ImageDataset(records, classes).with_splits(validation=0.15, seed=seed, test=0.2)
 
 
 def images(*counts):
@@ -26,7 +32,7 @@ def test_a_deal_keeps_patients_together_and_is_more_unequal_with_less_skew():
     ]
 
     def largest_share(skew):
-        dealt = deal_patients(records, 4, skew, 0, split).values()
+        dealt = deal(records, 4, skew).values()
         assert sorted(record for group in dealt for record in group) == sorted(records)
         assert sum(len({record.group for record in group}) for group in dealt) == 400
         return max(sum(record.label == label for record in group) for group in dealt for label in "abcd") / 200
@@ -42,11 +48,11 @@ def test_a_deal_keeps_patients_together_and_is_more_unequal_with_less_skew():
 )
 def test_every_dealt_hospital_can_train(counts, hospitals, skew, seed):
     records = images(*counts)
-    dealt = deal_patients(records, hospitals, skew, seed, split).values()
+    dealt = deal(records, hospitals, skew, seed).values()
     assert sorted(record for group in dealt for record in group) == sorted(records)
     assert len(dealt) == hospitals
     for group in dealt:
-        assert sorted(split(group).subset("train").class_counts.values())[-2] >= 5
+        assert sorted(split(group, seed=seed).subset("train").class_counts.values())[-2] >= 5
 
 
 def test_every_dealt_hospital_has_a_finding_both_present_and_absent():
@@ -55,11 +61,18 @@ def test_every_dealt_hospital_has_a_finding_both_present_and_absent():
         for number in range(300)
     ]
     classes = Classes(is_multilabel=True)
-    for group in deal_patients(records, 5, 0.1, 0, lambda dealt: split(dealt, classes)).values():
+    for group in deal(records, 5, 0.1, classes=classes).values():
         counts = split(group, classes).subset("train").class_counts
         assert min(counts["mass"], counts["no mass"]) >= 5
 
 
+def test_a_class_needs_enough_patients_as_well_as_images():
+    records = [replace(record, group=f"p{index // 8}") for index, record in enumerate(images(400, 400))]
+    for group in deal(records, 4, 0.05).values():
+        training = split(group).subset("train")
+        assert all(len({record.group for record in training if record.label == label}) >= 5 for label in "ab")
+
+
 def test_too_few_images_of_the_second_class_are_refused():
-    with pytest.raises(DataError, match="each of 4 hospitals has 5 training images of two classes"):
-        deal_patients(images(200, 15), 4, 0.5, 0, split)
+    with pytest.raises(DataError, match="4 hospitals: at some, no two classes have 5 training images"):
+        deal(images(200, 15), 4, 0.5)

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.settings import Data
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
+from datavector.simulation.options import load_agent_settings
 from datavector.simulation.partition import Partition, Sources, hospital_names, read_partition
 from datavector.simulation.workspace import prepare_folder, weights_digests
 from tests.integration.conftest import CLASSES, draw_images
 
-DATA = Data(path=Path())
+AGENT = load_agent_settings(None, {})
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def paths(records):
 
 def test_folders_are_hospitals_named_by_what_tells_them_apart(images):
     sources = Sources([images / "North/scans", images / "south/scans"], test=images / "test/scans")
-    partition = read_partition(sources, ManifestOptions(), seed=0, data=DATA)
+    partition = read_partition(sources, ManifestOptions(), AGENT)
     assert {name: len(records) for name, records in partition.hospitals.items()} == {"north": 45, "south": 45}
     assert paths(partition.test) == set((images / "test").rglob("*.png"))
     assert partition.classes == CLASSES
@@ -46,9 +46,7 @@ def test_folders_are_hospitals_named_by_what_tells_them_apart(images):
 
 
 def test_without_test_images_a_fifth_of_the_patients_is_held_out(images):
-    partition = read_partition(
-        Sources([images / "North/scans", images / "south/scans"]), ManifestOptions(), seed=0, data=DATA
-    )
+    partition = read_partition(Sources([images / "North/scans", images / "south/scans"]), ManifestOptions(), AGENT)
     records = [record for records in partition.hospitals.values() for record in records]
     assert len(partition.test) == 18
     assert paths(partition.test) == paths(record for record in records if record.split == "test")
@@ -59,7 +57,7 @@ def test_a_manifests_rows_without_a_hospital_are_the_aggregators(images, tmp_pat
     manifest = write_manifest(
         tmp_path / "all.csv", images, lambda number, _: ("", "Klinik Süd", "b")[number % 3], "site"
     )
-    partition = read_partition(Sources([manifest], hospital_column="site"), ManifestOptions(), seed=0, data=DATA)
+    partition = read_partition(Sources([manifest], hospital_column="site"), ManifestOptions(), AGENT)
     assert [*partition.hospitals] == ["b", "klinik-sud"]
     assert len(partition.aggregator) >= 30
     assert not paths(partition.aggregator) & paths(partition.test)
@@ -68,7 +66,7 @@ def test_a_manifests_rows_without_a_hospital_are_the_aggregators(images, tmp_pat
 def test_a_missing_hospital_column_is_wrong_usage_that_names_the_columns(images, tmp_path):
     manifest = write_manifest(tmp_path / "all.csv", images, lambda number, _: "ab"[number % 2], "clinic")
     with pytest.raises(UsageError) as raised:
-        read_partition(Sources([manifest]), ManifestOptions(), seed=0, data=DATA)
+        read_partition(Sources([manifest]), ManifestOptions(), AGENT)
     assert "--hospital-column" in raised.value.remedy
     assert "clinic" in raised.value.remedy
 
@@ -76,7 +74,7 @@ def test_a_missing_hospital_column_is_wrong_usage_that_names_the_columns(images,
 def test_a_test_source_that_marks_test_images_gives_only_those(images, tmp_path):
     manifest = write_manifest(tmp_path / "t.csv", images / "test", lambda n, _: ("train", "test")[n < 5], "split")
     sources = Sources([images / "North/scans", images / "south/scans"], test=manifest)
-    assert len(read_partition(sources, ManifestOptions(), seed=0, data=DATA).test) == 5
+    assert len(read_partition(sources, ManifestOptions(), AGENT).test) == 5
 
 
 def test_results_of_other_pixels_are_not_resumed_even_if_the_files_have_the_same_size(tmp_path):
@@ -94,15 +92,15 @@ def test_results_of_other_pixels_are_not_resumed_even_if_the_files_have_the_same
 
 def test_a_single_folder_needs_a_number_of_hospitals(images):
     with pytest.raises(UsageError, match="--hospitals"):
-        read_partition(Sources([images / "North/scans"]), ManifestOptions(), seed=0, data=DATA)
+        read_partition(Sources([images / "North/scans"]), ManifestOptions(), AGENT)
     sources = Sources([images / "North/scans"], test=images / "test/scans", num_hospitals=3)
-    assert sum(map(len, read_partition(sources, ManifestOptions(), seed=0, data=DATA).hospitals.values())) == 45
+    assert sum(map(len, read_partition(sources, ManifestOptions(), AGENT).hospitals.values())) == 45
 
 
 def test_test_images_that_also_train_are_refused(images):
     sources = Sources([images / "North/scans", images / "south/scans"], test=images / "south/../North/scans")
     with pytest.raises(DataError, match="45 of the 45"):
-        read_partition(sources, ManifestOptions(), seed=0, data=DATA)
+        read_partition(sources, ManifestOptions(), AGENT)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +130,7 @@ def test_a_class_that_hospitals_spell_differently_is_one_class(images, tmp_path)
     shutil.copytree(images / "south/scans", tmp_path / "south")
     (tmp_path / "south/nevus").rename(tmp_path / "south/Nevus")
     sources = Sources([images / "North/scans", tmp_path / "south"], test=images / "test/scans")
-    partition = read_partition(sources, ManifestOptions(), seed=0, data=DATA)
+    partition = read_partition(sources, ManifestOptions(), AGENT)
     assert partition.classes == CLASSES
     assert {record.label for record in partition.hospitals["south"]} == set(CLASSES)
 
@@ -143,7 +141,7 @@ def test_the_frames_of_a_file_are_held_out_together_whatever_their_labels(tmp_pa
         (tmp_path / f"{number}.tif").touch()
         lines += [f"{number}.tif,{frame},{label},{'xy'[number % 2]}" for frame, label in enumerate("ab", start=1)]
     (tmp_path / "frames.csv").write_text("\n".join(lines), encoding="utf-8")
-    partition = read_partition(Sources([tmp_path / "frames.csv"]), ManifestOptions(), seed=0, data=DATA)
+    partition = read_partition(Sources([tmp_path / "frames.csv"]), ManifestOptions(), AGENT)
     assert (len(partition.test), len(paths(partition.test))) == (24, 12)
     assert partition.notes == []
 
@@ -153,16 +151,14 @@ def test_patients_on_both_sides_and_at_several_hospitals_are_noted(images, tmp_p
         write_manifest(tmp_path / f"{name.lower()}.csv", images / name, lambda *_: "")
         for name in ("North", "south", "test")
     )
-    leak, shared = read_partition(Sources([north, south], test=test), ManifestOptions(), seed=0, data=DATA).notes
+    leak, shared = read_partition(Sources([north, south], test=test), ManifestOptions(), AGENT).notes
     assert "45 patient IDs or files with training" in leak
     assert "hospitals share 45 patient IDs" in shared
 
 
 def test_skipping_all_other_labels_needs_classes(images):
     with pytest.raises(UsageError, match="--base"):
-        read_partition(
-            Sources([images / "North/scans"], num_hospitals=2), ManifestOptions(labels={"*": ""}), seed=0, data=DATA
-        )
+        read_partition(Sources([images / "North/scans"], num_hospitals=2), ManifestOptions(labels={"*": ""}), AGENT)
 
 
 def test_results_stay_protected_after_the_working_folder_is_deleted(tmp_path):
