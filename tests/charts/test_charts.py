@@ -563,6 +563,15 @@ def test_the_log_level_is_rendered_unless_it_is_the_default(helm: Path, part: st
     assert f"{prefix}LOG_LEVEL" not in environment(pod(render(helm, "aggregator", AGGREGATOR), f"north-{part}"))
 
 
+def test_the_precision_is_rendered_unless_it_is_the_default(helm: Path):
+    def variables(**training: str) -> dict[str, str]:
+        return environment(pod(render(helm, "agent", {**AGENT, "training": training}), "north"))
+
+    name = "DATAVECTOR_AGENT_TRAINING__PRECISION"
+    assert variables(precision="float32")[name] == "float32"
+    assert name not in variables(), "older images reject the variable"
+
+
 def test_only_the_operator_may_reach_anybody_and_nobody_jobs(helm: Path):
     objects = render(helm, "aggregator", AGGREGATORS["scheduling"])
     receiver, serving, job = (

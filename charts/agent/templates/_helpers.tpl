@@ -129,7 +129,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
 {{- range $group := list "data" "training" "visits" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
   value: {{ include "agent.setting" $value | quote }}
@@ -137,6 +137,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- include "agent.renamedSettings" $root }}
 {{- /* Defaults are left out, because an older image refuses settings that it does not know. */}}
+{{- if ne .training.precision "auto" }}
+- name: DATAVECTOR_AGENT_TRAINING__PRECISION
+  value: {{ .training.precision | quote }}
+{{- end }}
 {{- if ne .logFormat "text" }}
 - name: DATAVECTOR_AGENT_LOG_FORMAT
   value: {{ .logFormat | quote }}
