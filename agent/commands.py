@@ -21,6 +21,7 @@ from datavector.commands.groups import (
     BlankOption,
     CaOption,
     ConfigOption,
+    DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
     OutputOption,
@@ -81,6 +82,7 @@ def check_images(
         Path | None, typer.Option("--list", help="CSV file to write, with every image's name and problems.")
     ] = None,
     names: Annotated[bool, typer.Option("--names", help="Print file names, which may contain patient names.")] = False,
+    device: DeviceOption = None,
 ) -> None:
     """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
     # "several" is the older name of "multilabel". `pictures` is the maximum number of images that share one label.
@@ -92,7 +94,7 @@ def check_images(
         else:
             conflicting = "--labels" if is_multilabel else "--pictures"
         raise UsageError(f"--base excludes {conflicting}", remedy="leave them out: the base model defines them")
-    overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank}
+    overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank, "training.device": device}
     from agent.settings import PLACEHOLDER_CONNECTION
 
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
@@ -138,11 +140,13 @@ def evaluate_release(
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
     ca: CaOption = None,
     unsigned: UnsignedOption = False,
+    device: DeviceOption = None,
 ) -> None:
     """Evaluate a release on this hospital's images and compare it with the local model. Nothing is sent."""
     from agent.settings import PLACEHOLDER_CONNECTION
 
-    settings = _settings(config, PLACEHOLDER_CONNECTION | ({"data.path": data} if data else {}))
+    overrides = {"data.path": data, "training.device": device}
+    settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     from agent.evaluation.evaluate import evaluate
     from datavector.utils.names import show_file_paths
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 from collections.abc import Callable, Iterable
 from typing import TypeVar
@@ -35,7 +34,6 @@ def retry_while_gpu_busy(
             return work()
         except GpuBusy as error:
             logger.warning("%s waits for the GPU, and tries again in %g s: %s", activity, seconds, str(error))
-        gc.collect()  # The failed attempt's tensors are in reference cycles.
         release_gpu_memory()
         if agent.stop.wait(seconds):
             raise Interrupted("stopped while waiting for the GPU", remedy="start it again to go on")

@@ -42,7 +42,7 @@ def demo(
     withdrawal: Annotated[
         bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
     ] = False,
-    device: DeviceOption = "auto",
+    device: DeviceOption = None,
     _: Annotated[  # accepted for scripts that were written for older versions
         bool, typer.Option("--with-controls", hidden=True, is_eager=True, callback=_warn_about_controls)
     ] = False,
@@ -63,7 +63,7 @@ def demo(
         architecture=architecture,
         method=method,
         withdrawal=withdrawal,
-        device=device,
+        device=device or "auto",
     )
     user_images = validate(options)
     from datavector.demo.story import run_demo  # torch takes seconds to import

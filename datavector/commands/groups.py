@@ -49,8 +49,11 @@ SetOption = Annotated[
     ),
 ]
 DeviceOption = Annotated[
-    Literal["auto", "cpu", "cuda", "mps"],
-    typer.Option(envvar="DATAVECTOR_AGENT_TRAINING__DEVICE", help="Where to compute, as the setting training.device."),
+    Literal["auto", "cpu", "cuda", "mps"] | None,
+    typer.Option(
+        envvar="DATAVECTOR_AGENT_TRAINING__DEVICE",
+        help="Where to compute. Default: the setting training.device, or a GPU if one works.",
+    ),
 ]
 UnsignedOption = Annotated[bool, typer.Option("--unsigned", help="Accept a release without verifying its signature.")]
 CaOption = Annotated[

@@ -113,7 +113,7 @@ def base_create(
         ),
     ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
-    device: DeviceOption = "auto",
+    device: DeviceOption = None,
     precision: Annotated[
         Literal["auto", "float32", "bfloat16", "float16"],
         typer.Option(help="Floating-point type of training on --images, as the setting training.precision."),
@@ -148,7 +148,7 @@ def base_create(
         seed=seed,
         epochs=epochs,
         opset=opset,
-        device=device,
+        device=device or "auto",
         precision=precision,
         values=values,
         window=window,

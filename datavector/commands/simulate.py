@@ -10,6 +10,7 @@ import typer
 
 from datavector.commands.groups import (
     ANYWHERE_PANEL,
+    DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
     PercentilesOption,
@@ -66,6 +67,7 @@ def simulate(
         Path | None, _option(FEDERATION, "An agent's TOML file; its tables data, training and visits apply.")
     ] = None,
     settings: SetOption = None,
+    device: DeviceOption = None,
     base: Annotated[Path | None, _option(BASE_MODEL, "An existing base model, instead of the options below.")] = None,
     architecture: Annotated[str | None, _option(BASE_MODEL, "Network. Default: dinov2_small.")] = None,
     weights: Annotated[str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or hub page.")] = None,
@@ -112,7 +114,7 @@ def simulate(
         epochs=epochs,
         seed=seed,
         config=config,
-        settings=parse_assignments(settings),
+        settings=({"training.device": device} if device else {}) | parse_assignments(settings),
         base=base,
         labels="one" if labels == "one" else "multilabel",
         pictures=pictures,

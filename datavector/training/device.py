@@ -5,6 +5,7 @@ Any accelerator is called a GPU here. Only NVIDIA's and AMD's, which torch both 
 
 from __future__ import annotations
 
+import gc
 import logging
 import re
 import warnings
@@ -35,7 +36,12 @@ DEVICE_ERRORS = {
     r"out of memory|(CUBLAS|CUDNN)_STATUS_\w*ALLOC\w*_FAILED": (
         GpuBusy,
         "the GPU is out of memory",
-        "if no other program is using it (see `nvidia-smi`), lower training.batch_size",
+        "if no other program is using it, lower training.batch_size",
+    ),
+    r"(CUBLAS|CUDNN)_STATUS_NOT_INITIALIZED|CUDNN_STATUS_INTERNAL_ERROR|unable to find an engine": (
+        GpuBusy,
+        "cuBLAS or cuDNN cannot start, as happens on a nearly full GPU",
+        "if `nvidia-smi` shows free memory, check the driver and the installation of PyTorch",
     ),
     r"busy or unavailable": (
         GpuBusy,
@@ -84,7 +90,7 @@ def choose_device(setting: DeviceName) -> torch.device:
             remedy = "use a Mac with Apple silicon"
         raise UsageError(
             f"training.device is {setting}, but no such GPU is visible",
-            remedy=f"{remedy}, or set training.device = 'auto'",
+            remedy=f"{remedy}, or choose the device auto (training.device, --device)",
         )
     return gpu
 
@@ -183,4 +189,5 @@ def release_gpu_memory() -> None:
     """Empty torch's cache of GPU memory, so that other processes can use the GPU while this one waits."""
     gpu = torch.accelerator.current_accelerator()
     if gpu is not None and not find_gpu_problem() and torch.accelerator.is_available():
+        gc.collect()  # The tensors of a failed attempt are in reference cycles.
         torch.get_device_module(gpu).empty_cache()

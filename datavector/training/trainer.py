@@ -54,6 +54,9 @@ RESUME_REMEDY = "start it again to go on"
 
 # Approximate number of images per forward pass when a batch of cases is split for gradient accumulation.
 MICRO_BATCH_IMAGES = 64
+# In float16, a step whose scaled gradients overflow is skipped, and the scale is halved. The first steps are repeated
+# instead, or a short training could consist of skipped steps alone. Finding that out makes the host wait for the GPU.
+LOSS_SCALE_CALIBRATION_STEPS = 10
 # Pseudo-count that keeps the log prior of an absent class finite. It must stay tiny: with 0.5, training suppresses
 # absent classes, and the merged model drops from 0.758 to 0.676 under label skew.
 PRIOR_PSEUDO_COUNT = 1e-9
@@ -302,7 +305,7 @@ class _Trainer:
                 raise Interrupted(
                     f"training stopped in epoch {state.epoch + 1} of {self.settings.epochs}", remedy=RESUME_REMEDY
                 )
-            loss, num_step_images = self._train_step(batch)
+            loss, num_step_images = self._train_step_until_applied(batch)
             losses.append(loss)
             num_images += num_step_images
             state.step += 1
@@ -374,6 +377,16 @@ class _Trainer:
 
     def _learning_rate(self, global_step: int) -> float:
         return warmup_cosine_lr(global_step, self.schedule.total_steps, self.settings.learning_rate)
+
+    def _train_step_until_applied(self, batch: Batch) -> tuple[torch.Tensor, int]:
+        """Call `_train_step`, and during the calibration of the loss scale again for as long as it is skipped."""
+        if self.global_step >= LOSS_SCALE_CALIBRATION_STEPS:
+            return self._train_step(batch)
+        while True:
+            scale = self.grad_scaler.get_scale()  # 1 unless training is in float16.
+            result = self._train_step(batch)
+            if scale <= 1 or self.grad_scaler.get_scale() >= scale:
+                return result
 
     def _train_step(self, batch: Batch) -> tuple[torch.Tensor, int]:
         """Take one optimizer step on a global batch.

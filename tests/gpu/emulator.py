@@ -5,8 +5,8 @@
     assert gpu.dtypes[torch.float16]
 
 Tensors report the device `cuda:0`, so torch's own CUDA autocast, derivatives and GradScaler run unchanged. Mixing
-devices, NumPy views of device tensors, CPU generators and non-deterministic operators fail as on a GPU. So does
-float64, as on Apple's.
+devices, NumPy views of device tensors, CPU generators and non-deterministic operators fail as on a GPU. So do
+float64, as on Apple's, and non-blocking copies to the CPU, which on a GPU would give stale values.
 
 Not emulated: cuDNN, NCCL, streams, memory limits, speed, and other threads. The emulator uses private interfaces of
 torch, and needs its CUDA build on a machine without a GPU.
@@ -152,6 +152,9 @@ def _check_devices(func, args, kwargs, inputs) -> None:
     name = func.overloadpacket.__name__
     if kwargs.get("generator") is not None:  # Without a driver, only CPU generators exist.
         raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+    is_download = name in COPIES and not is_on_gpu(kwargs.get("device", args[0]))
+    if is_download and (kwargs.get("non_blocking") or any(args[2:])):
+        raise RuntimeError("a non-blocking copy to the CPU returns before its values have arrived")
     if name in COPIES or "device" in kwargs:
         return
     if name in INDEXING:  # Their indices may be on the CPU.

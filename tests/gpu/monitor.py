@@ -13,7 +13,7 @@ PRODUCTS = {"addmm", "bmm", "conv2d", "convolution", "linear", "matmul", "mm"}
 COPIES = {"_to_copy", "copy_"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 READ_BACK = {"_local_scalar_dense", "_unique2", "bincount", "equal", "masked_select", "nonzero", "unique_dim"}
-CPU_ONLY_FUNCTIONS = ("compute_probe_features", "write_graph")  # Their results must not depend on the device.
+CPU_ONLY_FUNCTIONS = ("compute_probe_features", "write_graph", "TimmClassifier.__init__")  # They describe a network.
 OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity of 14.58 GiB"
 
 
@@ -81,7 +81,7 @@ def _synchronizes(name: str, args, kwargs) -> bool:
 def _training_caller() -> str:
     """Return "file:line" of the innermost caller in datavector/training/; "" within CPU_ONLY_FUNCTIONS."""
     frame = sys._getframe()
-    while frame and frame.f_code.co_name not in CPU_ONLY_FUNCTIONS:
+    while frame and frame.f_code.co_qualname not in CPU_ONLY_FUNCTIONS:
         if frame.f_globals.get("__name__", "").startswith("datavector.training."):
             return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
         frame = frame.f_back

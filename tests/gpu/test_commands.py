@@ -106,7 +106,7 @@ def test_the_demo_ends_with_a_release(run, hardware, images, tmp_path):
 @pytest.mark.parametrize("command", ["simulate", "demo"])
 def test_a_command_leaves_the_gpu_alone_if_told_to(run, command, images, tmp_path):
     arguments = {
-        "simulate": simulate(images, "--rows", "alone", "--set", "training.device=cpu"),
+        "simulate": simulate(images, "--rows", "alone", "--device", "cpu"),
         "demo": (*demo(images), "--device", "cpu"),
     }
     logs = run("T4", *arguments[command])

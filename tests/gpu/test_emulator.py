@@ -30,6 +30,7 @@ def test_gradients_equal_those_of_the_cpu():
         (lambda tensor: tensor.numpy(), "to numpy"),
         (lambda tensor: torch.rand(2, device=tensor.device, generator=torch.Generator()), "generator"),
         (lambda tensor: tensor.half() @ tensor, "same dtype"),
+        (lambda tensor: tensor.to("cpu", non_blocking=True), "non-blocking"),
         (lambda tensor: tensor.double(), "float64"),
     ],
 )

@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 import torch
 
+from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.backbones.factory import build_model, create_base
 from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, GpuBusy, Interrupted
 from datavector.labels import Classes, multilabel_classes
+from datavector.training import trainer
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import CPU, choose_device
 from datavector.training.inference import run_inference
@@ -71,14 +73,17 @@ def stop_after_first_epoch():
 
 
 def vector_of(base, result):
+    """The change of the backbone's parameters."""
+    tensors = result.tensors(base)
+    names = [name for name in tensors if name not in base.head_tensors and not is_batchnorm_statistic(name)]
     with base.open() as start:
-        return np.concatenate([(tensor - start.read(name)).ravel() for name, tensor in result.tensors(base).items()])
+        return np.concatenate([(tensors[name] - start.read(name)).ravel() for name in names])
 
 
 @pytest.mark.parametrize(
     "kind", [pytest.param(kind, marks=() if kind in QUICK_KINDS else pytest.mark.slow) for kind in KINDS]
 )
-def test_training_resumes_to_the_same_weights_and_has_the_cpus_loss(gpu, hardware, fine_tune, kind, tmp_path):
+def test_training_resumes_to_the_same_weights_and_resembles_the_cpus(gpu, hardware, fine_tune, kind, tmp_path):
     base = create(tmp_path, kind)
     whole = fine_tune(base, "whole")
     assert gpu.dtypes[hardware.dtype]
@@ -98,10 +103,12 @@ def test_training_resumes_to_the_same_weights_and_has_the_cpus_loss(gpu, hardwar
     assert gpu.dtypes.total() == products
     gpu.cpu_products.clear()
     assert whole.history[0].train_loss == pytest.approx(on_cpu.history[0].train_loss, abs=0.05)
+    assert np.linalg.norm(vector_of(base, whole)) == pytest.approx(np.linalg.norm(vector_of(base, on_cpu)), rel=0.15)
 
 
 @pytest.mark.parametrize("kind", ["full", "blocks"])
-def test_a_training_step_never_waits_for_the_gpu(gpu, fine_tune, kind, tmp_path):
+def test_a_training_step_never_waits_for_the_gpu(gpu, fine_tune, kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(trainer, "LOSS_SCALE_CALIBRATION_STEPS", 1)
     if choose_device("auto").type != "cuda":
         pytest.skip("only CUDA copies asynchronously")
     syncs = []
@@ -148,6 +155,16 @@ def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, kind
     gpu.dtypes.clear()
     assert np.isfinite(vector_of(base, fine_tune(base, settings={"precision": "float32"}))).all()
     assert gpu.dtypes.keys() == {torch.float32}
+
+
+def test_gradients_are_clipped_at_their_true_norm(gpu, fine_tune, tmp_path, monkeypatch):
+    norms = []
+    clip = torch.nn.utils.clip_grad_norm_
+    monkeypatch.setattr(torch.nn.utils, "clip_grad_norm_", lambda *arguments: norms.append(float(clip(*arguments))))
+    base = create(tmp_path)
+    fine_tune(base, settings={"epochs": 1})
+    fine_tune(base, "exact", settings={"epochs": 1, "precision": "float32"})
+    assert norms[-2] == pytest.approx(norms[-1], rel=0.1)
 
 
 def test_out_of_memory_keeps_the_checkpoint(gpu, fine_tune, tmp_path):

@@ -90,6 +90,7 @@ def test_a_gpu_that_cannot_run_a_kernel_fails_the_check(monkeypatch: pytest.Monk
         ("CUDA error: out of memory", "the GPU is out of memory"),
         ("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`", "the GPU is out of memory"),
         ("cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED", "the GPU is out of memory"),
+        ("CUDA error: CUBLAS_STATUS_NOT_INITIALIZED", "cuBLAS or cuDNN cannot start, as happens on a nearly full GPU"),
         ("MPS backend out of memory (MPS allocated: 8.98 GB, max allowed: 9.07 GB)", "the GPU is out of memory"),
         ("CUDA error: CUDA-capable device(s) is/are busy or unavailable", "another process holds the GPU"),
     ],
