@@ -88,9 +88,9 @@ def run_check(
     if result.summary and result.decode_report and result.verdict != "not fit":
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         try:
-            if readable.can_train(min_patients=1):
-                result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
-                print(f"training here takes {result.costs}")
+            result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
+            condition = "" if readable.can_train(min_patients=1) else "with enough images of each class, "
+            print(f"{condition}training here takes {result.costs}")
         except GpuBusy as error:  # says nothing about the images
             print(f"the time of training is not estimated: {error}")
     if page:
