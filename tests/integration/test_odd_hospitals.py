@@ -43,13 +43,11 @@ def test_a_class_that_one_hospital_has_and_a_hospital_with_12_images_are_welcome
         assert "delivered: " in site.agent(hospital, aggregator.address, "--once").succeed()
     aggregator.wait_for("Ready", *HOSPITALS)
     said = {name: site.agent(name, aggregator.address, "--once").succeed() for name in HOSPITALS}
-    assert "its sums make the next version's head" in said["north"]
-    assert "its sums make the next version's head" in said["south"]
-    assert "its sums" not in said["west"]
+    assert all("its sums make the next version's head" in printed for printed in said.values())
     assert "its results on 2 patients are in the evaluation" in said["west"]
-    better = aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))
+    better = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
     assert better.status.head
-    assert tuple(better.status.head.hospitals) == ("north", "south")
+    assert tuple(better.status.head.hospitals) == HOSPITALS
 
 
 def test_a_hospital_that_only_tries_releases_trains_nothing_and_is_told_from_those_that_taught(new_site: Site):
