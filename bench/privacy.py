@@ -9,8 +9,8 @@ The attacks:
 - layers: the same on a head that is recovered from DINOv2's weights. The attacker fits a head on other images, and
   projects it onto the leading singular vectors of the change in the last block's output layers. It is tried on the
   vector, on the sum of two hospitals' vectors, which are never released apart, and on the release.
-- statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. One score is
-  the likelihood ratio of two Gaussian models, the hospital's and the population's; the other is a ratio of leverages.
+- statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. The scores compare
+  two Gaussian models, the hospital's and the population's: by likelihood, by Mahalanobis distance, and by leverage.
 - vectors: by how much the image's loss is lower with the hospital's backbone than with the one from which it trained
   (arXiv 2111.08440), summed over the generations so far. The attacker uses the uploaded head, or fits one. The same for
   the final release.
@@ -132,21 +132,22 @@ def attack_statistics(target: Target) -> Attack:
     body = generation.provisional.spec.body
     decoy = _decoy(target)
 
-    def attack(statistics: FeatureStatistics, projection: FloatArray, without: str = "") -> tuple[Result, Result]:
+    def attack(statistics: FeatureStatistics, projection: FloatArray, without: str = "") -> list[Result]:
         candidates = target.candidates(weights).project(projection)
         population = _statistics(target.population(weights, without).project(projection), federation.base)
-        likelihood = _mahalanobis(candidates, *_gaussian(population)) - _mahalanobis(candidates, *_gaussian(statistics))
+        distances = [_mahalanobis(candidates, *_gaussian(source)) for source in (population, statistics)]
         origin = np.zeros_like(statistics.sums)
         leverage = _mahalanobis(candidates, origin, population.second) / _mahalanobis(
             candidates, origin, statistics.second
         )
-        return target.judge(likelihood, candidates), target.judge(leverage, candidates)
+        scores = (distances[0] - distances[1], distances[0] / (distances[1] + 1e-12), leverage)
+        return [target.judge(score, candidates) for score in scores]
 
     def with_control(title: str, statistics: FeatureStatistics, projection: FloatArray) -> Attack:
         control = _statistics(
             target.embed(weights, [federation.hospitals[decoy].train]).project(projection), federation.base
         )
-        scores = ("likelihood ratio", "leverage ratio")
+        scores = ("likelihood ratio", "distance ratio", "leverage ratio")
         for score, *results in zip(
             scores, attack(statistics, projection), attack(control, projection, decoy), strict=True
         ):

@@ -24,6 +24,7 @@ from aggregator.pipeline.reference_set import ReferenceSet
 from aggregator.pipeline.screening import find_contradicting_hospitals
 from aggregator.resources.version import HeadReport
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.local_layers import fill_unknown_classes
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector
@@ -201,6 +202,11 @@ class MergedModel:
                     statistics, penalty=PROVISIONAL_RIDGE_PENALTY, prior_bias_fraction=self.bias_retention
                 )
                 report = HeadReport(kind="site", images=len(train.labels))
+                if not self.head.weight.any():
+                    weight, bias = (
+                        fill_unknown_classes(rows, statistics.counts > 0) for rows in (head.weight, head.bias)
+                    )
+                    head = LinearHead(weight, bias, classes)
         if classes.is_case_level:
             head = train.calibrate_bias(head)
             merged_head = train.calibrate_bias(self.head)

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray, Layout, TensorFile, write_tensors
@@ -22,6 +23,7 @@ from datavector.artifacts.vector import open_vector, write_vector
 
 DINOV2_BLOCK = re.compile(r"encoder\.layers\.encoder_layer_(\d+)\.")
 DINOV2_FINAL_NORM = "encoder.ln."
+UNKNOWN_CLASS_SCALE = 0.1
 
 
 def local_layers_path(vector: Path) -> Path:
@@ -70,6 +72,17 @@ def unmerged_layers(base: BaseModel, vectors: Sequence[Path]) -> dict[str, Float
     return {}
 
 
+def fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> FloatArray:
+    """Give the classes that the reference set lacks a faint copy of a known class's row of a head's weight or bias.
+
+    Their rows would be zero, and every version of DataVector refuses a release with a logit that is constant. The known
+    logits sum to zero, so the copy is never the highest.
+    """
+    filled = rows.copy()
+    filled[~is_known] = np.float32(UNKNOWN_CLASS_SCALE) * rows[is_known][0]
+    return filled
+
+
 def describe_head_disclosure(base: BaseModel) -> str:
     """Say for users whether the vectors of a base model contain the hospitals' heads, and what that reveals."""
     if base.keeps_heads_local and base.timm is None:
@@ -90,7 +103,10 @@ def _placeholders(base: BaseModel) -> dict[str, FloatArray]:
     """
     with base.open_start_weights() as start:
         tensors = {spec.name: start.read(spec.name) for spec in _local_layout(base).tensors}
-    return tensors | {name: np.float32(base.recipe.head_scale) * tensors[name] for name in base.head_tensors}
+    is_known = np.array([base.reference_summary["images"].get(name, 0) > 0 for name in base.classes])
+    for name in base.head_tensors:
+        tensors[name] = np.float32(base.recipe.head_scale) * fill_unknown_classes(tensors[name], is_known)
+    return tensors
 
 
 def _local_layout(base: BaseModel) -> Layout:

@@ -82,7 +82,7 @@ def test_a_base_model_that_a_power_cut_damages_is_fetched_again(receiver, connec
     settings, client = settings_of(tmp_path), connect(receiver.address)
     policy = next(each for each in client.describe().policies if each.name == "small")
     base, said = preflight.check_base_model(settings, client, policy)
-    assert said.endswith("fetched")
+    assert ", fetched; " in said
     for file in sorted(base.path.iterdir()):
         for damage in damages(file):
             assert "fetched again, as " in preflight.check_base_model(settings, client, policy)[1], damage

@@ -62,7 +62,10 @@ def train_hospital(
 def uploads_placeholder(agent: Agent, base: BaseModel) -> bool:
     """Whether the vector's head is a quarter of the base model's, and so about as long as a hospital's."""
     with base.open() as pretrained, open_vector(agent.state.vector, base) as vector:
-        return all(np.allclose(vector.read(name), -0.75 * pretrained.read(name)) for name in base.head_tensors)
+        base_head = pretrained.read(f"{base.head}.weight")
+        head = base_head + vector.read(f"{base.head}.weight")
+    # The reference set lacks the third class, whose logit must vary for an older aggregator to release the model.
+    return np.allclose(head, 0.25 * np.stack([base_head[0], base_head[1], 0.1 * base_head[0]]), atol=1e-6)
 
 
 def assert_local_model_is_the_trained_one(agent: Agent, base: BaseModel, folder: Path) -> None:

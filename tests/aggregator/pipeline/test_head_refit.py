@@ -8,13 +8,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from aggregator.pipeline.head_refit import HeadRefit, fit_head
+from aggregator.pipeline.head_refit import HeadRefit, MergedModel, fit_head
+from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.artifacts.vector import write_vector
+from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
+from datavector.labels import Classes
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.onnx_graph import extract_features
 from tests.aggregator.images import reference, synthetic_images
@@ -54,6 +57,18 @@ def test_the_head_that_an_older_agent_uploads_reaches_neither_release_nor_projec
     without_head = refit(base, [100])
     np.testing.assert_array_equal(with_head.projection, without_head.projection)
     np.testing.assert_array_equal(with_head.head["head.weight"], without_head.head["head.weight"])
+
+
+def test_a_class_that_the_reference_set_lacks_has_a_logit_that_varies_and_never_wins(base):
+    classes = Classes(("a", "missing", "b"))
+    labels = np.array([0, 2] * 20)
+    features = (np.random.default_rng(0).normal(size=(40, 6)) + labels[:, None]).astype(np.float32)
+    split = ReferenceSplit(features, labels, np.empty(0, dtype=np.int64), classes)
+    zeros = np.zeros((3, 6), dtype=np.float32)
+    merged = MergedModel(LinearHead(zeros, zeros[:, 0], classes), ReferenceSet(split, split, split), 0.0, base.recipe)
+    logits = merged.fit_provisional_head()[0].logits(features)
+    assert logits.std(axis=0).min() > 0.01
+    assert set(logits.argmax(axis=1)) == {0, 2}
 
 
 def test_a_small_hospital_does_not_shorten_the_projection(base):
