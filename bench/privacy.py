@@ -9,8 +9,8 @@ The attacks:
 - layers: the same on a head that is recovered from DINOv2's weights. The attacker fits a head on other images, and
   projects it onto the leading singular vectors of the change in the last block's output layers. It is tried on the
   vector, on the sum of two hospitals' vectors, which are never released apart, and on the release.
-- statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. The scores compare
-  two Gaussian models, the hospital's and the population's: by likelihood, by Mahalanobis distance, and by leverage.
+- statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. The scores
+  compare two Gaussian models, the hospital's and the population's: by likelihood, Mahalanobis distance and leverage.
 - vectors: by how much the image's loss is lower with the hospital's backbone than with the one from which it trained
   (arXiv 2111.08440), summed over the generations so far. The attacker uses the uploaded head, or fits one. The same for
   the final release.
