@@ -20,8 +20,13 @@ def is_evaluation_only(settings: AgentSettings) -> bool:
     return not (settings.training.enabled or StateFolder(settings.state).vector.is_file())
 
 
+def all_for_testing(images: ImageDataset) -> ImageDataset:
+    """Put every image into the test split."""
+    return replace(images, records=[replace(record, split="test") for record in images.records])
+
+
 def assign_splits(images: ImageDataset, settings: AgentSettings) -> ImageDataset:
-    """Assign every image to a split. If a hospital has never trained, and will not or cannot, all are test images.
+    """Assign every image to a split. For an evaluation-only hospital, all images are in the test split.
 
     If the hospital first trained with an older DataVector that held out no test split, none is held out now either:
     that would change the training set, and force a retraining.
@@ -29,18 +34,11 @@ def assign_splits(images: ImageDataset, settings: AgentSettings) -> ImageDataset
     data = settings.require_data()
     state = StateFolder(settings.state)
     if is_evaluation_only(settings):
-        return _all_for_testing(images)
+        return all_for_testing(images)
     has_test_split = state.test_split_marker.is_file() or not state.training.is_dir()
-    with_splits = images.with_splits(
+    return images.with_splits(
         validation=data.validation,
         seed=settings.training.seed,
         test=data.test if has_test_split else 0,
         was_trained_on=partial(TrainingHistory.read(state).contains, folder=data.folder),
     )
-    if state.vector.is_file() or with_splits.can_train(settings.visits.smallest_class):
-        return with_splits
-    return _all_for_testing(images)
-
-
-def _all_for_testing(images: ImageDataset) -> ImageDataset:
-    return replace(images, records=[replace(record, split="test") for record in images.records])

@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from agent.downloads.base_models import load_or_fetch_base
-from agent.evaluation.splits import assign_splits, is_evaluation_only
+from agent.evaluation.splits import all_for_testing, assign_splits, is_evaluation_only
 from agent.evaluation.training_history import TrainingHistory
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
@@ -334,7 +334,6 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
         return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
     if not (is_evaluation_only(settings) or state.training.is_dir()):
         state.test_split_marker.touch()
-    as_read = images
     images = assign_splits(images, settings)
     if is_evaluation_only(settings):
         images.require_known_labels()
@@ -346,11 +345,12 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
             "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
             "If a patient withdrew consent, run `datavector withdraw`."
         )
+    summary = images.summary().raise_for_faults()
     if not images.can_train(settings.visits.smallest_class):
-        as_read.summary().raise_for_faults()
+        if not state.vector.is_file():  # no release has seen any of these images
+            images = all_for_testing(images)
         _require_disk_space(state, base, images)
         return images, " ".join((f"{format_count(len(images), base.classes.unit)}: too few to train on.", *notes))
-    summary = images.summary().raise_for_faults()
     _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.image_refs)))
     return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
 

@@ -86,8 +86,8 @@ def fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> Float
 def describe_head_disclosure(base: BaseModel) -> str:
     """Say for users whether the vectors of a base model contain the hospitals' heads, and what that reveals."""
     if base.keeps_heads_local and base.timm is None:
-        return "each hospital's head and last block stay at the hospital"
-    if base.keeps_heads_local:
+        warning = "each hospital's head and last block stay at the hospital, but other layers can reveal a patient"
+    elif base.keeps_heads_local:
         warning = "each hospital's head stays at the hospital, but its last layers can reveal who was a patient"
     else:
         warning = "each vector includes its hospital's head, which can reveal who was a patient"

@@ -169,7 +169,7 @@ def base_create(
         typer.echo(f"pretrained weights: {base.origin}")
     if base.origin.licence_warning:
         typer.echo(f"warning: {base.origin.licence_warning}", err=True)
-    typer.echo(describe_head_disclosure(base), err=not base.keeps_heads_local)
+    typer.echo(describe_head_disclosure(base), err=True)
     typer.echo(base.digest)
 
 

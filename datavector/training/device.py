@@ -85,12 +85,14 @@ def choose_device(setting: DeviceName) -> torch.device:
     if problem:
         raise UsageError(f"training.device is {setting}, but {problem}", remedy=f"use {GPU_REQUIREMENTS}")
     if gpu is None or gpu.type != setting:
+        missing = "GPU"
         remedy = "give the container a GPU (docker run --gpus all; with Helm gpu.count)"
         if setting == "mps":
+            missing = "Apple GPU"
             remedy = "use a Mac with Apple silicon"
         raise UsageError(
-            f"training.device is {setting}, but no such GPU is visible",
-            remedy=f"{remedy}, or choose the device auto (training.device, --device)",
+            f"training.device is {setting}, but no {missing} is visible",
+            remedy=f"{remedy}, or set training.device = 'auto' (--device auto)",
         )
     return gpu
 

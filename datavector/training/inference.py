@@ -57,7 +57,7 @@ def run_inference(
     images: torch.Tensor,
     *,
     case_sizes: CaseSizes = (),
-    device: torch.device = CPU,
+    device: torch.device | str = CPU,
     dtype: torch.dtype = torch.float32,
     batch_size: int = 0,
 ) -> ModelOutputs:
@@ -69,6 +69,7 @@ def run_inference(
         dtype: Type of the matrix products. Figures for a signed report need float32, in which releases are served.
         batch_size: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
     """
+    device = torch.device(device)
     move_model(model.eval(), device)
     batch_size = batch_size or inference_batch_size(device)
     logit_batches = [torch.empty((0, len(base.classes)))]

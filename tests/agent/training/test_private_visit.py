@@ -40,7 +40,7 @@ BUDGET = PrivacyBudget(0.7, 4)
 @pytest.fixture
 def client(site: AggregatorWithVector, connect: Callable[..., Client]) -> Client:
     """South, which is a guest; north's vector makes the release."""
-    site.release()
+    site.release(directions=3)
     GuestStore(site.receiver.store.root).save_clipping(BODY, ClippingFrame(np.zeros(3), 5.0))
     return connect(site.receiver.address, "south")
 

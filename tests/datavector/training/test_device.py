@@ -107,7 +107,7 @@ def test_apple_silicon_is_chosen_and_trains_alone_in_float32(monkeypatch: pytest
     assert choose_device("auto") == choose_device("mps") == mps
     assert training_dtype(mps, base) is torch.float32
     assert device.count_processes(TrainSettings(processes=4), mps) == 1
-    with pytest.raises(UsageError, match="is cuda, but no such GPU is visible"):
+    with pytest.raises(UsageError, match="is cuda, but no GPU is visible"):
         choose_device("cuda")
 
 
