@@ -275,6 +275,9 @@ class MergedModel:
             excluded = find_contradicting_hospitals(
                 projected_head.weight, features, labels, screened, classes, sampling_error=self.recipe.refits_head
             )
+            for name in excluded:
+                if statistics[name].dimensions < min(_degrees_of_freedom(classes), len(projection)):
+                    excluded[name] += ", perhaps only because the hospital is too small to send enough dimensions"
         accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
         has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD
         completed = impute_missing_dimensions([*accepted.values(), *reference_statistics], classes.softmax_size)
