@@ -14,10 +14,10 @@ from bench.consortia import draw_patients
 from bench.runs import Run
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.labels import Labels
+from datavector.simulation.deal import patient_id
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation
 from datavector.simulation.metrics import Estimate, auroc
-from datavector.simulation.partition import patient_id
 
 RESAMPLES = 300
 PROBE_IMAGES = 250
