@@ -33,7 +33,7 @@ def demo(
     ] = "colour",
     hospitals: Annotated[int, typer.Option(min=2, max=26, help="Maximum number of hospitals.")] = 4,
     images: Annotated[int, typer.Option(min=8, help="Maximum number of training images per hospital.")] = 100,
-    epochs: Annotated[int, typer.Option(min=1, help="Epochs of each training.")] = 5,
+    epochs: Annotated[int, typer.Option(min=1, help="Epochs of each hospital's trainings.")] = 3,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the images and of training.")] = 0,
     architecture: Annotated[
         str, typer.Option(help="Pretrained network, as in `datavector base create`. Default: dinov2_small.")

@@ -15,8 +15,10 @@ from typing import Any, TypeVar
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
+from aggregator.store.inbox import Inbox
 from datavector.errors import DataVectorError, NotReady
 from datavector.utils.child_python import python_module
+from datavector.utils.cpu_memory import available_cores
 
 LISTENING = "listening on "  # precedes the address in the aggregator's log
 MAX_START_SECONDS = 120
@@ -24,6 +26,7 @@ MAX_MERGE_SECONDS = 600
 MAX_STOP_SECONDS = 30
 POLL_SECONDS = 0.05
 QUOTED_LOG_LINES = 3
+MAX_CONCURRENT_AGENTS = 4  # each needs about 1 GiB to train
 
 Result = TypeVar("Result")
 
@@ -84,13 +87,18 @@ class LocalDeployment:
             },
         )
 
-    def run(self, hospitals: Collection[str], *command: str) -> None:
-        """Run a `datavector` command for each hospital, concurrently, and wait until all have succeeded."""
+    def run(self, hospitals: Sequence[str], *command: str) -> None:
+        """Run a `datavector` command for each hospital, several at a time, and wait until all have succeeded."""
+        for first in range(0, len(hospitals), MAX_CONCURRENT_AGENTS):
+            self._run_concurrently(hospitals[first : first + MAX_CONCURRENT_AGENTS], command)
+
+    def _run_concurrently(self, hospitals: Sequence[str], command: Sequence[str]) -> None:
+        threads = str(max(1, available_cores() // len(hospitals)))
         with ExitStack() as running:
             processes = {}
             for hospital in hospitals:
                 config = self.folder / hospital / "agent.toml"
-                started = _running([*command, "--config", str(config)], self._log(hospital))
+                started = _running([*command, "--config", str(config)], self._log(hospital), OMP_NUM_THREADS=threads)
                 processes[hospital] = running.enter_context(started)
             for hospital, process in processes.items():
                 if process.wait() != 0:
@@ -102,12 +110,13 @@ class LocalDeployment:
     def state_folder(self, hospital: str) -> Path:
         return self.folder / hospital / "state"
 
-    def last_log_line(self, hospital: str) -> str:
-        """Return the hospital's name with the last line of its agent's log, without the timestamp."""
-        log = self._log(hospital)
-        line = _tail(log, num_lines=1) if log.is_file() else ""
-        _, _, message = line.partition(" ")
-        return f"{hospital}: {message or 'starting'}"
+    def last_log_line(self, hospitals: Sequence[str]) -> str:
+        """Return the newest line of these hospitals' logs, with the hospital's name instead of the timestamp."""
+        log = max(filter(Path.is_file, map(self._log, hospitals)), key=os.path.getmtime, default=None)
+        if log is None:
+            return "starting"
+        _, _, message = _tail(log, num_lines=1).partition(" ")
+        return f"{log.stem}: {message or 'starting'}"
 
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
@@ -118,6 +127,11 @@ class LocalDeployment:
             "key": self.certificates / f"{name}.key",
             "ca": self.certificates / "ca.crt",
         }
+
+
+def wait_for_inbox(inbox: Inbox) -> None:
+    """Wait until every upload is in the aggregator's registry."""
+    _poll(lambda: not inbox.names())
 
 
 def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion], bool]) -> ModelVersion:
@@ -132,7 +146,7 @@ def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion],
 
 
 def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tuple[ModelVersion | None, PolicyStatus]:
-    """Wait until each of these hospitals is in the newest model, or its vector is held for lack of a cohort.
+    """Wait until the last upload of each of these hospitals is in the newest model, or is held for lack of a cohort.
 
     Returns:
         The newest model, if there is one, and the policy's status, which lists the held vectors.
@@ -143,7 +157,8 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
 
     def is_settled() -> bool:
         (policy,) = registry.policies()
-        for vector in registry.vectors():
+        vectors = sorted(registry.vectors(), key=lambda vector: vector.spec.sequence)
+        for vector in vectors:
             if vector.quarantine_reason and vector.spec.hospital in hospitals:
                 raise NotReady(
                     f"the data vector of {vector.spec.hospital} is quarantined: {vector.quarantine_reason}",
@@ -154,7 +169,8 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
         if any(version.status.phase is Phase.PENDING for version in versions):
             return False
         newest = newest_ready(versions)
-        merged = newest.hospitals if newest else ()
+        last_uploads = {vector.spec.hospital: vector.name for vector in vectors}
+        merged = [hospital for hospital, name in last_uploads.items() if newest and name in newest.vector_names]
         return set(hospitals) <= {*merged, *policy.status.alone, *policy.status.parted}
 
     _poll(is_settled)
@@ -180,14 +196,13 @@ def _poll(find: Callable[[], Result | None]) -> Result:
 
 
 @contextmanager
-def _running(arguments: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def _running(arguments: Sequence[str], log: Path, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a `datavector` command while the block runs, and stop it afterwards."""
     process = None
     try:
         with log.open("a", encoding="utf-8") as output, _deferred_signals():
-            process = subprocess.Popen(
-                [*python_module("datavector"), *arguments], stdout=output, stderr=subprocess.STDOUT
-            )
+            command = [*python_module("datavector"), *arguments]
+            process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=os.environ | environment)
         yield process
     finally:
         if process:

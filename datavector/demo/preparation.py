@@ -19,14 +19,12 @@ from datavector.errors import BaseModelError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.training.create_base import create_and_warm_start
 
-SYNTHETIC_INPUT_PIXELS = 84  # DINOv2 then sees 36 patches instead of 81
+SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 81
 PURPOSE = "A demonstration on one machine, not for use with patients."
-
-TRAINED_BLOCKS = 2
 
 
 def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
-    """Create the base model from a pretrained network, and fine-tune it on the aggregator's images, if any."""
+    """Create the base model from a pretrained network, and from the aggregator's images, if any."""
     folder = options.output
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "classes.txt").write_text("".join(f"{label}\n" for label in images.classes), encoding="utf-8")
@@ -36,30 +34,22 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
         write_manifest(manifest, images.reference, folder=folder)
 
     architecture = options.architecture or _default_architecture()
-    is_dinov2 = architecture in DINOV2_CONFIGS
     is_synthetic = options.data is None
     with (folder / "base.log").open("w", encoding="utf-8") as log, redirect_stdout(log):
         base = create_and_warm_start(
             folder / "base",
             architecture=architecture,
-            blocks=TRAINED_BLOCKS if is_dinov2 else None,
-            size=SYNTHETIC_INPUT_PIXELS if is_dinov2 and is_synthetic else None,
+            size=SYNTHETIC_INPUT_PIXELS if is_synthetic and architecture in DINOV2_CONFIGS else None,
             classes=folder / "classes.txt",
             images=manifest,
             seed=options.seed,
-            epochs=options.epochs,
             device=options.device,
             values=options.values,
             percentiles=(1, 99) if options.values == "measured" else None,
             mirror="both" if is_synthetic else "none",  # a flipped lesion keeps its class; the user's images may not
         )
-    head = "fine-tuned on the aggregator's images" if images.reference else "with an untrained head"
+    head = "with a head from the aggregator's images" if images.reference else "with an untrained head"
     print_detail(f"Base model: pretrained {architecture} at {base.input.size} pixels, {head}")
-    if is_dinov2:
-        shortcut = "uses small images and trains" if is_synthetic else "trains"
-        print_detail(
-            f"To save time, the demo {shortcut} only the last {TRAINED_BLOCKS} blocks; the default is full fine-tuning"
-        )
     return base
 
 
@@ -84,8 +74,10 @@ def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
     print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {folder}")
 
 
-def merge_policy(options: DemoOptions, base: BaseModel) -> dict[str, object]:
+def merge_policy(options: DemoOptions, base: BaseModel, num_hospitals: int) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
+    # One cohort of all hospitals saves the merges of intermediate versions, but would not survive a withdrawal.
+    cohort_size = 2 if options.withdrawal else num_hospitals
     about = {"purpose": PURPOSE}
     if options.data is None:
         about = {
@@ -101,6 +93,6 @@ def merge_policy(options: DemoOptions, base: BaseModel) -> dict[str, object]:
             "baseModelRef": base.name,
             "about": about,
             "method": {"name": options.method},
-            "trigger": {"minHospitals": 2, "quietPeriodSeconds": 1, "maxWaitSeconds": 60},
+            "trigger": {"minHospitals": cohort_size, "together": cohort_size, "quietPeriodSeconds": 1},
         },
     }

@@ -4,43 +4,47 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping
+from contextlib import redirect_stdout
 from pathlib import Path
 
-import torch
-
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
-from datavector.data import ImageDataset
+from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages
 from datavector.demo.steps import Step
-from datavector.merge.apply_vector import write_local_weights
 from datavector.simulation.chart import draw_chart
-from datavector.simulation.evaluator import Evaluator
-from datavector.simulation.experiment import BASE, alone_name
-from datavector.simulation.options import RowKind
+from datavector.simulation.experiment import BASE, Experiment, alone_name
+from datavector.simulation.options import PolicyOptions, RowKind, load_agent_settings
+from datavector.simulation.partition import Partition
 from datavector.simulation.results import Row, SimulationResult, format_difference
+from datavector.simulation.workspace import load_federation
 from datavector.utils.fs import write_json
 
-JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged"}  # `kind` in report.json
+# `kind` in report.json
+JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.ZERO: "control"}
 
 
 def compare_models(
+    options: DemoOptions,
     base: BaseModel,
     images: DemoImages,
     vectors: Mapping[str, Path],
     merged_models: Mapping[str, Path],
-    folder: Path,
-    device: torch.device,
 ) -> SimulationResult:
-    """Evaluate the base model, each hospital's local model and the merged models on the common test set.
+    """Evaluate the base model, each hospital's local model, the merged models and zero vectors on the test set.
 
     Args:
         vectors: each hospital's vector file.
         merged_models: weights files by their name in the table. The last one is the released model.
-        folder: for temporary files.
     """
-    test = ImageDataset(images.test, base.classes).decode(base.input)
-    with tempfile.TemporaryDirectory(dir=folder) as temporary:
-        evaluator = Evaluator(base, test, Path(temporary), device)
+    partition = Partition(base.classes, images.hospitals, images.reference, images.test)
+    settings = load_agent_settings(None, {"training.seed": options.seed, "training.device": options.device})
+    with (
+        tempfile.TemporaryDirectory(dir=options.output) as temporary,
+        (options.output / "comparison.log").open("w", encoding="utf-8") as log,
+        redirect_stdout(log),
+    ):
+        federation = load_federation(Path(temporary), partition, base, settings, PolicyOptions(method=options.method))
+        evaluator = federation.evaluator
 
         def evaluate(kind: RowKind, model: str, weights: Path) -> Row:
             return evaluator.row(kind, model, evaluator.test_logits(weights))
@@ -49,30 +53,34 @@ def compare_models(
         if images.reference:  # without them, the base model's head is random
             rows.append(evaluate(RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
         for hospital, vector in vectors.items():
-            local_weights = Path(temporary) / f"{hospital}.safetensors"
-            write_local_weights(local_weights, base, vector)
-            rows.append(evaluate(RowKind.ALONE, alone_name(hospital), local_weights))
+            rows.append(evaluate(RowKind.ALONE, alone_name(hospital), federation.local_model(vector)))
         for model, weights in merged_models.items():
             rows.append(evaluate(RowKind.MERGED, model, weights))
-    return evaluator.result(rows)
+        control = Experiment(federation).run([RowKind.ZERO])
+    return evaluator.result([*rows, *control.rows], control.notes)
 
 
 def verdict(result: SimulationResult) -> str:
-    """Compare the released model with the best single hospital. A difference whose interval includes 0 is a tie."""
+    """Compare the released model with the best single hospital, and with zero vectors."""
     released = result.merged
     best = result.best_hospital("balanced_accuracy")
     assert released is not None and best is not None  # noqa: S101, PT018  `compare_models` evaluates both
-    difference = released.difference(best, "balanced_accuracy")
+    comparisons = [_compare(released, best, f"the best hospital's own model ({best.model})")]
+    controls = (row for row in result.rows if row.kind is RowKind.ZERO)
+    comparisons += [_compare(released, row, "zero vectors, with which only the head is refitted") for row in controls]
+    return "\n  ".join(["In points of balanced accuracy, the released model", *comparisons])
+
+
+def _compare(model: Row, baseline: Row, description: str) -> str:
+    """Say how a model compares with a baseline. A difference whose interval includes 0 is a tie."""
+    difference = model.difference(baseline, "balanced_accuracy")
     if difference.low > 0:
         outcome = "is better than"
     elif difference.high < 0:
         outcome = "is worse than"
     else:
         outcome = "ties with"
-    return (
-        f"The released model {outcome} the best hospital's own model ({best.model}):\n"
-        f"{format_difference(difference)} points of balanced accuracy."
-    )
+    return f"{outcome} {description}: {format_difference(difference)}"
 
 
 def write_report(result: SimulationResult, seconds: Mapping[Step, float], folder: Path) -> None:

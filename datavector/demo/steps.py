@@ -22,6 +22,7 @@ class Step(StrEnum):
     TRAINING = "training and upload"
     MERGE = "first model"
     WITHDRAWAL = "withdrawal"
+    RETRAINING = "retraining"
     EVALUATION = "visits"
     HEAD_REFIT = "better model"
     RELEASE = "release"

@@ -20,14 +20,16 @@ import torch
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
+from aggregator.store.inbox import Inbox
 from datavector.api.release import Release
 from datavector.data import ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.demo import preparation, report
-from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_for_model
+from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_for_inbox, wait_for_model
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.errors import NotReady
 from datavector.release.predict import Model
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
@@ -63,15 +65,12 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
 
     deployment = LocalDeployment(output / "sites", output / "certs")
     with (
-        deployment.aggregator(base.path, preparation.merge_policy(options, base)) as store_folder,
+        deployment.aggregator(base.path, preparation.merge_policy(options, base, len(hospitals))) as store_folder,
         closing(SqliteRegistry(store_folder / REGISTRY_FILE)) as registry,
     ):
         consortium = Consortium(options, deployment, registry, Store(store_folder, read_only=True))
-        with steps.run(
-            Step.TRAINING, f"Local training, one hospital at a time, {format_count(options.epochs, 'epoch')}"
-        ):
-            for hospital in hospitals:
-                consortium.train(hospital, images)
+        with steps.run(Step.TRAINING, f"Local training, {format_count(options.epochs, 'epoch')}"):
+            consortium.train(images)
         with steps.run(Step.MERGE, "Merging"):
             model = consortium.merge(hospitals, f"Merged, {len(hospitals)} hospitals")
         if options.withdrawal:
@@ -79,6 +78,8 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             with steps.run(Step.WITHDRAWAL, f"Withdrawal: {leaving} takes its data vector back"):
                 consortium.withdraw(leaving, hospitals)
                 model = consortium.merge(hospitals, f"Merged, after {leaving} withdrew")
+        with steps.run(Step.RETRAINING, "Retraining from the merged model"):
+            model = consortium.retrain(model, hospitals)
         with steps.run(Step.EVALUATION, "Federated evaluation"):
             consortium.evaluate(hospitals)
             print_detail("The hospitals connected again and evaluated the merged model on their own images")
@@ -94,13 +95,14 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
     with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
         vectors = {hospital: deployment.state_folder(hospital) / "vector.safetensors" for hospital in images.hospitals}
         with spinner(lambda: "evaluating"):
-            result = report.compare_models(base, images, vectors, consortium.merged_models, output, device)
+            result = report.compare_models(options, base, images, vectors, consortium.merged_models)
         print_detail(str(result))
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
     _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
     if example is not None:
         _print_predict_command(output, example)
+    _print_web_page_command(output, store_folder)
 
 
 @dataclass(frozen=True)
@@ -117,21 +119,24 @@ class Consortium:
     store: Store
     merged_models: dict[str, Path] = field(default_factory=dict)
 
-    def train(self, hospital: str, images: DemoImages) -> None:
-        """Configure a hospital's agent, and run it once: it fine-tunes the base model and uploads its vector."""
+    def train(self, images: DemoImages) -> None:
+        """Configure the hospitals' agents, and run each once: it fine-tunes the base model and uploads its vector."""
         options = self.options
-        manifest = self.deployment.folder / hospital / "manifest.csv"
-        write_manifest(manifest, images.hospitals[hospital], folder=options.output)
-        # Without `again`, hospitals do not retrain from the merged model, which would double the training time.
+        hospitals = [*images.hospitals]
+        # Without `again`, an agent retrains only when the demo asks it to.
         training = {"epochs": options.epochs, "seed": options.seed, "again": False, "device": options.device}
         about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
-        self.deployment.write_agent(hospital, manifest, training, about)
-        with spinner(partial(self.deployment.last_log_line, hospital)):
-            self.deployment.run([hospital], "agent", "--once", "--set", "visits.enabled=false")
-        megabytes = (self.deployment.state_folder(hospital) / "vector.safetensors").stat().st_size / 1e6
-        print_detail(
-            f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
-        )
+        for hospital in hospitals:
+            manifest = self.deployment.folder / hospital / "manifest.csv"
+            write_manifest(manifest, images.hospitals[hospital], folder=options.output)
+            self.deployment.write_agent(hospital, manifest, training, about)
+        with spinner(partial(self.deployment.last_log_line, hospitals)):
+            self.deployment.run(hospitals, "agent", "--once", "--set", "visits.enabled=false")
+        for hospital in hospitals:
+            megabytes = (self.deployment.state_folder(hospital) / "vector.safetensors").stat().st_size / 1e6
+            print_detail(
+                f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
+            )
 
     def merge(self, hospitals: Sequence[str], row_name: str) -> ModelVersion:
         """Wait for the model of all these hospitals. If a vector is held for lack of a cohort, let others retrain."""
@@ -142,10 +147,10 @@ class Consortium:
                 break
             # `alone` hospitals wait for a cohort partner. `parted` ones have lost theirs, and must retrain.
             merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
-            retraining = [*status.parted, *merged][:2] if status.parted else merged[:1]
-            with spinner(lambda: "retraining"):
-                self.deployment.run(retraining, "agent", "--once", "--set", "training.again=true")
-            print_detail(f"{' and '.join(retraining)} retrained, because vectors enter a model only in cohorts of two")
+            retrained = self._ask_to_retrain([*status.parted, *merged][:2] if status.parted else merged[:1])
+            if not retrained:
+                raise NotReady("no hospital completes a cohort", remedy=f"see the logs in {self.deployment.folder}")
+            print_detail(f"{' and '.join(retrained)} retrained, because vectors enter a model only in cohorts of two")
         print_detail(f"Model {model.name} ({', '.join(model.hospitals)}) is ready")
         self._keep_weights(model, row_name)
         return model
@@ -158,6 +163,23 @@ class Consortium:
         print_detail(f"Revoked every model that contains {leaving}'s vector")
         if status.parted:
             print_detail(f"Removed {', '.join(status.parted)} too: dropping only {leaving}'s vector would reveal it")
+
+    def retrain(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
+        """Let the hospitals fine-tune the merged model, and wait for the merge of their new vectors."""
+        retrained = self._ask_to_retrain(hospitals)
+        if not retrained:
+            print_detail("Skipped: no hospital retrains from this model")
+            return model
+        print_detail(f"{format_list(retrained)} fine-tuned the merged model, and uploaded new data vectors")
+        with spinner(lambda: "the aggregator is merging"):
+            newest, status = wait_for_cohorts(self.registry, hospitals)
+        if status.alone:
+            print_detail(f"Not merged, for lack of a cohort: the new vectors of {format_list(status.alone)}")
+        if newest is None or newest.spec.body == model.spec.body:
+            return model
+        print_detail(f"Model {newest.name} (generation {newest.spec.generation}) is ready")
+        self._keep_weights(newest, "Merged, after retraining")
+        return newest
 
     def evaluate(self, hospitals: Sequence[str]) -> None:
         """Run the agents again: each evaluates the newest model, and uploads results and feature statistics."""
@@ -172,7 +194,8 @@ class Consortium:
             return model
 
         def has_all_statistics(version: ModelVersion) -> bool:
-            return {visit.hospital for visit in version.spec.visits} == contributors
+            visitors = {visit.hospital for visit in version.spec.visits}
+            return version.spec.body == model.spec.body and visitors == contributors
 
         with spinner(lambda: "the aggregator is refitting"):
             refitted = wait_for_model(self.registry, has_all_statistics)
@@ -190,6 +213,15 @@ class Consortium:
             wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
             self.deployment.run([hospital], "release", "fetch", "--output", str(self.options.output / "release"))
         print_detail(f"{hospital} downloaded {model.name} and verified its signature")
+
+    def _ask_to_retrain(self, hospitals: Sequence[str]) -> list[str]:
+        """Run these hospitals' agents with retraining enabled, and return those that have uploaded a vector."""
+        earlier = {vector.name for vector in self.registry.vectors()}
+        with spinner(partial(self.deployment.last_log_line, hospitals)):
+            self.deployment.run(hospitals, "agent", "--once", "--set", "training.again=true")
+            wait_for_inbox(Inbox(self.store.root))
+        uploaders = {vector.spec.hospital for vector in self.registry.vectors() if vector.name not in earlier}
+        return [hospital for hospital in hospitals if hospital in uploaders]
 
     def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
         """Copy a model's weights for the final table, because the aggregator may delete them before that."""
@@ -275,6 +307,11 @@ def _print_predict_command(output: Path, example: ImageRecord) -> None:
     paths = (output / "certs" / "ca.crt", output / "release", example.path)
     command = shlex.join([*_program(), "predict", "--ca", *map(_short_path, paths)])
     print_text(f"\nTry the model on a test image that it classifies correctly ({example.label}):\n  {command}")
+
+
+def _print_web_page_command(output: Path, store: Path) -> None:
+    command = shlex.join([*_program(), "serve", _short_path(store), "--ca", _short_path(output / "certs" / "ca.crt")])
+    print_text(f"\nSee the coordinator's web page at http://127.0.0.1:8000, while this runs:\n  {command} --web")
 
 
 def _program() -> list[str]:

@@ -18,6 +18,9 @@ import pytest
 from PIL import Image
 from pydicom.pixels import apply_modality_lut
 
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.backbones.factory import DEFAULT
 from datavector.release.predict import predict
 from tests.dicom import write_dicom
 from tests.integration.conftest import draw_images
@@ -53,7 +56,9 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     assert {row["model"]: row["kind"] for row in report["models"]} == {
         "Base model": "site",
         **{f"{name} alone": "hospital" for name in ("north", "south-bank", "west")},
-        **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew", "Merged, head refitted"), "merged"),
+        **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew"), "merged"),
+        **dict.fromkeys(("Merged, after retraining", "Merged, head refitted"), "merged"),
+        "Control: zero vectors": "control",
     }
     assert all(0 <= row[figure] <= 1 for row in report["models"] for figure in ("accuracy", "balanced_accuracy"))
     assert report["test_images"] == len(list((folder / "images" / "test").rglob("*.dcm")))
@@ -62,7 +67,7 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     for name in ("north", "south-bank", "west"):
         assert re.search(rf"^ +{name} +24 images", output, re.MULTILINE)
         assert f"{name} fine-tuned the base model, uploaded a " in output
-    assert re.findall(r"^\[(\d)/9\]", output, re.MULTILINE) == list("123456789")
+    assert re.findall(r"^\[(\d+)/10\]", output, re.MULTILINE) == [str(number) for number in range(1, 11)]
     assert "synthetic" not in output
     assert (folder / "out" / "release" / "1" / "model.onnx").is_file()
     assert (folder / "out" / "report.png").stat().st_size > 1000
@@ -70,6 +75,8 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     (newest,) = re.findall(r"Model (\S+) is ready, with a head", output)
     release = json.loads((folder / "out" / "release" / "release.json").read_text())
     assert release["version"] == newest, "the release has the refitted head"
+    assert re.search(r"Model \S+ \(generation 1\) is ready", output)
+    assert output.rstrip().endswith("serve out/sites/aggregator/store --ca out/certs/ca.crt --web")
     assert release["about"] == {"purpose": "A demonstration on one machine, not for use with patients."}
     ((label, command),) = re.findall(r"classifies correctly \((\w+)\):\n(.+)", output)
     prediction = json.loads(subprocess.check_output(shlex.split(command), cwd=folder, env=ENVIRONMENT))
@@ -77,6 +84,14 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     logs = "".join(log.read_text() for log in folder.rglob("*log"))
     assert "Traceback" not in logs
     assert PATIENT_ID_PREFIX not in logs
+
+
+def test_demo_base_model_has_default_recipe(finished_demo: tuple[Path, str]):
+    folder, _ = finished_demo
+    base = BaseModel.load(folder / "out" / "base")
+    if base.architecture != DEFAULT:
+        pytest.skip("the default network's weights cannot be downloaded")
+    assert base.recipe == full_fine_tuning_recipe(any_orientation=False)
 
 
 def test_demo_model_predicts_from_dicom_measured_values(finished_demo: tuple[Path, str]):
