@@ -144,6 +144,7 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
     torch.testing.assert_close(random_states(), states_before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["full", "blocks"])
 def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)
