@@ -15,7 +15,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
 from datavector.release import CARD_ITEMS_FILE, DESCRIPTION_FILE, MODEL_FILE
-from datavector.release.evaluation import pool_scores
+from datavector.release.evaluation import evaluate_reference_set, pool_scores
 from datavector.release.export import ServedNetwork, torch_logits
 from datavector.release.onnx_graph import extract_features
 from datavector.release.onnx_session import open_model
@@ -125,6 +125,13 @@ def test_finding_metrics_use_only_annotated_patients(evaluated_release: Path) ->
     assert north["balancedAccuracy"] == pytest.approx((15 / 25 + 1) / 2)
     assert overall["balancedAccuracy"] == pytest.approx(((25 / 45 + 1) / 2 + (18 / 28 + 1) / 2) / 2, abs=1e-4)
     assert overall["balancedMargin"] > 0.05, "both findings are measured on the same patients"
+
+
+def test_balanced_accuracy_omits_finding_without_positives() -> None:
+    both = evaluate_reference_set(hospital_result(15, 0, num_correct=35).counts)["site"]
+    only_effusion = evaluate_reference_set(hospital_result(15, -1, num_correct=35).counts)["site"]
+    assert both["balancedAccuracy"] == pytest.approx((20 / 25 + 1) / 2)
+    assert both["balancedMargin"] == only_effusion["balancedMargin"]
 
 
 def test_pool_scores_does_not_cap_only_hospital_annotating_a_finding() -> None:
