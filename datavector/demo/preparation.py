@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -74,10 +74,10 @@ def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
     print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {folder}")
 
 
-def merge_policy(options: DemoOptions, base: BaseModel, num_hospitals: int) -> dict[str, object]:
+def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
     # One cohort of all hospitals saves the merges of intermediate versions, but would not survive a withdrawal.
-    cohort_size = 2 if options.withdrawal else num_hospitals
+    cohort_size = 2 if options.withdrawal else len(hospitals)
     about = {"purpose": PURPOSE}
     if options.data is None:
         about = {
@@ -91,6 +91,7 @@ def merge_policy(options: DemoOptions, base: BaseModel, num_hospitals: int) -> d
         "metadata": {"name": "demo"},
         "spec": {
             "baseModelRef": base.name,
+            "expectedMembers": hospitals,
             "about": about,
             "method": {"name": options.method},
             "trigger": {"minHospitals": cohort_size, "together": cohort_size, "quietPeriodSeconds": 1},

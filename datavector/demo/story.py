@@ -65,7 +65,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
 
     deployment = LocalDeployment(output / "sites", output / "certs")
     with (
-        deployment.aggregator(base.path, preparation.merge_policy(options, base, len(hospitals))) as store_folder,
+        deployment.aggregator(base.path, preparation.merge_policy(options, base, hospitals)) as store_folder,
         closing(SqliteRegistry(store_folder / REGISTRY_FILE)) as registry,
     ):
         consortium = Consortium(options, deployment, registry, Store(store_folder, read_only=True))
