@@ -16,7 +16,7 @@ from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from aggregator.store.inbox import Inbox
-from datavector.errors import DataVectorError, NotReady
+from datavector.errors import DataError, DataVectorError, NotReady
 from datavector.utils.child_python import python_module
 from datavector.utils.cpu_memory import available_cores
 
@@ -110,6 +110,14 @@ class LocalDeployment:
     def state_folder(self, hospital: str) -> Path:
         return self.folder / hospital / "state"
 
+    def vector(self, hospital: str) -> Path:
+        """Return the file of the vector that a hospital has trained from the base model."""
+        path = self.state_folder(hospital) / "vector.safetensors"
+        if not path.is_file():
+            remedy = f"give it more images of each class, or a larger --images; see {self._log(hospital)}"
+            raise DataError(f"{hospital} has too few images to train", remedy=remedy)
+        return path
+
     def last_log_line(self, hospitals: Sequence[str]) -> str:
         """Return the newest line of these hospitals' logs, with the hospital's name instead of the timestamp."""
         log = max(filter(Path.is_file, map(self._log, hospitals)), key=os.path.getmtime, default=None)
@@ -169,7 +177,7 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
         if any(version.status.phase is Phase.PENDING for version in versions):
             return False
         newest = newest_ready(versions)
-        last_uploads = {vector.spec.hospital: vector.name for vector in vectors}
+        last_uploads = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
         merged = [hospital for hospital, name in last_uploads.items() if newest and name in newest.vector_names]
         return set(hospitals) <= {*merged, *policy.status.alone, *policy.status.parted}
 

@@ -76,8 +76,6 @@ def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
 
 def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
-    # One cohort of all hospitals saves the merges of intermediate versions, but would not survive a withdrawal.
-    cohort_size = 2 if options.withdrawal else len(hospitals)
     about = {"purpose": PURPOSE}
     if options.data is None:
         about = {
@@ -94,6 +92,14 @@ def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]
             "expectedMembers": hospitals,
             "about": about,
             "method": {"name": options.method},
-            "trigger": {"minHospitals": cohort_size, "together": cohort_size, "quietPeriodSeconds": 1},
+            "trigger": _trigger(options, len(hospitals)),
         },
     }
+
+
+def _trigger(options: DemoOptions, num_hospitals: int) -> dict[str, int]:
+    """Wait for all hospitals, which saves the merges of intermediate versions, unless one is going to withdraw."""
+    trigger = {"minHospitals": 2 if options.withdrawal else num_hospitals, "quietPeriodSeconds": 1}
+    if options.method != "krum":  # it releases a single vector, and so allows no cohorts
+        trigger["together"] = trigger["minHospitals"]
+    return trigger

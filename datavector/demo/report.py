@@ -33,6 +33,7 @@ def compare_models(
     """Evaluate the base model, each hospital's local model, the merged models and zero vectors on the test set.
 
     Args:
+        images: the zero vectors are those of its hospitals.
         vectors: each hospital's vector file.
         merged_models: weights files by their name in the table. The last one is the released model.
     """

@@ -11,7 +11,7 @@ import shutil
 import sysconfig
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -82,7 +82,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             model = consortium.retrain(model, hospitals)
         with steps.run(Step.EVALUATION, "Federated evaluation"):
             consortium.evaluate(hospitals)
-            print_detail("The hospitals connected again and evaluated the merged model on their own images")
+            print_detail("The hospitals evaluated the merged model on their own images, and sent feature statistics")
         with steps.run(Step.HEAD_REFIT, "Refitting the classification head"):
             model = consortium.refit_head(model, hospitals)
         with steps.run(Step.RELEASE, "Release"):
@@ -93,9 +93,10 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             example = _find_correctly_classified(release, images.test)
 
     with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
-        vectors = {hospital: deployment.state_folder(hospital) / "vector.safetensors" for hospital in images.hospitals}
+        vectors = {hospital: deployment.vector(hospital) for hospital in images.hospitals}
         with spinner(lambda: "evaluating"):
-            result = report.compare_models(options, base, images, vectors, consortium.merged_models)
+            remaining = replace(images, hospitals={hospital: images.hospitals[hospital] for hospital in hospitals})
+            result = report.compare_models(options, base, remaining, vectors, consortium.merged_models)
         print_detail(str(result))
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
@@ -130,13 +131,15 @@ class Consortium:
             manifest = self.deployment.folder / hospital / "manifest.csv"
             write_manifest(manifest, images.hospitals[hospital], folder=options.output)
             self.deployment.write_agent(hospital, manifest, training, about)
-        with spinner(partial(self.deployment.last_log_line, hospitals)):
-            self.deployment.run(hospitals, "agent", "--once", "--set", "visits.enabled=false")
-        for hospital in hospitals:
-            megabytes = (self.deployment.state_folder(hospital) / "vector.safetensors").stat().st_size / 1e6
-            print_detail(
-                f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
-            )
+        # Before a withdrawal they take turns, because the order of uploads decides who shares a cohort.
+        for group in [[hospital] for hospital in hospitals] if options.withdrawal else [hospitals]:
+            with spinner(partial(self.deployment.last_log_line, group)):
+                self.deployment.run(group, "agent", "--once", "--set", "visits.enabled=false")
+            for hospital in group:
+                megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
+                print_detail(
+                    f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
+                )
 
     def merge(self, hospitals: Sequence[str], row_name: str) -> ModelVersion:
         """Wait for the model of all these hospitals. If a vector is held for lack of a cohort, let others retrain."""
@@ -168,7 +171,7 @@ class Consortium:
         """Let the hospitals fine-tune the merged model, and wait for the merge of their new vectors."""
         retrained = self._ask_to_retrain(hospitals)
         if not retrained:
-            print_detail("Skipped: no hospital retrains from this model")
+            print_detail("Skipped: only DINOv2 and timm models are retrained, once; the hospitals' logs say more")
             return model
         print_detail(f"{format_list(retrained)} fine-tuned the merged model, and uploaded new data vectors")
         with spinner(lambda: "the aggregator is merging"):

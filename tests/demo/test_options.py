@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from aggregator.resources.policy import MergePolicy
+from datavector.demo.deployment import LocalDeployment
 from datavector.demo.options import DemoOptions, validate
+from datavector.demo.preparation import merge_policy
 from datavector.demo.sources import DemoImages
-from datavector.errors import UsageError
+from datavector.errors import DataError, UsageError
+from datavector.merge import method_names
 from datavector.simulation.partition import hospital_names
 
 HEADER = "file,label,split,site,clinic"
@@ -58,6 +63,19 @@ def test_hospital_names_are_normalized_for_certificates_and_reported(tmp_path: P
     assert "koln-sud for 'Köln Süd'" in note
     assert "vidir-modern for 'vidir_modern'" in note
     assert "north" not in note
+
+
+@pytest.mark.parametrize("withdrawal", [False, True])
+@pytest.mark.parametrize("method", ["auto", *method_names()])
+def test_demo_policy_is_valid_with_every_merge_method(method: str, withdrawal: bool):
+    options = SimpleNamespace(method=method, withdrawal=withdrawal, data=None)
+    MergePolicy.parse(merge_policy(options, SimpleNamespace(name="base"), ["north", "south", "east"])).spec.check()
+
+
+def test_hospital_without_vector_is_reported_with_its_log(tmp_path: Path):
+    with pytest.raises(DataError, match="north has too few images to train") as caught:
+        LocalDeployment(tmp_path, tmp_path).vector("north")
+    assert str(tmp_path / "north.log") in caught.value.remedy
 
 
 def test_colliding_hospital_names_get_numeric_suffix():
