@@ -5,8 +5,8 @@
     python -m bench.data_vectors DATA --output RESULTS knee-0 --rows                      # only the table
     python -m bench.data_vectors DATA --output OTHERS knee-0 --blocks 2
 
-A run is a consortium of `bench.consortia` and a seed. It resumes where it was stopped. Hospitals have default settings,
-so a third of their patients do not train. Differences are paired, with 95% bootstrap intervals over test patients.
+A run is a consortium of `bench.consortia` and a seed. It resumes where it was stopped. Hospitals have default settings.
+Differences are paired, with 95% bootstrap intervals over test patients.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Sum of the N vectors divided by sqrt(N), which keeps about the norm of a single vector for any N.
 
 The plain sum (arXiv 2408.13038) moves the weights farther with every hospital, and the mean moves them less.
-docs/benchmarks.md#accuracy has measurements.
 """
 
 from __future__ import annotations
