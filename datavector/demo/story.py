@@ -171,7 +171,7 @@ class Consortium:
         """Let the hospitals fine-tune the merged model, and wait for the merge of their new vectors."""
         retrained = self._ask_to_retrain(hospitals)
         if not retrained:
-            print_detail("Skipped: only DINOv2 and timm models are retrained, once; the hospitals' logs say more")
+            print_detail("Skipped: no hospital has retrained. With DINOv2 or timm, the hospitals' logs say why")
             return model
         print_detail(f"{format_list(retrained)} fine-tuned the merged model, and uploaded new data vectors")
         with spinner(lambda: "the aggregator is merging"):
