@@ -82,7 +82,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             model = consortium.retrain(model, hospitals)
         with steps.run(Step.EVALUATION, "Federated evaluation"):
             consortium.evaluate(hospitals)
-            print_detail("The hospitals evaluated the merged model on their own images, and sent feature statistics")
+            print_detail("The hospitals evaluated the merged model on their own images")
         with steps.run(Step.HEAD_REFIT, "Refitting the classification head"):
             model = consortium.refit_head(model, hospitals)
         with steps.run(Step.RELEASE, "Release"):
