@@ -19,6 +19,7 @@ from datavector.simulation.federation import Federation, Generation, NoModel
 from datavector.simulation.hospital import Hospital
 from datavector.simulation.options import DEFAULT_ROUNDS, RowKind
 from datavector.simulation.pooled import PooledTraining
+from datavector.simulation.progress import TotalProgress
 from datavector.simulation.results import HospitalGain, Row, SimulationResult, Uploads, format_estimate
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
@@ -133,22 +134,16 @@ class Experiment:
 
     def _run_steps(self, steps: list[Step]) -> None:
         """Run steps under one progress bar."""
-        total = round(sum(step.cost for step in steps))
-        done = 0.0
         with progress("simulation") as show:
-
-            def show_part(cost: float, part: int, parts: int) -> None:
-                show(round(done + cost * part / parts), total)
-
+            total = TotalProgress(show, sum(step.cost for step in steps))
             for number, step in enumerate(steps, start=1):
                 print_line(f"[{number}/{len(steps)}] {step.label}")
-                show_part(step.cost, 0, 1)
-                try:
-                    step.run(partial(show_part, step.cost))
-                except (NoModel, ArtifactError) as error:
-                    self._failures[step.label] = error
-                    print_line(f"      failed: {error.message}")
-                done += step.cost
+                with total.step(step.cost) as show_step:
+                    try:
+                        step.run(show_step)
+                    except (NoModel, ArtifactError) as error:
+                        self._failures[step.label] = error
+                        print_line(f"      failed: {error.message}")
                 if step.kind is not None and step.result.is_file():
                     print_line(f"      accuracy, %: {format_estimate(self._row(step).accuracy)}")
 
