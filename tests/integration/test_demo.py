@@ -22,6 +22,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.release.predict import predict
+from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.dicom import write_dicom
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, Process, members, until
@@ -40,7 +41,7 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
     demo = Process(
         [
             "tests.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
-            "--values", "measured", "--epochs", "1", "--withdrawal", "--output", "out",
+            "--architecture", ARCHITECTURE, "--values", "measured", "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",
     )  # fmt: skip
@@ -86,14 +87,6 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     assert PATIENT_ID_PREFIX not in logs
 
 
-def test_demo_base_model_has_default_recipe(finished_demo: tuple[Path, str]):
-    folder, _ = finished_demo
-    base = BaseModel.load(folder / "out" / "base")
-    if base.architecture != DEFAULT:
-        pytest.skip("the default network's weights cannot be downloaded")
-    assert base.recipe == full_fine_tuning_recipe(any_orientation=False)
-
-
 def test_demo_model_predicts_from_dicom_measured_values(finished_demo: tuple[Path, str]):
     folder, _ = finished_demo
     release = folder / "out" / "release"
@@ -132,7 +125,7 @@ def test_demo_output_folder_works_after_being_moved(finished_demo: tuple[Path, s
         moved.rename(folder / "out")
 
 
-def test_ctrl_c_stops_all_demo_processes(tmp_path: Path):
+def test_demo_starts_with_default_recipe_and_ctrl_c_stops_all_processes(tmp_path: Path):
     write_images(tmp_path / "images", with_reference_set=False)
     demo = Process(["demo", "--data", "images", "--split-column", "site", "--output", "out"], tmp_path / "log")
     try:
@@ -145,6 +138,10 @@ def test_ctrl_c_stops_all_demo_processes(tmp_path: Path):
         assert "delivered" not in (tmp_path / "out/sites/north.log").read_text()
     finally:
         demo.clear()
+    base = BaseModel.load(tmp_path / "out" / "base")
+    if base.architecture != DEFAULT:
+        pytest.skip("the default network's weights cannot be downloaded")
+    assert base.recipe == full_fine_tuning_recipe(any_orientation=False)
 
 
 def write_images(folder: Path, *, with_reference_set: bool) -> None:

@@ -6,16 +6,19 @@ from dataclasses import replace
 import pytest
 
 from datavector.utils.fs import sha256_file
+from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.integration.conftest import draw_images
 from tests.integration.processes import until
 
 HOSPITALS = ("north", "south")
+LAST_BLOCKS = ("--architecture", ARCHITECTURE, "--blocks", "1", "--epochs", "1")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recipe", [("--blocks", "1", "--epochs", "1"), ()], ids=["last blocks", "default recipe"])
+@pytest.mark.parametrize("recipe", [LAST_BLOCKS, ()], ids=["last blocks", "default recipe"])
 def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consortium, tmp_path):
     consortium = replace(new_consortium, base=tmp_path / "base", data=tmp_path / "data", training={"epochs": 1})
+    consortium.program = ("tests.forked", "datavector")
     for seed, name in enumerate((*HOSPITALS, "test")):
         draw_images(consortium.data / name, seed=seed, images=30)
     consortium.start(
