@@ -58,7 +58,8 @@ def with_current_code(checkout: Path, tree: Path) -> Path:
     shutil.copytree(checkout, tree, ignore=lambda folder, _: (*PACKAGES, "tests") if Path(folder) == checkout else ())
     for name in PACKAGES:
         (tree / name).symlink_to(ROOT / name)
-    shutil.copytree(ROOT / "tests", tree / "tests")
+    # Another test run may be renaming files in __pycache__.
+    shutil.copytree(ROOT / "tests", tree / "tests", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", tree)
     for file in TESTS:
         shutil.copy(checkout / file, tree / file)
