@@ -8,23 +8,34 @@ from __future__ import annotations
 import runpy
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from tests import forking
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
+AGENT = ["datavector", "agent"]
 
-def popen(command: Sequence[str], **options: Any) -> Any:
-    child = command[command.index("-m") + 1 :] if "-m" in command else []
-    if list(child[:2]) == ["datavector", "agent"]:
-        command = [sys.executable, "-m", "tests.forked", *child]
-    return forking.popen(command, **options)
+
+def patch_process(wrap: Callable[[list[str]], list[str]]) -> None:
+    """Register `dinov2_tiny` in this process, and fork its Python subprocesses.
+
+    Args:
+        wrap: gets the module and arguments of a subprocess, and returns those to run instead.
+    """
+
+    def popen(command: Sequence[str], **options: Any) -> Any:
+        if "-m" in command:
+            module_index = command.index("-m") + 1
+            command = [*command[:module_index], *wrap([*command[module_index:]])]
+        return forking.popen(command, **options)
+
+    subprocess.Popen = popen  # type: ignore[assignment,misc]
+    DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
 
 
 if __name__ == "__main__":
-    subprocess.Popen = popen  # type: ignore[assignment,misc]
-    DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
+    patch_process(lambda child: ["tests.forked", *child] if child[:2] == AGENT else child)
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

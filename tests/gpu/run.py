@@ -9,17 +9,12 @@ ends with a line that says where its matrix products ran. The architecture `dino
 from __future__ import annotations
 
 import runpy
-import subprocess
 import sys
-from collections.abc import Sequence
-from typing import Any
 from unittest.mock import patch
 
 from torch import distributed
 
-from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from tests import forking
-from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
+from tests.forked import AGENT, patch_process
 from tests.gpu.emulator import emulated_gpu
 from tests.gpu.monitor import GpuMonitor
 
@@ -31,16 +26,14 @@ def main() -> None:
     hardware, *arguments = sys.argv[1:]
     module = arguments.pop(0) if arguments[0] == WORKER else "datavector"
 
-    def popen(command: Sequence[str], **options: Any) -> Any:
-        child = command[command.index("-m") + 1 :] if "-m" in command else [""]
+    def on_same_hardware(child: list[str]) -> list[str]:
         if child[0] == WORKER:
-            command = [sys.executable, "-m", "tests.gpu.run", hardware, *child]
-        elif list(child[:2]) == ["datavector", "agent"]:
-            command = [sys.executable, "-m", "tests.gpu.run", hardware, *child[1:]]
-        return forking.popen(command, **options)
+            return ["tests.gpu.run", hardware, *child]
+        if child[:2] == AGENT:
+            return ["tests.gpu.run", hardware, *child[1:]]
+        return child
 
-    subprocess.Popen = popen  # type: ignore[assignment,misc]
-    DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
+    patch_process(on_same_hardware)
     sys.argv = [module, *arguments]
     count, _, model = hardware.rpartition("x")
     if hardware != REAL:
