@@ -62,6 +62,9 @@ def simulate(
     rounds: Annotated[
         int | None, _option(FEDERATION, "Add the row fedavg, with this many rounds. With --rows fedavg: 10.", min=1)
     ] = None,
+    fedavg_learning_rate: Annotated[
+        float | None, _option(FEDERATION, "Add the row fedavg, with this learning rate. Default: the other rows'.")
+    ] = None,
     policy: Annotated[str, _option(FEDERATION, "Name of the policy and its versions. Default: simulation.")] = (
         "simulation"
     ),
@@ -115,6 +118,7 @@ def simulate(
         method=method,
         generations=generations,
         rounds=rounds,
+        fedavg_learning_rate=fedavg_learning_rate,
         policy=policy,
         epochs=epochs,
         seed=seed,

@@ -18,7 +18,14 @@ from datavector.simulation.chart import draw_chart, draw_curves
 from datavector.simulation.curves import write_csv
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.notes import notes_on_test_set
-from datavector.simulation.options import DEFAULT_ROUNDS, PolicyOptions, RowKind, load_agent_settings, parse_rows
+from datavector.simulation.options import (
+    DEFAULT_ROUNDS,
+    FedAvgOptions,
+    PolicyOptions,
+    RowKind,
+    load_agent_settings,
+    parse_rows,
+)
 from datavector.simulation.partition import Sources, read_partition
 from datavector.simulation.results import SimulationResult
 from datavector.utils.console import print_line
@@ -40,6 +47,7 @@ def simulate(
     method: str = "auto",
     generations: int | None = None,
     rounds: int | None = None,
+    fedavg_learning_rate: float | None = None,
     policy: str = "simulation",
     epochs: int | None = None,
     seed: int | None = None,
@@ -64,7 +72,7 @@ def simulate(
         aggregator_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
         rows: of the table, from base, alone, sum, first, merged, zero, random, fedavg and pooled; by default all but
             fedavg.
-        rounds: of FedAvg, by default 10. Giving them adds the row fedavg.
+        rounds, fedavg_learning_rate: of FedAvg, by default 10 and the other rows' rate. Either adds the row fedavg.
         method, generations, policy: the MergePolicy's method, `generations.most` and name.
         epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the deal and the head.
         config: an agent's TOML file, whose tables `data`, `training` and `visits` apply to every hospital.
@@ -74,7 +82,10 @@ def simulate(
     Raises:
         DataVectorError: with a `message` and a `remedy`. The rows that were finished by then are saved.
     """
-    kinds = parse_rows(rows, rounds)
+    kinds = parse_rows(rows)
+    fedavg_options = FedAvgOptions(DEFAULT_ROUNDS if rounds is None else rounds, fedavg_learning_rate)
+    if rounds or fedavg_learning_rate:
+        kinds |= {RowKind.FEDAVG}
     paths = [user_path(data)] if isinstance(data, str | os.PathLike) else [user_path(path) for path in data]
     sources = Sources(paths, _path(test), _path(aggregator_images), hospital_column, hospitals, skew)
     policy_options = PolicyOptions(policy, method, generations)
@@ -114,7 +125,7 @@ def simulate(
             *notes_on_test_set(federation),
             *workspace.notes_on_training(federation, generations),
         ]
-        experiment = Experiment(federation, rounds or DEFAULT_ROUNDS, partition.titles)
+        experiment = Experiment(federation, fedavg_options, partition.titles)
         try:
             result = experiment.run(kinds)
         except Exception:

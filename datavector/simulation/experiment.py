@@ -17,11 +17,11 @@ from datavector.simulation.curves import load_curve
 from datavector.simulation.fedavg import FedAvg
 from datavector.simulation.federation import Federation, Generation, NoModel
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.options import DEFAULT_ROUNDS, RowKind
+from datavector.simulation.options import FedAvgOptions, RowKind
 from datavector.simulation.pooled import PooledTraining
 from datavector.simulation.progress import TotalProgress
 from datavector.simulation.results import HospitalGain, Row, SimulationResult, Uploads, format_estimate
-from datavector.utils.console import ProgressCallback, format_count, print_line, progress
+from datavector.utils.console import ProgressCallback, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
 BASE = "Base model"
@@ -76,12 +76,11 @@ class Experiment:
     """Trains, merges and evaluates what the chosen rows need, and nothing else.
 
     Attributes:
-        rounds: of FedAvg.
         titles: the table's names for hospitals, where they differ from those in the federation.
     """
 
     federation: Federation
-    rounds: int = DEFAULT_ROUNDS
+    fedavg_options: FedAvgOptions = field(default_factory=FedAvgOptions)
     titles: Mapping[str, str] = field(default_factory=dict)
     _generations: dict[int, Generation | DataVectorError] = field(default_factory=dict)
     _failures: dict[str, DataVectorError] = field(default_factory=dict)  # by the step's label
@@ -217,14 +216,14 @@ class Experiment:
         return Step(label, cost, federation.vector_path(name, generation), run, curves=[curve])
 
     def _fedavg_steps(self) -> Iterator[Step]:
-        fedavg = FedAvg(self.federation, self.rounds)
-        model = f"FedAvg, {format_count(self.rounds, 'round')}"
-        weights = fedavg.weights(self.rounds)
-        curves = [fedavg.curve(round_) for round_ in range(1, self.rounds + 1)]
+        fedavg = FedAvg(self.federation, self.fedavg_options)
+        model = self.fedavg_options.title
+        weights = fedavg.weights(fedavg.rounds)
+        curves = [fedavg.curve(round_) for round_ in range(1, fedavg.rounds + 1)]
         training = Step(f"Training: {model}", self._baseline_cost(), weights, fedavg.run, curves=curves)
         yield training
         step = self._baseline_evaluation(RowKind.FEDAVG, model, training)
-        yield replace(step, uploads=lambda: Uploads(self.rounds, self.rounds * _megabytes(weights)))
+        yield replace(step, uploads=lambda: Uploads(fedavg.rounds, fedavg.rounds * _megabytes(weights)))
 
     def _pooled_steps(self) -> Iterator[Step]:
         pooled = PooledTraining(self.federation)

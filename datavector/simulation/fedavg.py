@@ -18,9 +18,10 @@ import numpy as np
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
+from datavector.errors import UsageError
 from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.federation import Federation
-from datavector.simulation.options import RowKind
+from datavector.simulation.options import FedAvgOptions, RowKind
 from datavector.simulation.partition import prefix_data_errors
 from datavector.training.settings import RoundSettings, TrainSettings
 from datavector.training.train import TrainResult, train
@@ -32,11 +33,26 @@ class FedAvg:
     """A run of FedAvg among a federation's hospitals. Rounds are numbered from 1."""
 
     federation: Federation
-    rounds: int
+    options: FedAvgOptions
+
+    def __post_init__(self) -> None:
+        rate = self.options.learning_rate
+        limit = self.federation.base.recipe.max_learning_rate
+        if rate and rate > limit:  # the trainer would use the limit, and the row would name another rate
+            raise UsageError(
+                f"--fedavg-learning-rate is {rate}, above the base model's limit", remedy=f"give at most {limit}"
+            )
+
+    @property
+    def rounds(self) -> int:
+        return self.options.rounds
 
     @property
     def folder(self) -> Path:
-        return self.federation.folder / "fedavg" / f"{self.rounds}-rounds-{self.federation.total_epochs}-epochs"
+        name = f"{self.rounds}-rounds-{self.federation.total_epochs}-epochs"
+        if self.options.learning_rate:
+            name += f"-rate-{self.options.learning_rate}"
+        return self.federation.folder / "fedavg" / name
 
     def weights(self, round_: int) -> Path:
         """The file of the global model after a round. Only the latest is kept."""
@@ -79,6 +95,8 @@ class FedAvg:
         """
         hospital = self.federation.hospitals[name]
         shared = self.federation.settings.training.model_dump(include=TrainSettings.model_fields.keys() - {"epochs"})
+        if self.options.learning_rate:
+            shared["learning_rate"] = self.options.learning_rate
         settings = RoundSettings(
             **shared, round_index=round_ - 1, rounds=self.rounds, steps_per_round=self.steps_per_round(name)
         )

@@ -13,8 +13,10 @@ from pydantic import ValidationError
 from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
 from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.config import load_settings
 from datavector.errors import UsageError
+from datavector.utils.console import format_count
 
 PURPOSE = "The result of a simulation on one machine, not for use with patients."
 DEFAULT_ROUNDS = 10  # of FedAvg
@@ -34,25 +36,45 @@ class RowKind(StrEnum):
     POOLED = "pooled"
 
 
-def parse_rows(rows: str | Iterable[str] | None, rounds: int | None = None) -> frozenset[RowKind]:
-    """Parse names of rows, also several in one string with commas.
+@dataclass(frozen=True)
+class FedAvgOptions:
+    """The hyperparameters that only FedAvg has. One output folder can hold runs with different ones.
 
-    Args:
-        rows: None means all but FedAvg.
-        rounds: of FedAvg. Giving them requests its row.
+    Attributes:
+        learning_rate: the clients' peak rate; None is that of the other rows.
     """
-    if rounds is not None and (not isinstance(rounds, int) or rounds < 1):
-        raise UsageError(f"--rounds is {rounds!r}", remedy="give a whole number, 1 or more")
-    requested = {RowKind.FEDAVG} if rounds else set()
+
+    rounds: int = DEFAULT_ROUNDS
+    learning_rate: float | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.rounds, int) or self.rounds < 1:
+            raise UsageError(f"--rounds is {self.rounds!r}", remedy="give a whole number, 1 or more")
+        rate = self.learning_rate
+        if rate is not None and not (isinstance(rate, int | float) and 0 < rate <= MAX_LEARNING_RATE):
+            raise UsageError(
+                f"--fedavg-learning-rate is {rate!r}",
+                remedy="give a number above 0 and within the base model's limit, such as 2.5e-5",
+            )
+
+    @property
+    def title(self) -> str:
+        """The name of the row."""
+        title = f"FedAvg, {format_count(self.rounds, 'round')}"
+        return f"{title}, rate {self.learning_rate}" if self.learning_rate else title
+
+
+def parse_rows(rows: str | Iterable[str] | None) -> frozenset[RowKind]:
+    """Parse names of rows, also several in one string with commas. None means all but FedAvg."""
     if rows is None:
-        return frozenset(RowKind) - {RowKind.FEDAVG} | requested
+        return frozenset(RowKind) - {RowKind.FEDAVG}
     joined = rows if isinstance(rows, str) else ",".join(rows)
     names = {name.strip() for name in joined.split(",") if name.strip()}
     unknown = sorted(names - set(RowKind))
     if unknown or not names:
         problem = f"the table has no row {unknown[0]!r}" if unknown else "no row is chosen"
         raise UsageError(problem, remedy=f"choose --rows from: {','.join(RowKind)}")
-    return frozenset(map(RowKind, names)) | requested
+    return frozenset(map(RowKind, names))
 
 
 def load_agent_settings(config: Path | None, overrides: Mapping[str, Any]) -> AgentSettings:

@@ -170,12 +170,44 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
 
 
 @pytest.mark.parametrize(
-    "options", [{"rows": "best"}, {"method": "average"}, {"policy": "A B"}, {"epochs": -1}, {"rounds": 0}]
+    "options",
+    [
+        {"rows": "best"},
+        {"method": "average"},
+        {"policy": "A B"},
+        {"epochs": -1},
+        {"rounds": 0},
+        *({"fedavg_learning_rate": rate} for rate in (0, -1e-5, 2.5, float("nan"), "1e-5")),
+    ],
 )
 def test_invalid_simulate_options_are_rejected_before_writing_output(simulate, tmp_path, options):
     with pytest.raises(UsageError):
         simulate(**options)
     assert not (tmp_path / "out").exists()
+
+
+def test_fedavg_learning_rate_changes_only_fedavg_and_pairs_with_finished_rows(simulate, tmp_path):
+    options = {"rounds": 2, "generations": 0}
+    untuned = simulate(rows="merged", **options)
+    tuned = simulate(rows="merged", fedavg_learning_rate=2.5e-5, **options)
+    assert [row.model for row in tuned.rows] == ["Merged, generation 0", "FedAvg, 2 rounds, rate 2.5e-05"]
+    assert tuned.merged.auroc == untuned.merged.auroc
+    difference = tuned.to_dict()["rows"][1]["merged_minus_this"]["auroc"]["value"]
+    assert difference == pytest.approx(tuned.merged.auroc.value - tuned.rows[1].auroc.value, abs=1e-5)
+
+    def logits(folder, row):
+        return np.load(tmp_path / folder / f"work/logits/{row.model}, 1 epochs.npy")
+
+    settings = {"training.learning_rate": 2.5e-5}
+    control = simulate(rows="fedavg", settings=settings, output=tmp_path / "control", **options)
+    assert np.array_equal(logits("out", tuned.rows[1]), logits("control", control.rows[0]))
+    assert not np.array_equal(logits("out", tuned.rows[1]), logits("out", untuned.rows[1]))
+
+
+def test_fedavg_learning_rate_above_recipe_limit_is_rejected_before_training(simulate, tmp_path):
+    with pytest.raises(UsageError, match=r"at most 0\.0001"):
+        simulate(rows="alone", fedavg_learning_rate=2e-4)
+    assert not list((tmp_path / "out").glob("work/vectors/*"))
 
 
 def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(simulate, images, tmp_path):

@@ -13,7 +13,7 @@ from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.fedavg import FedAvg, average_weights
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.options import PolicyOptions, load_agent_settings
+from datavector.simulation.options import FedAvgOptions, PolicyOptions, load_agent_settings
 from datavector.simulation.pooled import PooledTraining
 from datavector.training.lr_schedule import BatchSchedule, warmup_cosine_lr
 from datavector.training.settings import RoundSettings, TrainSettings
@@ -57,7 +57,7 @@ def test_round_schedules_concatenate_to_batches_and_learning_rates_of_one_run():
 
 
 def test_fedavg_weights_clients_by_their_number_of_images(federation):
-    run = FedAvg(federation, rounds=1)
+    run = FedAvg(federation, FedAvgOptions(rounds=1))
     north, south = (read_tensors(federation.base, run.train_client(name, 1).weights) for name in SIZES)
     for actual, first, second in zip(read_tensors(federation.base, run.run()), north, south, strict=True):
         np.testing.assert_allclose(actual, (48 * first + 18 * second) / 66, rtol=1e-6, atol=1e-7)
@@ -70,7 +70,7 @@ def test_fedavg_aggregation_matches_flower(federation, tmp_path, inplace):
     from flwr.server import strategy
 
     base = federation.base
-    results = [FedAvg(federation, rounds=2).train_client(name, 1) for name in SIZES]
+    results = [FedAvg(federation, FedAvgOptions(rounds=2)).train_client(name, 1) for name in SIZES]
     average_weights(base, results, tmp_path / "average.safetensors")
 
     status = common.Status(common.Code.OK, "")
@@ -83,7 +83,7 @@ def test_fedavg_aggregation_matches_flower(federation, tmp_path, inplace):
 
 
 def test_fedavg_takes_the_steps_of_all_generations_under_one_schedule(federation):
-    run = FedAvg(federation, rounds=2)
+    run = FedAvg(federation, FedAvgOptions(rounds=2))
     steps = []
     run.run(lambda done, total: steps.append((done, total)))
     assert steps[-1] == (16, 16)  # 4 epochs of 3 steps, and of 1 step
@@ -97,12 +97,12 @@ def test_fedavg_gives_small_hospitals_the_minimum_steps_of_all_generations(feder
     federation = replace(federation, settings=load_agent_settings(None, {}))
     steps_per_generation = [federation.schedule(hospital).total_steps for hospital in federation.hospitals.values()]
     assert steps_per_generation == [150, 50]  # 50 passes each
-    assert [FedAvg(federation, rounds=10).steps_per_round(name) for name in SIZES] == [30, 10]
+    assert [FedAvg(federation, FedAvgOptions(rounds=10)).steps_per_round(name) for name in SIZES] == [30, 10]
 
 
 def test_fedavg_clients_train_the_averaged_head_after_the_first_round(federation):
     base = federation.base
-    run = FedAvg(federation, rounds=2)
+    run = FedAvg(federation, FedAvgOptions(rounds=2))
     average_weights(base, [run.train_client(name, 1) for name in SIZES], run.weights(1))
     with base.open_weights(run.weights(1)) as file:
         start = file.read(f"{base.head}.weight")
@@ -111,8 +111,8 @@ def test_fedavg_clients_train_the_averaged_head_after_the_first_round(federation
 
 
 def test_interrupted_fedavg_resumes_in_its_round_with_identical_weights(federation, tmp_path, monkeypatch):
-    expected = FedAvg(replace(federation, folder=tmp_path / "control"), rounds=3).run()
-    run = FedAvg(federation, rounds=3)
+    expected = FedAvg(replace(federation, folder=tmp_path / "control"), FedAvgOptions(rounds=3)).run()
+    run = FedAvg(federation, FedAvgOptions(rounds=3))
     trained_rounds = []
     train = fedavg.train
 
