@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import math
 from base64 import b64encode
+from functools import cache
 from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
@@ -40,8 +41,14 @@ class Script(NamedTuple):
 
 def render(template: Path, **values: object) -> str:
     """Render a template. The output is deterministic."""
+    return _environment(template.parent).get_template(template.name).render(values)
+
+
+@cache
+def _environment(folder: Path) -> Environment:
+    """The environment of a folder's templates. It keeps them compiled, which takes far longer than rendering."""
     environment = Environment(
-        loader=FileSystemLoader([template.parent, Path(__file__).parent]),
+        loader=FileSystemLoader([folder, Path(__file__).parent]),
         autoescape=select_autoescape(["html"]),
         undefined=StrictUndefined,
         trim_blocks=True,
@@ -49,7 +56,7 @@ def render(template: Path, **values: object) -> str:
         keep_trailing_newline=True,
     )
     environment.filters |= {"counted": format_count, "listed": format_list, "percent": percent, "escaped": escaped}
-    return environment.get_template(template.name).render(values)
+    return environment
 
 
 def png_data_url(image: NDArray[np.uint8]) -> str:
