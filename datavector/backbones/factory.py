@@ -256,10 +256,7 @@ def _build_timm(base: BaseModel, spec: TimmSpec) -> TimmClassifier:
 def _build_builtin(base: BaseModel) -> nn.Module:
     try:
         _require_supported(base.architecture)
-        has_layer_scale = bool(scaled_layers(base.layout.by_name))
-        network = _instantiate(
-            base.architecture, len(base.classes), base.input.size, base.head_seed, layer_scale=has_layer_scale
-        )
+        network = _allocate(base)
         load_weights(network, base, base.path / BASE_WEIGHTS_FILE)
         if base.start:
             load_weights(network, base, base.start)
@@ -275,6 +272,20 @@ def _build_builtin(base: BaseModel) -> nn.Module:
         if base.fast_bfloat16:
             network.allow_bfloat16_attention()
     return network
+
+
+def _allocate(base: BaseModel) -> nn.Module:
+    """Create a base model's network, whose weights must then be loaded.
+
+    DINOv2 has no tensor that the weights file lacks, so it skips the random initialisation, which is most of the work.
+    """
+    config = DINOV2_CONFIGS.get(base.architecture)
+    if config is None:
+        return _instantiate(base.architecture, len(base.classes), base.input.size, base.head_seed)
+    has_layer_scale = bool(scaled_layers(base.layout.by_name))
+    with torch.device("meta"):
+        network: nn.Module = Dinov2(config, len(base.classes), base.input.size, layer_scale=has_layer_scale)
+    return network.to_empty(device="cpu")
 
 
 def layer_depths(network: nn.Module, architecture: str) -> dict[str, int]:

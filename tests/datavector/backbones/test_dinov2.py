@@ -12,7 +12,13 @@ from datavector.backbones.factory import build_model, create_base, preprocess
 from datavector.errors import BaseModelError, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.training.inference import run_inference
-from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE, register_tiny_dinov2, transformers_state_dict
+from tests.datavector.training.dinov2 import (
+    ARCHITECTURE,
+    TINY_SHAPE,
+    register_tiny_dinov2,
+    small_base,
+    transformers_state_dict,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -224,3 +230,12 @@ def test_mismatched_dinov2_weights_are_rejected_and_leave_no_output(tmp_path):
     with pytest.raises(BaseModelError, match=r"missing: 1 tensor \(.*ln_1.weight\); unexpected: 1 .*register_tokens"):
         create_tiny_base(tmp_path / "base", weights=tmp_path / "w.safetensors")
     assert [path.name for path in tmp_path.iterdir()] == ["w.safetensors"]
+
+
+@pytest.mark.parametrize("blocks", [None, 2])
+def test_build_model_leaves_no_tensor_uninitialised(tmp_path, blocks):
+    base = small_base(tmp_path, ("benign", "malignant"), blocks=blocks)
+    network = build_model(base)
+    with base.open() as file:
+        for name, tensor in (*network.named_parameters(), *network.named_buffers()):
+            assert torch.equal(tensor, torch.from_numpy(file.read(name)))
