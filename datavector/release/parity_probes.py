@@ -125,7 +125,8 @@ def _draw_photograph(probe_index: int) -> NDArray[np.uint8]:
     (height, width) = PHOTOGRAPH_SHAPE
     colours = Image.fromarray(rng.integers(64, 192, (6, 6, 3), np.uint8))
     grain = rng.integers(-64, 64, (*GRAIN_PERIOD, 3), np.int8)
-    rows = np.arange(height)[:, None] % GRAIN_PERIOD[0]
+    rows = np.arange(height) % GRAIN_PERIOD[0]
     columns = np.arange(width) % GRAIN_PERIOD[1]
-    image = np.asarray(colours.resize((width, height), Image.Resampling.NEAREST)) + grain[rows, columns]
+    tiled_grain = grain.take(columns, axis=1).take(rows, axis=0)  # far quicker than indexing both axes at once
+    image = np.asarray(colours.resize((width, height), Image.Resampling.NEAREST)) + tiled_grain
     return np.asarray(image, dtype=np.uint8)
