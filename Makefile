@@ -11,6 +11,8 @@ QUICK  := -m "not slow and not kubernetes"
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
+# Container images often set this. Each of the many processes of the tests and the demo would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
 ifdef PACKAGE_INDEX
 export UV_DEFAULT_INDEX := $(PACKAGE_INDEX)
 else

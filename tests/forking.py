@@ -36,7 +36,8 @@ ADDRESS_VARIABLE = "TESTS_FORK_AT"  # the environment variable that names the so
 # Not onnxruntime, which starts a thread: locks that the thread holds during a fork would never be released.
 PRELOADED_MODULES = (
     "torch", "torchvision.models", "torchvision.transforms.v2", "onnxscript", "cryptography.x509", "grpc", "jinja2",
-    "prometheus_client", "pydantic", "rich.progress", "typer", "yaml",
+    "prometheus_client", "pydantic", "rich.progress", "typer", "yaml", "numpy.ma", "pydantic.fields", "pydantic.main",
+    "pydantic.type_adapter", "pydicom", "onnxscript.function_libs.torch_lib.ops",
 )  # fmt: skip
 MAX_REQUEST_BYTES = 1 << 20  # bytes
 subprocess_popen = subprocess.Popen  # the original, for programs in which `popen` replaces it

@@ -11,7 +11,7 @@ from tests.integration.conftest import draw_images
 from tests.integration.processes import until
 
 HOSPITALS = ("north", "south")
-LAST_BLOCKS = ("--architecture", ARCHITECTURE, "--blocks", "1", "--epochs", "1")
+LAST_BLOCKS = ("--blocks", "1", "--epochs", "1")
 
 
 @pytest.mark.slow
@@ -22,8 +22,8 @@ def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consort
     for seed, name in enumerate((*HOSPITALS, "test")):
         draw_images(consortium.data / name, seed=seed, images=30)
     consortium.start(
-        "base", "create", "--weights", "random", "--size", "42", *recipe, "--name", "small",
-        "--images", consortium.data / "test", "--output", consortium.base, log="base",
+        "base", "create", "--architecture", ARCHITECTURE, "--weights", "random", "--size", "42", *recipe,
+        "--name", "small", "--images", consortium.data / "test", "--output", consortium.base, log="base",
     ).succeed()  # fmt: skip
     output = consortium.start(
         "simulate", *(consortium.data / name for name in HOSPITALS), "--test", consortium.data / "test",

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from datavector.backbones.factory import build_model
-from datavector.release.export import write_graph
+from tests.datavector.release.samples import write_graph_cached
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
 from tests.released.conftest import COLOURS, Release, await_version_with
@@ -96,7 +96,7 @@ def test_released_agent_rejects_newer_base_model_format_without_traceback(
     for name in ("certs", "data"):
         (shared / name).symlink_to(release.deployment.shared / name)
     base = small_base(shared / "base", tuple(COLOURS), blocks=None)
-    write_graph(base, build_model(base))
+    write_graph_cached(base, build_model(base))
     deployment = replace(release.deployment, shared=shared, folder=tmp_path)
     aggregator = deployment.start_aggregator(ROOT, baseModelRef=base.name)
     agent = deployment.run_hospital(checkout, "centre", aggregator.address, "agent", "--once")

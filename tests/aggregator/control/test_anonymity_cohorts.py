@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from datetime import timedelta
+from functools import cache
 
 import numpy as np
 import pytest
@@ -133,6 +134,7 @@ class History:
         return added + self._weights(self.aggregator.versions[start]) if start else added
 
 
+@cache
 def random_vector(vector: str) -> np.ndarray:
     return np.random.default_rng(list(hashlib.sha256(vector.encode()).digest())).normal(size=VECTOR_SIZE)
 

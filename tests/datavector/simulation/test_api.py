@@ -16,6 +16,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
+from tests.datavector.release.samples import write_graph_cached
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.integration.conftest import draw_images
 
@@ -36,6 +37,7 @@ def images(tmp_path_factory):
 @pytest.fixture
 def simulate(images, tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
 
     def run(data=tuple(images / name for name in HOSPITALS), **options):
         return datavector.simulate(
