@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -85,6 +86,8 @@ def vector_of(base, result):
 )
 def test_gpu_training_resumes_to_same_weights_and_approximates_cpu_training(gpu, hardware, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)
+    if kind == "multi-label cases":  # Avoid activation checkpointing, which is slow to emulate; "case-level" has it.
+        fine_tune = partial(fine_tune, count=6, min_class_size=1)
     uninterrupted = fine_tune(base, "whole")
     assert gpu.dtypes[hardware.dtype]
     assert vector_of(base, uninterrupted).any()
