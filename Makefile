@@ -22,10 +22,12 @@ endif
 # A worker for each core, and one for the time that others wait.
 test test-all test-oldest test-released e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: demo test test-all test-oldest test-released e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo test test-all test-oldest test-released e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(READY)          ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
+
+install: $(READY)       ## only .venv, which the other targets set up too
 
 test: $(READY)          ## what everybody can run, in minutes: real TLS, real processes, the whole story once
 	$(BIN)/$(TESTS) $(QUICK)

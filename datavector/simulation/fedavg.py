@@ -1,7 +1,8 @@
 """The FedAvg baseline (arXiv 1602.05629), on the product's trainer.
 
 All hospitals take part in every round, with a fresh optimizer, and are weighted by their numbers of training samples.
-One learning-rate schedule spans all rounds. In total, a hospital takes as many steps as in all of its generations.
+One learning-rate schedule spans all rounds. A hospital's steps of all generations are divided among the rounds, and
+rounded up.
 """
 
 from __future__ import annotations

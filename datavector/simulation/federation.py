@@ -41,7 +41,7 @@ from datavector.simulation.options import RowKind
 from datavector.simulation.partition import prefix_data_errors
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train
-from datavector.utils.console import ProgressCallback
+from datavector.utils.console import ProgressCallback, print_line
 from datavector.utils.fs import atomic_write, sha256_file
 
 
@@ -264,6 +264,7 @@ class Federation:
         if projection is None or not len(projection):
             return
         for name in visitors:  # as the receiver requests and stores them
+            print_line(f"      feature statistics of {name}")
             requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
             statistics = self.statistics(self.hospitals[name], store.weights(version.name), requested)
             if statistics is not None:

@@ -46,7 +46,7 @@ def render(template: Path, **values: object) -> str:
 
 @cache
 def _environment(folder: Path) -> Environment:
-    """The environment of a folder's templates. It keeps them compiled, which takes far longer than rendering."""
+    """The environment of a folder's templates. It is cached, because compiling is far slower than rendering."""
     environment = Environment(
         loader=FileSystemLoader([folder, Path(__file__).parent]),
         autoescape=select_autoescape(["html"]),
