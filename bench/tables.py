@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -32,16 +32,13 @@ def save_logits(federation: Federation, model: str, logits: FloatArray) -> None:
         np.save(file, logits)
 
 
-def evaluate_once(federation: Federation, model: str, make_weights: Callable[[], Path]) -> None:
-    """Make a model and save its test logits, unless they are saved."""
-    if not logits_path(federation, model).is_file():
-        save_logits(federation, model, federation.evaluator.test_logits(make_weights()))
-
-
 def evaluate_provisional_head(experiment: Experiment, generation: int) -> None:
     """Add the release that is made from a generation's vectors alone, before hospitals send feature statistics."""
     model = f"{merged_name(generation)}, provisional head"
-    evaluate_once(experiment.federation, model, lambda: experiment.generation(generation).provisional_weights)
+    federation = experiment.federation
+    if not logits_path(federation, model).is_file():
+        weights = experiment.generation(generation).provisional_weights
+        save_logits(federation, model, federation.evaluator.test_logits(weights))
 
 
 def print_saved_models(federation: Federation) -> None:

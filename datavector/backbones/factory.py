@@ -279,12 +279,11 @@ def _allocate(base: BaseModel) -> nn.Module:
 
     DINOv2 has no tensor that the weights file lacks, so it skips the random initialisation, which is most of the work.
     """
-    config = DINOV2_CONFIGS.get(base.architecture)
-    if config is None:
+    if base.architecture not in DINOV2_CONFIGS:
         return _instantiate(base.architecture, len(base.classes), base.input.size, base.head_seed)
     has_layer_scale = bool(scaled_layers(base.layout.by_name))
     with torch.device("meta"):
-        network: nn.Module = Dinov2(config, len(base.classes), base.input.size, layer_scale=has_layer_scale)
+        network = _instantiate(base.architecture, len(base.classes), base.input.size, layer_scale=has_layer_scale)
     return network.to_empty(device="cpu")
 
 
