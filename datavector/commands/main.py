@@ -5,7 +5,9 @@ Commands import their dependencies when they run, so that `--help` and `predict`
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import io
 import os
 import sys
@@ -31,6 +33,7 @@ CTRL_C_EXIT_CODE = 130  # as Typer sets it
 
 def main() -> None:
     """Entry point."""
+    atexit.register(gc.freeze)  # spares the last garbage collections, which take a second once torch is imported
     run(command_line())
 
 
