@@ -34,9 +34,8 @@ class TrainingHistory(BaseModel):
         whole: whether the history is complete; False if the file was damaged, or if an older DataVector that kept no
             history has trained a vector.
         trained: SHA-256 of the newest vector.
-        delivered: SHA-256 of the newest vector that the aggregator accepted.
-        seed: offset to `training.seed`, increased whenever the aggregator rejects a vector because it already has a
-            newer one from this hospital.
+        delivered: SHA-256 of the newest vector that the aggregator accepted. Only older agents read it.
+        seed: offset to `training.seed`, which changes whenever the images or settings do.
     """
 
     model_config = ConfigDict(frozen=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, compress, repeat
@@ -60,23 +61,12 @@ class TrainingInputs:
 
 
 def contribute(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
-    """Fine-tune from the base model, upload the vector, and return its announcement.
-
-    If the hospital returns to earlier images or settings, training reproduces an earlier vector. The aggregator rejects
-    that vector, since a newer one has replaced it. The agent then trains once more, with the next seed.
-    """
+    """Fine-tune from the base model, upload the vector, and return its announcement."""
     state = agent.state
     info = train_vector(agent, inputs)
     delivery = deliver(agent, info, state.vector)
-    history = TrainingHistory.read(state)
-    if delivery is None and history.delivered not in ("", info.sha256):
-        logger.warning("the newer vector had other images or settings; training again with the next seed")
-        history.model_copy(update={"seed": history.seed + 1}).write(state)
-        info = train_vector(agent, inputs)
-        delivery = deliver(agent, info, state.vector)
-        history = TrainingHistory.read(state)
     if delivery and delivery.vector:
-        history.model_copy(update={"delivered": info.sha256}).write(state)
+        TrainingHistory.read(state).model_copy(update={"delivered": info.sha256}).write(state)
     return info
 
 
@@ -88,13 +78,8 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """
     state = agent.state
     base = inputs.base
-    history = TrainingHistory.read(state)
-    seed = agent.settings.training.seed + history.seed
-
-    def attempt() -> tuple[DecodedImages, str]:
-        state.ledger.require_consent(base.digest)
-        return fine_tune(agent, inputs, state.training, state.vector, seed=seed)
-
+    previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    attempt = partial(_fine_tune_base_model, agent, inputs, previous.sha256)
     while True:
         try:
             training, sha256 = retry_while_gpu_busy(agent, "training", attempt, chain(PAUSES_SECONDS, repeat(MINUTE)))
@@ -105,7 +90,6 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
             # Not a stop signal, so the training hours have ended.
             _wait_for_training_hours(agent, base.digest)
     # An unchanged vector keeps its sequence number. If that is lost, the aggregator still recognises the digest.
-    previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
     is_unchanged = (previous.sha256, previous.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(training, base, agent.settings.visits.smallest_class)
     if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
@@ -120,6 +104,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
         sample_count=sample_count,
         class_counts=class_counts,
     )
+    history = TrainingHistory.read(state)
     if previous.sha256 and previous.sha256 != history.trained:  # trained by an older agent that kept no history
         announcements = state.ledger.announcements(base.digest)
         # If every earlier vector had as many images as this one, assume the same images: the history stays complete.
@@ -131,6 +116,28 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     history.after_training(inputs.images.subset("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info
+
+
+def _fine_tune_base_model(agent: Agent, inputs: TrainingInputs, previous_sha256: str) -> tuple[DecodedImages, str]:
+    """Run `fine_tune`, with a new seed if its vector is to replace one that was sent.
+
+    After a few corrected labels, the old seed would give almost the old vector. The two would cancel in the difference
+    of two releases, and leave the vector of the cohort's other hospital.
+    """
+    from datavector.training.train import RESULT_FILE, OtherResult
+
+    state = agent.state
+    state.ledger.require_consent(inputs.base.digest)
+    history = TrainingHistory.read(state)
+    seed = agent.settings.training.seed
+    was_sent = (inputs.base.digest, previous_sha256) in state.ledger.vectors()
+    with suppress(OtherResult):
+        return fine_tune(agent, inputs, state.training, state.vector, seed=seed + history.seed, overwrite=not was_sent)
+    logger.info("the images or settings have changed: training a new vector, with a new seed")
+    offset = int(previous_sha256[:7], 16)
+    history.model_copy(update={"seed": offset}).write(state)
+    (state.training / RESULT_FILE).unlink()
+    return fine_tune(agent, inputs, state.training, state.vector, seed=seed + offset)
 
 
 def _wait_for_training_hours(agent: Agent, base_digest: str) -> None:
@@ -150,7 +157,7 @@ def _wait_for_training_hours(agent: Agent, base_digest: str) -> None:
 
 
 def fine_tune(
-    agent: Agent, inputs: TrainingInputs, folder: Path, vector: Path, *, seed: int
+    agent: Agent, inputs: TrainingInputs, folder: Path, vector: Path, *, seed: int, overwrite: bool = True
 ) -> tuple[DecodedImages, str]:
     """Fine-tune from the starting weights of `inputs.base`, and write the data vector.
 
@@ -158,6 +165,7 @@ def fine_tune(
         folder: for checkpoints and the result. A finished training with the same inputs is reused.
         vector: the file to write.
         seed: replaces `training.seed`.
+        overwrite: as for `train`.
     Returns:
         The training images, and the SHA-256 of the vector.
     """
@@ -198,6 +206,7 @@ def fine_tune(
             validation_images,
             settings.model_copy(update={"seed": seed}),
             folder,
+            overwrite=overwrite,
             on_epoch=on_epoch,
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
@@ -233,7 +242,10 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
             uploads.labels(type(error).__name__).inc()
             if not isinstance(error, Replaced):
                 raise
-            logger.warning("not sent: %s", error)
+            if agent.state.ledger.last_sequence(info.base_digest) > info.sequence:
+                logger.info("not sent: this agent has since sent a top-up in its place")
+            else:
+                logger.warning("not sent: %s", error)
             return None
     uploads.labels("committed" if delivery.sent else "repeated").inc()
     agent.metrics.sent_bytes.inc(delivery.sent)

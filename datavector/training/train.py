@@ -74,6 +74,10 @@ class TrainResult:
             return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
 
 
+class OtherResult(Exception):
+    """The folder of a training holds the result of another run."""
+
+
 @translate_device_errors()
 def train(
     base: BaseModel,
@@ -84,6 +88,7 @@ def train(
     *,
     min_class_size: int = MIN_TRAINING_IMAGES,
     fit_head: bool = True,
+    overwrite: bool = True,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
@@ -95,6 +100,7 @@ def train(
         folder: Directory for checkpoints and the fine-tuned weights.
         min_class_size: The labels of classes with fewer training samples are ignored.
         fit_head: False keeps the head of the start weights, even if the recipe begins by fitting one.
+        overwrite: False raises OtherResult if `folder` holds the result of other images or settings.
         on_epoch: Called after each epoch, once its checkpoint is on disk.
         on_step: Called after each step with the completed and the total number of steps.
         stop: When set, training stops before the next step.
@@ -121,7 +127,7 @@ def train(
         min_steps=settings.min_steps(base.recipe),
     )
     fingerprint = run.fingerprint()
-    previous_result = _load_result(run, fingerprint)
+    previous_result = _load_result(run, fingerprint, overwrite=overwrite)
     if previous_result is not None:
         return previous_result
 
@@ -221,12 +227,14 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
     return _parse_result(weights_path, record)
 
 
-def _load_result(run: TrainingRun, fingerprint: str) -> TrainResult | None:
+def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> TrainResult | None:
     """Load the result of an earlier run with this fingerprint. Return None if it is missing or corrupt."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
     try:
         record = json.loads((run.folder / RESULT_FILE).read_bytes())
         if record["key"] != fingerprint:
+            if not overwrite:
+                raise OtherResult
             return None
         run.base.open_weights(weights_path).close()
         if record.get("weights_sha256") not in (None, sha256_file(weights_path)):  # Older results have no checksum.
