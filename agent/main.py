@@ -296,6 +296,8 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
             agent.status.update("poll", f"the newest release could not be evaluated: {error}", logging.WARNING)
             pause = RETRY_SECONDS
             outcome = "failed"
+        finally:
+            agent.state.visit_weights.unlink(missing_ok=True)
         agent.metrics.visits.labels(outcome).inc()
         if once:
             return

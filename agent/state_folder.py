@@ -7,7 +7,7 @@ vector.json             its announcement: the metadata that is sent first (diges
 policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
-test-part               empty marker file: the hospital holds out a test split to evaluate releases
+test-part               the fraction of patients that the hospital holds out to evaluate releases
 taught.json             training history: digests of the patients and files that were used in training
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
 visit/                  weights of the release that is being evaluated
@@ -53,6 +53,7 @@ class StateFolder:
         self.training_history = root / "taught.json"
         self.retrainings = root / "again"
         self.visit = root / "visit"
+        self.visit_weights = self.visit / "weights.safetensors"
         self.frequencies = root / "frequencies.json"
         self.releases = root / "releases.json"
         self.page = root / "evaluation.html"

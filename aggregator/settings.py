@@ -56,7 +56,9 @@ class Signing(Section):
 class Limits(Section):
     """Quotas, rate limits and timeouts of the receiver."""
 
-    vectors_per_hospital: int = Field(default=16, ge=1, description="Maximum stored vectors per hospital.")
+    vectors_per_hospital: int = Field(
+        default=16, ge=1, description="Maximum stored vectors per hospital and generation."
+    )
     uploads_per_hospital: int = Field(default=2, ge=1, description="Maximum concurrent uploads per hospital.")
     calls_per_hospital: int = Field(default=16, ge=1, description="Maximum concurrent calls per hospital.")
     calls: int = Field(

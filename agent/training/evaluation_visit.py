@@ -121,7 +121,7 @@ class Visitor:
 
         Args:
             poll: the aggregator's description of the release; its version must be set.
-            folder: temporary location for the release's weights.
+            folder: temporary location for the release's weights. They are left there if a retraining needs them.
         Returns:
             A summary for the log, with the aggregator's reply.
         """
@@ -152,7 +152,8 @@ class Visitor:
                 require_near_base(self.base, self.vector, weights_file, self.settings.largest_distance)
             load_weights(network, self.base, weights_file)
         finally:
-            weights_file.unlink()
+            if not poll.retrains_from_release:
+                weights_file.unlink()
         report = VisitReport(version=poll.version)
         held_out_images = self.load_images(self.held_out)
         if len(held_out_images):

@@ -1,7 +1,7 @@
 """Retraining at the aggregator's request, within the limits of the hospital's settings.
 
-A retraining normally starts from a merged model, and so belongs to the next generation. If no merged model may be used,
-the aggregator asks for a retraining from the base model with another seed.
+A retraining normally starts from a merged model, and so belongs to the next generation. To complete a cohort of
+generation 0, the aggregator asks for a top-up: a retraining from the base model with another seed.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
+START_WEIGHTS_FILE = "start.safetensors"
 TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later attempt may succeed
 
 
@@ -53,7 +54,7 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         AlreadyWithdrawn: the hospital has withdrawn.
         Interrupted: the agent is stopped. The next call resumes.
     """
-    if start and (not agent.settings.accepts_retraining or start.version in agent.failed_retrainings):
+    if start and (not agent.settings.accepts_retraining or start.name in agent.failed_retrainings):
         logger.debug("ignoring the request to retrain %s: disabled, or failed before", _describe_start(start))
         start = None
     if start is None:
@@ -61,6 +62,9 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         return ""
     folder = _folder(agent, start)
     delete_retraining_files(agent, keep=folder)
+    if agent.state.visit_weights.is_file():  # the release that was just evaluated; `fetch` verifies its checksum
+        folder.mkdir(parents=True, exist_ok=True)
+        agent.state.visit_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = _describe_start(start)
     # A retraining from the base model has generation 0, but max_generation = 0 must forbid it as well.
@@ -85,7 +89,7 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
     except TRANSIENT_ERRORS as error:
         return f"retraining {origin} will be retried: {error}"
     except DataVectorError as error:  # a retry would fail in the same way
-        agent.failed_retrainings.add(start.version)
+        agent.failed_retrainings.add(start.name)
         logger.error("not retrained %s: %s", origin, error)
     shutil.rmtree(folder)
     return ""
@@ -97,11 +101,11 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
 
     files = StateFolder(folder)
     if start.version:
-        weights = folder / "start.safetensors"
+        weights = folder / START_WEIGHTS_FILE
         agent.client.fetch(start.weights, weights, visit=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
-    seed = retraining_seed(agent.settings.training.seed, _retraining_name(start))
+    seed = retraining_seed(agent.settings.training.seed, start.name)
     _, sha256 = fine_tune(agent, inputs, files.training, files.vector, seed=seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,
@@ -112,6 +116,7 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
         class_counts=announced.class_counts,
         start=start.version,
         generation=start.generation,
+        top_up_of=0 if start.version else announced.sequence,
     )
     deliver(agent, info, files.vector)
 
@@ -122,30 +127,27 @@ def _describe_start(start: RetrainingRequest) -> str:
 
 def _folder(agent: Agent, start: RetrainingRequest) -> Path:
     """Return the folder of a retraining. Its name is a hash, so that no text from the aggregator becomes a path."""
-    return agent.state.retrainings / hashlib.sha256(_retraining_name(start).encode()).hexdigest()[:16]
+    return agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
 
 
-def _retraining_name(start: RetrainingRequest) -> str:
-    return start.version or f"anew after {start.last_sequence}"  # determines the seed, so it must not change
-
-
-def retraining_seed(seed: int, version: str) -> int:
-    """Derive a retraining's seed from the hospital's seed and the name of the merged model that it starts from.
+def retraining_seed(seed: int, name: str) -> int:
+    """Derive a retraining's seed from the hospital's seed and `RetrainingRequest.name`.
 
     Two merged models may have identical weights. The same seed would then give the same vector, which the aggregator
     does not accept twice.
     """
-    return seed ^ int(hashlib.sha256(version.encode()).hexdigest()[:7], 16)
+    return seed ^ int(hashlib.sha256(name.encode()).hexdigest()[:7], 16)
 
 
 def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
     """Whether a vector trained from this merged model was sent before.
 
-    An aggregator that was restored from a backup may ask for it again. That is exempt from the daily limit.
+    An aggregator that was restored from a backup may ask for it again. That is exempt from the daily limit, unlike a
+    replacement, whose label is not the name of the model.
     """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(
-        entry.what == EntryKind.VECTOR and entry.version == start.version for entry in entries
+        entry.what == EntryKind.VECTOR and entry.version == start.label for entry in entries
     )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.policy_state import VectorIndex
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion

@@ -1,9 +1,10 @@
 """Anonymity cohorts, which protect single hospitals against differencing attacks across releases.
 
 Anyone who has two releases can subtract one from the other. If only one hospital joined or left in between, the
-difference *reveals* that hospital's vector. Therefore vectors are grouped into *cohorts* (anonymity sets of hospitals,
-not groups of patients), and a release contains either all vectors of a cohort or none. Every release is then a function
-of whole-cohort sums, and no combination of releases isolates a smaller group.
+difference *reveals* that hospital's vector. Therefore vectors enter and leave releases in *cohorts* (anonymity sets of
+hospitals, not groups of patients), so that no linear combination of releases isolates a smaller group.
+
+Each generation of a release counts as a release of its own, because hospitals download its start model too.
 
 The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
 """
@@ -11,9 +12,10 @@ The API calls this "company": see the policy's condition `Company` and its field
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 Cohort = Mapping[str, str]
 """Vectors that are added to a model together, as {vector name: hospital}."""
@@ -21,44 +23,30 @@ Cohort = Mapping[str, str]
 TOLERANCE = 1e-9  # relative rounding error of the SVD
 
 
-def select_releasable(
-    candidates: Cohort, current: Collection[str], history: Sequence[Cohort], min_size: int
-) -> frozenset[str]:
-    """Select the vectors of the next release: as many `candidates` as possible without revealing a hospital.
+def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
+    """Select the vectors of a generation's next release: one per hospital, as many and as new as cohorts allow.
 
-    The history may contain undersized cohorts, from older software or from a policy with a smaller `trigger.together`.
-    What they revealed cannot be undone, so their vectors are included as long as that reveals no further hospital.
+    Unreleased vectors from `min_size` hospitals make any selection safe: they occur in no other release, so every
+    combination that uses this one contains all of them. With fewer, only released vectors are selected.
 
     Args:
         candidates: Each hospital's newest vector, in order of arrival. The latest arrivals are left out first.
-        current: The vectors of the latest release that can still be merged. Even if its hospital has sent a newer
-            one, such a vector is kept if its cohort would otherwise be too small.
+        current: The vectors of the latest release that can still be merged. Each stays until it is replaced.
         history: The vectors that each past release added. Revoked releases count too, because copies may survive.
         min_size: The minimum number of hospitals in a cohort.
     """
+    released_names = {vector for added in history for vector in added}
+    released = {vector: hospital for vector, hospital in candidates.items() if vector in released_names}
+    if len(candidates) - len(released) >= min_size:
+        return frozenset(_replace(current, candidates))
+    available = _replace(current, released)
+    if not available or available in history:
+        return frozenset(available)
+    history = _related_releases(available, history)
     cohorts = find_cohorts(history)
-    selected: set[str] = set()
-    undersized_members: set[str] = set()
-    released: dict[str, str] = {}
-    for cohort in cohorts:
-        released |= cohort
-        members = [vector for vector in candidates if vector in cohort]
-        if _count_hospitals(cohort, cohort) >= min_size:
-            selected |= _select_from_cohort(cohort, members, current, min_size)
-        else:
-            undersized_members.update(members)
-    new_cohort = {vector: hospital for vector, hospital in candidates.items() if vector not in released}
-    if _count_hospitals(new_cohort, new_cohort) >= min_size:
-        selected |= new_cohort.keys()
-    if all(_count_hospitals(cohort, cohort) >= min_size for cohort in cohorts):
-        return frozenset(selected)
-
-    # Include all members of undersized cohorts, then fewer and fewer. As a last resort, repeat the current release.
-    optional = [vector for vector in candidates if vector in undersized_members]
-    selections = [selected.union(optional[:count]) for count in range(len(optional), -1, -1)]
-    hospitals = {**released, **candidates}
-    for selection in (*selections, set(current)):
-        if reveals_nothing_new({vector: hospitals[vector] for vector in selection}, history):
+    selections = [available, current, *_smaller_selections(available, cohorts, min_size)]
+    for selection in sorted(selections, key=len, reverse=True):
+        if _is_safe(selection, history, cohorts, min_size):
             return frozenset(selection)
     return frozenset()
 
@@ -87,10 +75,7 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
     hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
     if not hospitals:
         return set()
-    # Shape (releases, vectors). Its row space holds all combinations of vectors that an attacker can compute.
-    membership = np.array([[vector in added for vector in hospitals] for added in history], dtype=np.float64)
-    _, singular_values, right_vectors = np.linalg.svd(membership, full_matrices=False)
-    row_space = right_vectors[singular_values > TOLERANCE * singular_values[0]]
+    row_space = _row_space(history)
     column_hospitals = np.array([*hospitals.values()])
     # The rows are orthonormal, so the spectral norm of a hospital's columns is 1 if and only if some combination in
     # the row space is zero in all other hospitals' columns.
@@ -101,25 +86,56 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
     }
 
 
-def _select_from_cohort(cohort: Cohort, members: list[str], current: Collection[str], min_size: int) -> set[str]:
-    """Select a cohort's vectors for the next release. A cohort may be split only if both parts are large enough.
-
-    Args:
-        members: The cohort's vectors that are candidates for the release, oldest first.
-    """
-    included = list(members)
-    excluded = [vector for vector in cohort if vector not in included]
-    if not included or not excluded:
-        return set(included)
-    if min(_count_hospitals(cohort, included), _count_hospitals(cohort, excluded)) >= min_size:
-        return set(included)
-    if all(vector in current for vector in excluded):  # the replaced vectors can still be merged: do not split
-        return set(cohort)
-    while included and _count_hospitals(cohort, excluded) < min_size:
-        excluded.append(included.pop())
-    return set(included) if _count_hospitals(cohort, included) >= min_size else set()
+def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:
+    """Return an orthonormal basis of the combinations that an attacker can compute, shape (rank, vectors)."""
+    vectors = dict.fromkeys(vector for added in history for vector in added)
+    membership = np.array([[vector in added for vector in vectors] for added in history], dtype=np.float64)
+    _, singular_values, right_vectors = np.linalg.svd(membership, full_matrices=False)
+    return np.asarray(right_vectors[singular_values > TOLERANCE * singular_values[0]])
 
 
-def _count_hospitals(cohort: Cohort, vectors: Iterable[str]) -> int:
-    """Count the distinct hospitals behind some of a cohort's vectors."""
-    return len({cohort[vector] for vector in vectors})
+def _related_releases(vectors: Iterable[str], history: Sequence[Cohort]) -> list[Cohort]:
+    """Return the releases that are linked to `vectors` by shared vectors. Other releases say nothing about them."""
+    names = set(vectors)
+    while True:
+        related = [added for added in history if not names.isdisjoint(added)]
+        linked_names = names.union(*related)
+        if linked_names == names:
+            return related
+        names = linked_names
+
+
+def _replace(current: Cohort, newer: Cohort) -> Cohort:
+    """Return the `newer` vectors, and the `current` ones of all other hospitals."""
+    replaced = set(newer.values())
+    return {**{vector: hospital for vector, hospital in current.items() if hospital not in replaced}, **newer}
+
+
+def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: int) -> Iterator[Cohort]:
+    """Propose who leaves with a missing vector: members of its cohort, or else any one vector, the latest first."""
+    remaining: dict[str, str] = {}
+    for cohort in cohorts:
+        members = [vector for vector in available if vector in cohort]
+        if len(members) < len(cohort):
+            members = members[: max(len(cohort) - min_size, 0)]
+        if len(members) >= min_size:
+            remaining |= {vector: cohort[vector] for vector in members}
+    yield remaining
+    for omitted in reversed([*available]):
+        yield {vector: hospital for vector, hospital in available.items() if vector != omitted}
+
+
+def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Cohort], min_size: int) -> bool:
+    """Whether another sum of released vectors lets an attacker isolate no further group below `min_size` hospitals."""
+    if len(selection) < min_size:
+        return False
+    # If it splits a cohort, the two parts have different coefficients in any new combination, so one part remains.
+    for cohort in cohorts:
+        included = {hospital for vector, hospital in cohort.items() if vector in selection}
+        excluded = {hospital for vector, hospital in cohort.items() if vector not in selection}
+        if min(len(included), len(excluded)) >= min_size:
+            return True
+    if min_size == 2:
+        return reveals_nothing_new(selection, history)
+    # For larger groups, the exact test takes exponential time. Accept only a sum that can be computed already.
+    return len(_row_space([*history, selection])) == len(_row_space(history))

@@ -10,10 +10,8 @@ from bisect import bisect_right
 from datetime import datetime, timedelta
 
 from aggregator.control.policy_state import PolicyState
-from aggregator.resources.common import UNIX_EPOCH
+from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.version import Phase
-
-MAX_CLOCK_SKEW = timedelta(minutes=5)  # between the machines that write timestamps
 
 
 def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
@@ -22,6 +20,7 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
     New vectors, or new feature statistics, wait until none has arrived for quietPeriodSeconds. They wait at most
     maxWaitSeconds after the first one arrived and there were enough hospitals. There is no wait if nothing new has
     arrived, as after a withdrawal or a change of the policy, or if a withdrawal has left the policy without a version.
+    New vectors also wait for the last expected members, if these are too few to form a cohort of their own.
     Nothing is due before the end of the grace period in which hospitals replay their withdrawals.
     """
     due_at = _debounced_time(state, now)
@@ -50,7 +49,9 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         if not state.start:
             wait_start = max(wait_start, _nth_time(state.hospital_wait_starts, trigger.min_hospitals - 1, now))
         last_arrival = _nth_time(state.arrival_times, arrival_count - 1, now)
-        return min(last_arrival + quiet_period, wait_start + max_wait)
+        due_at = min(last_arrival + quiet_period, wait_start + max_wait)
+        wait = state.training_plan.waits(now).get(state.arrivals[0].spec.generation)
+        return max(due_at, wait.until) if wait and len(wait.hospitals) < state.min_cohort_size else due_at
 
     # No new vector: look for new feature statistics, of hospitals (`visits`) or of DP-only participants (`guests`).
     used_digests = {

@@ -1,26 +1,29 @@
-"""Generations: asynchronous rounds in which hospitals retrain from a merged model.
+"""The table of updates, with one slot per hospital and generation. The model is a function of this table.
 
-Vectors of generation 0 are trained from the base model. Once enough hospitals have contributed to a version, hospitals
-that connect retrain from it, and their vectors belong to the next generation.
+    model[g] = model[g - 1] + merge(the vectors of generation g)        model[-1] = the base model
 
-A version's *start model* is the model that its vectors are added to: the base model in generation 0, and later an
-earlier version (see `Generations.start`). The version adds each hospital's newest vector, unless the start model
-already contains it. A hospital that has not retrained still counts, and shortens the merged update, so a few that
-retrain early move the model only a little.
-
-After the last generation, a hospital retrains only to complete a cohort (see `anonymity_cohorts`), so that another
-hospital's new vector is not released alone. That starts no new generation: such a vector has the generation of the
-model that it was trained from.
+A newer vector replaces the older one in its slot, as soon as cohorts allow (see `anonymity_cohorts`). A *top-up* is a
+replacement that is trained on the same data with a new seed, only to complete another hospital's cohort. A vector that
+was trained from an earlier model[g - 1] stays until it is replaced, so an absent hospital delays nobody.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import cached_property
 
+from aggregator.control.anonymity_cohorts import Cohort, select_releasable
+from aggregator.control.vector_index import VectorIndex, replacement_order
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase, newest_ready
+from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModel
+
+STALE_SHARE = Fraction(1, 5)  # a vector is retrained once its start model lacks this share of a generation's vectors
+
+VectorsByHospital = Mapping[str, DataVector]
 
 
 def last_generation(policy: MergePolicy, base: BaseModel) -> int:
@@ -33,122 +36,132 @@ def last_generation(policy: MergePolicy, base: BaseModel) -> int:
     return policy.spec.generations.most if base.trained else 0
 
 
-class Generations:
-    """Decides for one policy which model the next version starts from, and which model a hospital retrains from.
-
-    Args:
-        base: The policy's base model.
-        versions: Versions of any policy.
-        vectors: The newest mergeable vector of each hospital, policy and generation.
+@dataclass(frozen=True)
+class TableRow:
+    """The slots of one generation.
 
     Attributes:
-        max_generation: The highest generation allowed. With 0, hospitals train from the base model only.
-        min_hospitals: How many hospitals must have contributed to a version's own generation before hospitals may
-            retrain from that version.
-        versions: The versions of this policy and base model.
-        vectors: The vectors that were trained from the base model or from one of these versions that is not Revoked.
+        merged: The vectors that are to be in the model.
+        waiting: Newer vectors that were never released, and wait for a cohort.
+        withheld: Vectors that were released, but would now reveal a hospital, as after a withdrawal from their cohort.
+        spare: The hospitals with an unreleased top-up that came too late. It counts towards the next cohort.
+        stale: The hospitals whose newest vector was trained from a model that is out of date.
     """
 
-    def __init__(
-        self, policy: MergePolicy, base: BaseModel, versions: Iterable[ModelVersion], vectors: Iterable[DataVector]
-    ) -> None:
-        self.max_generation = last_generation(policy, base)
-        self.min_hospitals = policy.spec.generations.min_hospitals or policy.spec.trigger.min_hospitals
-        self.versions = [
-            version
-            for version in versions
-            if version.spec.policy_ref == policy.name and version.spec.base_model_ref == base.digest
-        ]
-        self._unrevoked_names = {version.name for version in self.versions if version.status.phase is not Phase.REVOKED}
-        self.vectors = [vector for vector in vectors if self._has_valid_start_model(vector)]
-
-    def can_retrain_from(self, version: ModelVersion) -> bool:
-        """Whether hospitals may train the next generation from a version."""
-        return (
-            version.status.phase is Phase.READY
-            and version.spec.generation < self.max_generation
-            and len(version.latest_contributors) >= self.min_hospitals
-        )
-
-    def next_generation(self, version: ModelVersion) -> int:
-        """Return the generation of the vectors that are trained from a version."""
-        generation = version.spec.generation
-        return generation + 1 if self.can_retrain_from(version) else generation
+    number: int
+    merged: VectorsByHospital
+    waiting: VectorsByHospital
+    withheld: VectorsByHospital
+    spare: frozenset[str]
+    stale: frozenset[str]
 
     @property
-    def start(self) -> ModelVersion | None:
-        """The version that vectors are currently added to; None for the base model."""
-        start_generation_pairs = {(vector.spec.start, vector.spec.generation) for vector in self.vectors}
-        # Versions that a hospital retrained from within the same generation, to complete a cohort.
-        candidates = [
-            version for version in self.versions if (version.name, version.spec.generation) in start_generation_pairs
-        ]
-        generation_start = self._start_of_current_generation()
-        if generation_start:
-            candidates.append(generation_start)
-        return newest_ready(candidates)
-
-    def _start_of_current_generation(self) -> ModelVersion | None:
-        """Return the version that the current generation builds on, or None if no hospital has retrained."""
-        generations = {vector.spec.generation for vector in self.vectors}
-        eligible_starts = [
-            version
-            for version in self.versions
-            if version.spec.generation + 1 in generations and self.can_retrain_from(version)
-        ]
-        start_generation = max((version.spec.generation for version in eligible_starts), default=0)
-        candidates = {
-            version.name: version for version in eligible_starts if version.spec.generation == start_generation
-        }
-        # Once a version is built on a start model, keep that start model, even if newer candidates exist by now.
-        built_on_candidate = newest_ready(version for version in self.versions if version.spec.start in candidates)
-        if built_on_candidate and built_on_candidate.spec.start:
-            return candidates[built_on_candidate.spec.start]
-        return newest_ready(candidates.values())
-
-    def vectors_to_add(self, start: ModelVersion | None) -> list[DataVector]:
-        """Return each hospital's newest vector that can be added to `start`, unless `start` already contains it."""
-        inherited = start.vector_names if start else frozenset[str]()
-        candidates = [vector for vector in self.vectors if vector.spec.generation <= _max_addable_generation(start)]
-        candidates.sort(key=lambda vector: vector.spec.sequence)  # each hospital's upload order
-        newest = {vector.spec.hospital: vector for vector in candidates}
-        return [vector for vector in newest.values() if vector.name not in inherited]
-
-    def can_add(self, vector: DataVector, start: ModelVersion | None) -> bool:
-        """Whether a vector can be added to `start`, regardless of whether a newer vector has replaced it."""
-        if start and vector.name in start.vector_names:
-            return False
-        return self._has_valid_start_model(vector) and vector.spec.generation <= _max_addable_generation(start)
-
-    def version_to_retrain_from(self, hospital: str, *, is_needed_for_cohort: bool = False) -> ModelVersion | None:
-        """Return the newest version that a hospital should retrain from.
-
-        Returns None if the hospital has no vector of generation 0, or nothing new to retrain from. It retrains once
-        per generation, counted from its newest vector of generation 0, unless a cohort needs another vector.
-
-        Args:
-            is_needed_for_cohort: Whether a cohort needs a new vector from this hospital, even after the last
-                generation.
-        """
-        specs = [vector.spec for vector in self.vectors if vector.spec.hospital == hospital]
-        generation_0_sequence = max((spec.sequence for spec in specs if spec.generation == 0), default=None)
-        if generation_0_sequence is None:
-            return None
-        trained_generations = {spec.generation for spec in specs if spec.sequence >= generation_0_sequence}
-        newest = newest_ready(self.versions)
-        for version in (newest, self.start):
-            if version and self.can_retrain_from(version) and version.spec.generation + 1 not in trained_generations:
-                return version
-        if not is_needed_for_cohort or not self.max_generation or newest is None:
-            return None
-        if newest.spec.generation == 0 and not self.can_retrain_from(newest):
-            return None
-        has_retrained_from_newest = any(spec.start == newest.name for spec in specs)
-        return None if has_retrained_from_newest else newest
-
-    def _has_valid_start_model(self, vector: DataVector) -> bool:
-        return vector.spec.start is None or vector.spec.start in self._unrevoked_names
+    def hospitals(self) -> set[str]:
+        """The hospitals whose slot is filled."""
+        return {*self.merged, *self.waiting, *self.withheld}
 
 
-def _max_addable_generation(start: ModelVersion | None) -> int:
-    return start.spec.generation + 1 if start else 0
+@dataclass(frozen=True)
+class UpdateTable:
+    """The slots of one policy.
+
+    Attributes:
+        vectors: All vectors of the policy's base model.
+        versions: The versions of this policy and base model that are not Revoked, by name.
+        history: The vectors that each release of any policy added.
+    """
+
+    vectors: VectorIndex
+    versions: Mapping[str, ModelVersion]
+    history: Sequence[Cohort]
+    min_cohort_size: int
+    last_generation: int
+
+    @cached_property
+    def generations(self) -> Sequence[TableRow]:
+        """The rows, up to the last generation or to the first that has nothing to merge."""
+        rows = [self._generation([])]
+        while rows[-1].merged and len(rows) <= self.last_generation:
+            rows.append(self._generation(rows))
+        return rows
+
+    @cached_property
+    def released_names(self) -> frozenset[str]:
+        return frozenset(name for added in self.history for name in added)
+
+    def has_valid_start(self, vector: DataVector) -> bool:
+        """False if a vector was retrained for another policy, or from a version that is revoked or deleted."""
+        return vector.spec.start is None or vector.spec.start in self.versions
+
+    def in_generation(self, vectors: Iterable[DataVector], number: int) -> list[DataVector]:
+        """Filter the vectors that belong in one row."""
+        return [vector for vector in vectors if vector.spec.generation == number and self.has_valid_start(vector)]
+
+    def _generation(self, earlier: Sequence[TableRow]) -> TableRow:
+        number = len(earlier)
+        newest = _by_hospital(self.in_generation(self.vectors.eligible, number))
+        merged = self._select(newest, number)
+        stale = self._stale_names([*merged.values(), *newest.values()], earlier)
+        waiting = {}
+        withheld = {}
+        spare = set()
+        for hospital, vector in newest.items():
+            in_use = merged.get(hospital)
+            is_released = vector.name in self.released_names
+            if in_use is vector:
+                continue
+            if in_use and (in_use.name not in stale if number else self._origin(in_use) == self._origin(vector)):
+                if not is_released:
+                    spare.add(hospital)
+            elif is_released:
+                withheld[hospital] = vector
+            else:
+                waiting[hospital] = vector
+        stale_hospitals = frozenset(name for name, vector in {**merged, **waiting}.items() if vector.name in stale)
+        return TableRow(number, merged, waiting, withheld, frozenset(spare), stale_hospitals)
+
+    def _select(self, newest: VectorsByHospital, number: int) -> VectorsByHospital:
+        """Apply the cohort rule to the newest vectors of a generation."""
+        if self.min_cohort_size == 1:
+            return newest
+        current_names = current_vectors(self.versions.values())
+        usable = self.in_generation(self.vectors.usable, number)
+        current = _by_hospital(vector for vector in usable if vector.name in current_names)
+        selected = select_releasable(_cohort(newest), _cohort(current), self.history, self.min_cohort_size)
+        return _by_hospital(vector for vector in usable if vector.name in selected)
+
+    def _stale_names(self, vectors: Sequence[DataVector], earlier: Sequence[TableRow]) -> set[str]:
+        """Name the vectors whose start model lacks their hospital's current data, or STALE_SHARE of a generation."""
+        stale = set()
+        for start_name in {vector.spec.start for vector in vectors if vector.spec.start}:
+            start = self.versions[start_name]
+            in_start = {entry.data_vector for entry in start.summed_inputs}
+            origins = {self._origin(vector) for vector in self.vectors if vector.name in in_start}
+            is_too_old = start.spec.generation != len(earlier) - 1  # a top-up of a chain
+            missing_hospitals = set()
+            for row in earlier:
+                missing = {name for name, vector in row.merged.items() if self._origin(vector) not in origins}
+                is_too_old |= len(missing) >= STALE_SHARE * len(row.merged)
+                missing_hospitals |= missing
+            stale |= {
+                vector.name
+                for vector in vectors
+                if vector.spec.start == start_name and (is_too_old or vector.spec.hospital in missing_hospitals)
+            }
+        return stale
+
+    def _origin(self, vector: DataVector) -> Hashable:
+        """Return what a vector has in common with its top-ups, and with no other vector."""
+        spec = vector.spec
+        start = self.versions.get(spec.start or "")
+        return spec.hospital, start.spec.body if start else spec.top_up_of or spec.sequence
+
+
+def _by_hospital(vectors: Iterable[DataVector]) -> VectorsByHospital:
+    """Return each hospital's newest vector."""
+    return {vector.spec.hospital: vector for vector in sorted(vectors, key=replacement_order)}
+
+
+def _cohort(vectors: VectorsByHospital) -> Cohort:
+    oldest_first = sorted(vectors.values(), key=lambda vector: (vector.arrived_at, vector.spec.artifact.digest))
+    return {vector.name: vector.spec.hospital for vector in oldest_first}

@@ -25,6 +25,7 @@ from aggregator.resources.version import (
     HeadReport,
     ModelVersion,
     Phase,
+    current_versions,
     newest_served,
 )
 
@@ -48,7 +49,8 @@ def plan_policy(state: PolicyState, now: datetime) -> list[Action]:
     builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
     # The gate considers new evaluation results only after they have been recorded.
     gate_updates = _record_new_evaluations(state) or _apply_gate(state, now)
-    return [*creation, *builds, *gate_updates, *_enforce_history_limit(state, now)]
+    deadlines = [WakeAt(wait.until) for wait in state.training_plan.waits(now).values()]  # the status changes then
+    return [*creation, *builds, *gate_updates, *_enforce_history_limit(state, now), *deadlines]
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
@@ -176,6 +178,8 @@ def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime)
 def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
     """Return why a version must not replace the served one even without a gate, or an empty string."""
     served = newest_served(state.ready)
+    if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
+        return f"it is only the start model of generation {version.spec.generation + 1}"
     head_reason = provisional_head_reason(version, served, state.base) if state.base else ""
     return head_reason or missing_thresholds_reason(version, served, state.versions_with_thresholds)
 
@@ -271,20 +275,21 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
     """Supersede the Ready versions beyond the policy's `historyLimit`.
 
-    The served version, the manually approved one, and those that newer versions build on (`spec.start`) are kept.
+    Also kept are the served version, the manually approved one, and those that the next version is built from. With
+    generations, so is the last model that was served before a hospital joined: it outlasts that hospital's withdrawal.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
-    start_by_version = {version.name: version.spec.start for version in newest_first}
-    protected = {version.spec.start for version in newest_first[:limit]}
-    protected.add(state.start.name if state.start else None)
-    # Also keep earlier ancestors, within the limit. If a withdrawal revokes the newer versions, one may remain.
-    for start in sorted(filter(None, protected)):
-        ancestor = start_by_version.get(start)
-        while ancestor and len(protected) <= limit:
-            protected.add(ancestor)
-            ancestor = start_by_version.get(ancestor)
-    served = newest_served(state.ready)
-    protected |= {served.name if served else None, state.policy.approved_version}
+    if len(newest_first) <= limit:
+        return []
+    newest = newest_first[0]
+    kept = [newest_served(state.ready), *state.built]
+    if state.is_only_start_model(newest):
+        kept += current_versions(state.table.versions.values())
+    protected = {version.spec.start for version in (newest, *state.pending)}
+    fallback = newest_served(version for version in state.ready if set(version.hospitals) < set(newest.hospitals))
+    if fallback and state.table.last_generation:
+        protected |= {fallback.name, fallback.spec.start}
+    protected |= {state.policy.approved_version, *(version.name for version in kept if version)}
     excess = [version for version in newest_first[limit:] if version.name not in protected]
     return [supersede(version, "older than historyLimit", now) for version in excess]

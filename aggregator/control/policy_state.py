@@ -1,6 +1,7 @@
 """The observed state of one policy, and what follows from it: the vectors to merge and the desired version.
 
-The *desired version* is the one that the current uploads define.
+The table of updates (see `generations`) is built one generation at a time, each as a version that starts from the one
+before. The *desired version* is the first of these that is missing, or else the last.
 
 Version names are hashes of the dicts that are built here. Their keys, and which keys are omitted, must not change.
 """
@@ -8,17 +9,19 @@ Version names are hashes of the dicts that are built here. Their keys, and which
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from typing import Any
 
-from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new, select_releasable
-from aggregator.control.generations import Generations
+from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new
+from aggregator.control.generations import TableRow, UpdateTable, last_generation
 from aggregator.control.job_runner import JobFailure
 from aggregator.control.release_gate import ResultsByHospital
 from aggregator.control.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.training_plan import TrainingPlan
+from aggregator.control.vector_index import VectorIndex, replacement_order, sort_by_digest
 from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -31,70 +34,12 @@ from aggregator.resources.version import (
     newest_served,
 )
 from datavector.artifacts.base_model import BaseModel, Recipe
+from datavector.errors import ConfigError
 from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
 MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
 MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics of a single hospital
-
-
-class VectorIndex(tuple[DataVector, ...]):
-    """The vectors of one base model, with cached subsets that all policies and runs of the control loop share."""
-
-    @classmethod
-    def wrap(cls, vectors: Iterable[DataVector]) -> VectorIndex:
-        """Wrap `vectors`. An existing instance is reused, together with its caches."""
-        return vectors if isinstance(vectors, cls) else cls(vectors)
-
-    @cached_property
-    def newest(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn."""
-        candidates = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
-        by_slot = {vector.slot: vector for vector in sorted(candidates, key=_replacement_order)}
-        return tuple(by_slot.values())
-
-    @cached_property
-    def eligible(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot, if it can be merged; sorted by digest.
-
-        If the newest vector is withdrawn, erased or quarantined, no older one takes its place.
-        """
-        return _sort_by_digest(vector for vector in self.newest if vector.is_usable)
-
-    @cached_property
-    def usable(self) -> tuple[DataVector, ...]:
-        """All vectors that can be merged, including replaced ones."""
-        return tuple(vector for vector in self if vector.is_usable)
-
-    @cached_property
-    def quarantined(self) -> tuple[DataVector, ...]:
-        """The newest vectors that are quarantined and await review."""
-        return tuple(vector for vector in self.newest if vector.has_consent and vector.quarantine_reason)
-
-    @cached_property
-    def obsolete(self) -> tuple[DataVector, ...]:
-        """The withdrawn or replaced vectors that have not been erased yet."""
-        newest_names = {vector.name for vector in self.newest}
-        return tuple(
-            vector
-            for vector in self
-            if not vector.status.erased_at
-            and (not vector.has_consent or (vector.status.stored_at and vector.name not in newest_names))
-        )
-
-    @cached_property
-    def withdrawn_digests(self) -> frozenset[str]:
-        return frozenset(vector.spec.artifact.digest for vector in self if not vector.has_consent)
-
-    @cached_property
-    def retrained(self) -> tuple[DataVector, ...]:
-        """The vectors that were trained from a merged model."""
-        return tuple(vector for vector in self if vector.spec.start)
-
-    @cached_property
-    def oldest_first(self) -> tuple[DataVector, ...]:
-        """The vectors with consent, in the order in which each hospital's vectors replaced each other."""
-        return tuple(sorted((vector for vector in self if vector.has_consent), key=_replacement_order))
 
 
 @dataclass(frozen=True)
@@ -146,6 +91,39 @@ class PolicyState:
     spec_error: str = ""
     is_store_full: bool = False
 
+    @classmethod
+    def from_resources(
+        cls,
+        policy: MergePolicy,
+        base: BaseModel | None,
+        vectors: Iterable[DataVector],
+        versions: Collection[ModelVersion],
+        released: Mapping[str, Cohort],
+    ) -> PolicyState:
+        """Return the state that decides the table of updates. `vectors` must be of `base`; `versions` of any policy."""
+        try:
+            policy.spec.check()
+            spec_error = ""
+        except ConfigError as error:
+            spec_error = str(error)
+        preceding_versions = tuple(
+            version
+            for version in versions
+            if version.status.phase is Phase.PENDING
+            and base
+            and version.spec.base_model_ref == base.digest
+            and version.spec.policy_ref < policy.name
+        )
+        return cls(
+            policy=policy,
+            base=base,
+            vectors=VectorIndex.wrap(vectors),
+            versions=tuple(version for version in versions if version.spec.policy_ref == policy.name),
+            released=released,
+            preceding_versions=preceding_versions,
+            spec_error=spec_error,
+        )
+
     # --- Existing versions
 
     @cached_property
@@ -174,42 +152,127 @@ class PolicyState:
     # --- Inputs of the next version
 
     @cached_property
-    def generations(self) -> Generations:
-        assert self.base  # noqa: S101  callers check this
-        return Generations(self.policy, self.base, self.versions, VectorIndex.wrap(self.vectors).eligible)
+    def table(self) -> UpdateTable:
+        versions = {
+            version.name: version
+            for version in self.versions
+            if self.base
+            and version.spec.base_model_ref == self.base.digest
+            and version.status.phase is not Phase.REVOKED
+        }
+        return UpdateTable(
+            VectorIndex.wrap(self.vectors if self.base else ()),
+            versions,
+            self._release_history,
+            self.min_cohort_size,
+            last_generation(self.policy, self.base) if self.base else 0,
+        )
+
+    @cached_property
+    def training_plan(self) -> TrainingPlan:
+        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain)
+
+    @cached_property
+    def _rows(self) -> list[TableRow]:
+        """The generations that have vectors to merge."""
+        return [row for row in self.table.generations if row.merged]
+
+    @cached_property
+    def built(self) -> tuple[ModelVersion, ...]:
+        """The Ready versions of the table's first generations, by number. Each is the start model of the next.
+
+        Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
+        """
+        if not self._rows:
+            return ()
+        first_body = self._merge_version(None, self._rows[0].merged.values()).spec.body
+        matches = [version for version in self.ready if version.spec.body == first_body]
+        for row in self._rows[1:]:
+            added = {vector.name: hospital for hospital, vector in row.merged.items()}
+            starts = {version.name for version in matches}
+            successors = [
+                version
+                for version in self.ready
+                if version.spec.start in starts and version.added_vectors == added and self._has_method(version)
+            ]
+            if not successors:
+                break
+            matches = successors
+        built: list[ModelVersion] = []
+        last = newest_ready(matches)
+        while last:
+            built.insert(0, last)
+            last = self.table.versions.get(last.spec.start or "")
+        return tuple(built)
+
+    def is_only_start_model(self, version: ModelVersion) -> bool:
+        """Whether a version lacks a generation that an earlier model has, and that is about to be added to it."""
+        highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
+        return version.spec.generation < min(highest, len(self._rows) - 1)
+
+    @cached_property
+    def version_to_evaluate(self) -> ModelVersion | None:
+        """The newest Ready version, unless clients will never get it."""
+        newest = newest_ready(self.versions)
+        return None if newest and not newest.is_served and self.is_only_start_model(newest) else newest
+
+    @cached_property
+    def _newest_allowed(self) -> ModelVersion | None:
+        """The newest Ready version, unless the policy now has another method or fewer generations."""
+        newest = newest_ready(self.table.versions.values())
+        is_allowed = newest and self._has_method(newest) and newest.spec.generation <= self.table.last_generation
+        return newest if is_allowed else None
+
+    @cached_property
+    def _resting_chain(self) -> ModelVersion | None:
+        """The chain that an older DataVector has built, while it lacks no hospital and no upload is new."""
+        chain = self._newest_allowed
+        if chain is None or not chain.is_chain:
+            return None
+        vectors = filter(self.table.has_valid_start, self.table.vectors.oldest_first)
+        latest = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
+        is_complete = latest.keys() <= set(chain.hospitals) and self.table.released_names.issuperset(latest.values())
+        return chain if is_complete else None
+
+    @cached_property
+    def _kept_version(self) -> ModelVersion | None:
+        """The newest version, if it stays although the table may differ from it.
+
+        It stays while the cohort rule would drop one of its hospitals, or while the table has only its first
+        generations, as after a late joiner's withdrawal. A chain stays until the table has something new, so that an
+        upgrade alone releases nothing.
+        """
+        newest = self._newest_allowed
+        if newest is None or self._resting_chain:
+            return newest
+        hospitals = {entry.hospital for entry in newest.summed_inputs}
+        first = self.table.generations[0]
+        if hospitals & (first.hospitals - first.merged.keys()):
+            return newest
+        has_news = any(
+            vector.name not in newest.vector_names and (row is first or vector.name not in self.table.released_names)
+            for row in self._rows
+            for vector in row.merged.values()
+        )
+        is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
+        return newest if (newest.is_chain or is_ahead) and not has_news else None
+
+    @cached_property
+    def _desired_generation(self) -> TableRow | None:
+        if self._kept_version or not self._rows:
+            return None
+        return self._rows[min(len(self.built), len(self._rows) - 1)]
 
     @cached_property
     def start(self) -> ModelVersion | None:
         """The version that the next version starts from; None for the base model."""
-        return self.generations.start if self.base else None
+        row = self._desired_generation
+        return self.built[row.number - 1] if row and row.number else self._kept_version
 
     @cached_property
     def vectors_to_add(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds to its start model, sorted by digest.
-
-        Empty if all candidates are waiting for a cohort.
-        """
-        if not self.base:
-            return ()
-        candidates = self.generations.vectors_to_add(self.start)
-        if self.min_cohort_size > 1:
-            names = self._select_releasable(candidates)
-        else:
-            names = frozenset(vector.name for vector in candidates)
-        return _sort_by_digest(vector for vector in VectorIndex.wrap(self.vectors).usable if vector.name in names)
-
-    def _select_releasable(self, candidates: Iterable[DataVector]) -> frozenset[str]:
-        """Return the names of the vectors that can be released without revealing a hospital."""
-        oldest_first = sorted(candidates, key=lambda vector: vector.arrived_at)
-        hospital_by_vector = {vector.name: vector.spec.hospital for vector in oldest_first}
-        latest_version = newest_ready(self.versions)
-        latest_added = latest_version.added_vectors if latest_version else {}
-        current = {
-            vector.name
-            for vector in VectorIndex.wrap(self.vectors).usable
-            if vector.name in latest_added and self.generations.can_add(vector, self.start)
-        }
-        return select_releasable(hospital_by_vector, current, self._release_history, self.min_cohort_size)
+        """The vectors that the next version adds to its start model, sorted by digest. There may be none."""
+        return sort_by_digest(self._desired_generation.merged.values()) if self._desired_generation else ()
 
     @cached_property
     def hospitals(self) -> frozenset[str]:
@@ -220,7 +283,7 @@ class PolicyState:
     @property
     def queue(self) -> tuple[DataVector, ...]:
         """The vectors that the next version adds, and those that the cohort rule withholds for now."""
-        return (*self.vectors_to_add, *self._withheld_vectors)
+        return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
     def usable_visits(self, body: str) -> Mapping[str, Visit]:
         """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
@@ -244,35 +307,21 @@ class PolicyState:
 
         The text completes the sentence "each version ...".
         """
-        if self.spec_error:
-            return ""
-        recipe = self.base.recipe if self.base else Recipe()
-        method = self.policy.spec.method.resolve(recipe.method)
-        return get_method(method["name"]).exposure
-
-    @cached_property
-    def _withheld_vectors(self) -> tuple[DataVector, ...]:
-        """The newest vectors that the next version omits, because including them would reveal a hospital."""
-        if not self.base or self.min_cohort_size == 1:
-            return ()
-        included = {vector.name for vector in self.vectors_to_add}
-        return tuple(vector for vector in self.generations.vectors_to_add(self.start) if vector.name not in included)
+        return "" if self.spec_error else get_method(self._method["name"]).exposure
 
     @cached_property
     def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
         """The unreleased vectors that wait for new vectors from other hospitals to form a cohort."""
-        released = {name for added in self.released.values() for name in added}
-        return tuple(vector for vector in self._withheld_vectors if vector.name not in released)
+        return tuple(vector for row in self.training_plan.rows for vector in row.waiting.values())
 
     @cached_property
     def hospitals_awaiting_cohort(self) -> tuple[str, ...]:
-        return tuple(sorted(vector.spec.hospital for vector in self.vectors_awaiting_cohort))
+        return tuple(sorted({vector.spec.hospital for vector in self.vectors_awaiting_cohort}))
 
     @cached_property
     def hospitals_to_retrain(self) -> tuple[str, ...]:
-        """The hospitals that dropped out of the model because a member of their cohort withdrew."""
-        withheld = {vector.spec.hospital for vector in self._withheld_vectors}
-        return tuple(sorted(withheld - {*self.hospitals_awaiting_cohort, *self.hospitals}))
+        """The hospitals with a vector that dropped out of the model because a member of its cohort withdrew."""
+        return tuple(sorted({vector.spec.hospital for vector in self.training_plan.withheld_vectors}))
 
     @cached_property
     def revealed(self) -> tuple[str, ...]:
@@ -321,28 +370,45 @@ class PolicyState:
 
         Its name is a hash of its inputs and merge method.
         """
-        assert self.base  # noqa: S101  there are hospitals, so there is a base model
         if self.start and not self.vectors_to_add:
             return self._with_current_statistics(self.start)
-        method = self.policy.spec.method.resolve(self.base.recipe.method)
-        inputs = [_input_entry(vector) for vector in self.vectors_to_add]
-        start_fields: dict[str, Any] = {}
-        inherited_guests = []
-        if self.start:
-            start_fields = {"start": self.start.name, "generation": self.generations.next_generation(self.start)}
-            inputs += self._inherited_inputs(self.start)
-            inputs.sort(key=lambda entry: (entry["digest"], entry["data_vector"]))
-            inherited_guests = self._inherited_guests(self.start)
-        body = _hash_json([self.base.digest, method, inputs, *start_fields.values()])
+        return self._merge_version(self.start, self.vectors_to_add)
+
+    @cached_property
+    def _method(self) -> dict[str, Any]:
+        return self.policy.spec.method.resolve((self.base.recipe if self.base else Recipe()).method)
+
+    def _has_method(self, version: ModelVersion) -> bool:
+        return version.spec.method.model_dump(include={"name", "parameters"}) == self._method
+
+    def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
+        """Return the version that adds one generation's vectors to `start`.
+
+        It inherits the inputs of `start` and of the versions that the vectors were trained from, so that it is revoked
+        if one of those is withdrawn.
+        """
+        assert self.base  # noqa: S101  there are vectors, so there is a base model
+        parent_names = {start.name, *(vector.spec.start for vector in vectors)} if start else set()
+        parents = [version for version in self.versions if version.name in parent_names]
+        inherited = {entry.data_vector: entry for parent in parents for entry in parent.spec.inputs}
+        guests = {guest.digest: guest for parent in parents for guest in parent.spec.guests}
+        entries = {name: {**entry.model_dump(), "held": True} for name, entry in inherited.items()}
+        entries |= {vector.name: _input_entry(vector) for vector in vectors}
+        inputs = sorted(entries.values(), key=lambda entry: (entry["digest"], entry["data_vector"]))
+        start_fields = {"start": start.name, "generation": start.spec.generation + 1} if start else {}
+        body = _hash_json([self.base.digest, self._method, inputs, *start_fields.values()])
         spec = {
             "policy_ref": self.policy.name,
             "base_model_ref": self.base.digest,
-            "method": method,
+            "method": self._method,
             "inputs": inputs,
             **start_fields,
             "body": body,
-            **self._statistics_fields(body, inherited_guests),
+            **self._statistics_fields(body, [{**guest.model_dump(), "held": True} for guest in guests.values()]),
         }
+        if start:
+            summed = {*(entry.data_vector for entry in start.summed_inputs), *(vector.name for vector in vectors)}
+            spec["replaced"] = sorted(entries.keys() - summed)
         if self.base.classes.is_multilabel:
             spec["class_counts"] = self._class_counts(inputs)
         return self._new_version(VersionSpec.model_validate(spec))
@@ -350,10 +416,11 @@ class PolicyState:
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
         """Return a version with the same backbone and all feature statistics so far.
 
-        If one of its added vectors is no longer usable, it cannot be built, and `version` itself is returned.
+        If its start model or one of its added vectors is gone, it cannot be built, and `version` itself is returned.
         """
         usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
-        if not version.added_vectors.keys() <= usable_names:
+        has_start = version.spec.start in (None, *(ready.name for ready in self.ready))
+        if not (has_start and version.added_vectors.keys() <= usable_names):
             return version
         spec = version.spec
         inherited_guests = [guest.model_dump() for guest in spec.guests if guest.held]
@@ -375,25 +442,8 @@ class PolicyState:
     def _class_counts(self, inputs: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, ...]]:
         """Return each hospital's training images per class, as reported with its newest vector among `inputs`."""
         names = {entry["data_vector"] for entry in inputs}
-        vectors = sorted((vector for vector in self.vectors if vector.name in names), key=_replacement_order)
+        vectors = sorted((vector for vector in self.vectors if vector.name in names), key=replacement_order)
         return {vector.spec.hospital: vector.spec.class_counts for vector in vectors}
-
-    def _parent_versions(self, start: ModelVersion) -> list[ModelVersion]:
-        """Return `start` and the versions that the added vectors were trained from.
-
-        The next version inherits their inputs, so that it is revoked if one of those is withdrawn.
-        """
-        names = {start.name, *(vector.spec.start for vector in self.vectors_to_add)}
-        return [version for version in self.versions if version.name in names]
-
-    def _inherited_inputs(self, start: ModelVersion) -> list[dict[str, Any]]:
-        added_names = {vector.name for vector in self.vectors_to_add}
-        entries = {entry.data_vector: entry for parent in self._parent_versions(start) for entry in parent.spec.inputs}
-        return [{**entry.model_dump(), "held": True} for name, entry in entries.items() if name not in added_names]
-
-    def _inherited_guests(self, start: ModelVersion) -> list[dict[str, Any]]:
-        guests = {guest.digest: guest for parent in self._parent_versions(start) for guest in parent.spec.guests}
-        return [{**guest.model_dump(), "held": True} for guest in guests.values()]
 
     # --- Times for debouncing
 
@@ -461,15 +511,6 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
 
 def _visit_entries(visits: Mapping[str, Visit]) -> list[dict[str, str]]:
     return [{"hospital": hospital, "digest": visit.digest} for hospital, visit in sorted(visits.items())]
-
-
-def _sort_by_digest(vectors: Iterable[DataVector]) -> tuple[DataVector, ...]:
-    return tuple(sorted(vectors, key=lambda vector: (vector.spec.artifact.digest, vector.name)))
-
-
-def _replacement_order(vector: DataVector) -> tuple[int, datetime, str]:
-    """Sort key for one hospital's vectors: by sequence number, with arrival time and name as tie-breakers."""
-    return vector.spec.sequence, vector.arrived_at, vector.name
 
 
 def _hash_json(content: list[Any]) -> str:

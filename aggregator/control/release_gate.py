@@ -52,16 +52,12 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
         or served.spec.base_model_ref != version.spec.base_model_ref
     ):
         return ""
-    if _has_final_head(version) or not _has_final_head(served):
+    if version.has_final_head or not served.has_final_head:
         return ""
     return (
         "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
         "with spec.gate.approved (see docs/aggregator.md#release-gate)"
     )
-
-
-def _has_final_head(version: ModelVersion) -> bool:
-    return version.status.head is not None and version.status.head.kind == "hospitals"
 
 
 def gate_failure_reason(

@@ -9,11 +9,11 @@ from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 from aggregator.control.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
-from aggregator.control.policy_state import VectorIndex
 from aggregator.control.status import mark_erased
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.policy import MergePolicy, PolicySpec
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, newest_ready
+from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, current_vectors
 from aggregator.store.erasure import Lineage
 
 
@@ -34,8 +34,8 @@ def plan_erasure(
 
     - A version in a terminal phase: its job is stopped first, and then its files are erased.
     - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
-      is being built from it. The file also stays while the vector is a direct input of a policy's newest Ready version,
-      because the next version may have to merge it again to keep its anonymity set (cohort) large enough.
+      is being built from it. The file also stays while the vector is in the sum of a policy's newest model, because
+      it is merged again until its replacement has a cohort.
     - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
 
     Args:
@@ -60,9 +60,7 @@ def plan_erasure(
         if version.status.phase is Phase.PENDING or version.name in running:
             vectors_in_use |= version.vector_names
     for policy_name in policies:
-        newest = newest_ready(version for version in versions if version.spec.policy_ref == policy_name)
-        if newest:
-            vectors_in_use |= newest.added_vectors.keys()
+        vectors_in_use |= current_vectors(version for version in versions if version.spec.policy_ref == policy_name)
 
     revoked = [version for version in versions if version.status.phase is Phase.REVOKED]
     for index in vectors_by_base:

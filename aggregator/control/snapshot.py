@@ -13,10 +13,11 @@ from functools import cached_property
 
 from aggregator.control.anonymity_cohorts import Cohort
 from aggregator.control.job_runner import JobFailure, JobRunner
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.registry import Registry
 from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.status import awaits_cohort, is_status_current
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.policy import MergePolicy
@@ -27,7 +28,6 @@ from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from datavector.artifacts.base_model import BaseModel
-from datavector.errors import ConfigError
 from datavector.release.lineage import has_thresholds
 
 
@@ -244,33 +244,20 @@ def _read_policy_state(
 ) -> PolicyState:
     """Combine a policy's part of the snapshot with the files that jobs and hospitals wrote for its versions."""
     base = snapshot.base(policy)
-    versions = [version for version in snapshot.versions if version.spec.policy_ref == policy.name]
-    ready = [version for version in versions if version.status.phase is Phase.READY]
-    pending = [version for version in versions if version.status.phase is Phase.PENDING]
-    ready_names = [version.name for version in ready]
-    pending_names = [version.name for version in pending]
-    backbones = {version.spec.body for version in (*ready, *pending)}
+    vectors = snapshot.by_base.get(base.digest, ()) if base else ()
+    state = PolicyState.from_resources(policy, base, vectors, snapshot.versions, snapshot.released)
+    ready_names = [version.name for version in state.ready]
+    pending_names = [version.name for version in state.pending]
+    backbones = {version.spec.body for version in (*state.ready, *state.pending)}
     reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
     evaluation_results = {}
     if policy.spec.gate:
         for name in ready_names:
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
-    return PolicyState(
-        policy=policy,
-        base=base,
-        vectors=snapshot.by_base.get(base.digest, ()) if base else (),
-        versions=tuple(versions),
-        released=snapshot.released,
+    return replace(
+        state,
         replay_grace_until=snapshot.replay_grace_until,
-        preceding_versions=tuple(
-            version
-            for version in snapshot.versions
-            if version.status.phase is Phase.PENDING
-            and base
-            and version.spec.base_model_ref == base.digest
-            and version.spec.policy_ref < policy.name
-        ),
         reports=reports,
         visits={backbone: store.visits(backbone) for backbone in backbones},
         guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
@@ -286,7 +273,6 @@ def _read_policy_state(
         troubles={name: troubles[name] for name in pending_names if name in troubles},
         silent_hospitals=silent_hospitals,
         base_names=tuple(sorted(object_name(model.name) for model in snapshot.bases.values())),
-        spec_error=_spec_error(policy),
         is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )
 
@@ -294,11 +280,3 @@ def _read_policy_state(
 def _bytes_for_next_version(base: BaseModel) -> int:
     """Return the disk space for one more vector, the merged weights, and a release with the full model."""
     return 2 * base.vector_layout.size + base.layout.size
-
-
-def _spec_error(policy: MergePolicy) -> str:
-    try:
-        policy.spec.check()
-    except ConfigError as error:
-        return str(error)
-    return ""

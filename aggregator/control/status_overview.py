@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import (
     CONSENT_CONFIRMED,
     GUARDED,
@@ -14,9 +14,11 @@ from aggregator.control.status import (
     WaitCause,
     WaitReason,
     awaits_cohort,
+    describe_trainings,
     explain_wait,
     format_score,
 )
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -49,11 +51,11 @@ def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime)
             name: {hospital: score.images for hospital, score in evaluations[name].hospitals.items()} for name in scores
         },
         descriptions={version.name: _describe_version(version) for version in view.versions},
-        progress={name: _progress(state) for name, state in states.items()},
+        progress={name: _progress(state, now) for name, state in states.items()},
     )
 
 
-def _progress(state: PolicyState) -> Progress:
+def _progress(state: PolicyState, now: datetime) -> Progress:
     contributions = _contributions(state)
     members = state.policy.spec.expected_members or ()
     missing = dict.fromkeys(members, "")
@@ -63,7 +65,7 @@ def _progress(state: PolicyState) -> Progress:
         contributions,
         {name: reason for name, reason in missing.items() if name not in contributions},
         lists_members=bool(members),
-        next_steps=list(_next_steps(state)),
+        next_steps=list(_next_steps(state, now)),
     )
 
 
@@ -78,7 +80,7 @@ def _contributions(state: PolicyState) -> dict[str, str]:
     if served := newest_served(state.versions):
         unit = state.base.classes.unit if state.base else "image"
         contributions |= {guest.hospital: "guest" for guest in served.spec.guests}
-        for entry in sorted(served.spec.inputs, key=lambda entry: entry.generation):
+        for entry in sorted(served.contributions, key=lambda entry: entry.generation):
             contributions[entry.hospital] = format_count(entry.sample_count, unit)
     return dict(sorted(contributions.items()))
 
@@ -89,21 +91,22 @@ def _unusable_reason(vector: DataVector) -> str:
     return "vector quarantined" if vector.quarantine_reason else "no usable vector"
 
 
-def _next_steps(state: PolicyState) -> Iterator[str]:
+def _next_steps(state: PolicyState, now: datetime) -> Iterator[str]:
     """Name the hospitals that are asked to evaluate or to retrain when they next connect."""
     newest = newest_ready(state.versions)
     if newest is None or state.base is None:
         return
     evaluators = state.evaluators.get(newest.name, frozenset())
-    unevaluated = [name for name in newest.hospitals if name not in evaluators]
-    retraining = [name for name in newest.hospitals if state.generations.version_to_retrain_from(name)]
+    is_offered = newest is state.version_to_evaluate
+    unevaluated = [name for name in newest.hospitals if is_offered and name not in evaluators]
+    trainings = describe_trainings(state, now)
     if unevaluated:
         yield f"Yet to evaluate {newest.name}: {format_list(unevaluated, MAX_LISTED_HOSPITALS)}."
-    if retraining:
-        yield f"Yet to retrain from a merged model: {format_list(retraining, MAX_LISTED_HOSPITALS)}."
-    if unevaluated or retraining:
+    for clause in trainings:
+        yield f"{clause[0].upper()}{clause[1:]}."
+    if unevaluated or trainings:
         yield "Agents do so when they next connect, if their settings and data allow it."
-    else:
+    elif state.hospitals and state.existing_version is newest:
         yield f"All hospitals in {newest.name} have evaluated it, and no further generation is due."
 
 
@@ -163,7 +166,7 @@ def _hospital_rows(
 
 def _describe_contribution(version: ModelVersion, hospital: str, unit: str) -> str:
     """Describe a hospital's contribution to a version, such as "100 images, 2 vectors"."""
-    entries = [entry for entry in version.spec.inputs if entry.hospital == hospital]
+    entries = [entry for entry in version.contributions if entry.hospital == hospital]
     newest = max(entries, key=lambda entry: entry.generation)
     return f"{format_count(newest.sample_count, unit)}, {format_count(len(entries), 'vector')}"
 

@@ -201,14 +201,17 @@ class VersionBuilder:
         store = self.store
         name = self.version.name
         spec = self.version.spec
+        contributions = self.version.contributions
         lineage = {
             "version": name,
             "created": utc_now().isoformat(timespec="seconds"),
-            "inputs": [_lineage_entry(entry) for entry in spec.inputs],
+            "inputs": [_lineage_entry(entry) for entry in contributions],
             "inputsHash": spec.inputs_hash,
             "method": {"name": spec.method.name, "parameters": spec.method.parameters},
             "cohort": similarity,  # a key of the release format; unrelated to anonymity cohorts
         }
+        if spec.replaced:
+            lineage["replacedInputs"] = [_lineage_entry(entry) for entry in spec.inputs if entry not in contributions]
         if self.base.classes.is_multilabel:
             class_counts = spec.class_counts or {}
             lineage["taught"] = {  # each hospital's training images per finding, as [absent, present]

@@ -77,14 +77,6 @@ class ResourceView(ResourceReader):
         )
         return sorted(name for name in set(version_names) if revoked_by_name.get(name, revoke_unknown))
 
-    def has_unreconciled_vector(self, hospital: str) -> bool:
-        """Return True if a hospital has uploaded a vector that is not in `view.json` yet."""
-        reconciled_names = {vector.name for vector in self._view.vectors}
-        return any(
-            vector.spec.hospital == hospital and name not in reconciled_names
-            for name, vector in self._inbox_vectors.items()
-        )
-
     def inbox_size(self) -> int:
         """Return the number of uploaded vectors that are not in the registry yet."""
         return len(self._inbox.names())

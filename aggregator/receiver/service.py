@@ -18,6 +18,7 @@ import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
 from aggregator.control.generations import last_generation
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import build_deny_list_condition, hold_message
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
@@ -27,10 +28,10 @@ from aggregator.receiver.offline import BundleProcessor
 from aggregator.receiver.private_visits import GuestVisits
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
-from aggregator.receiver.training_requests import RetrainingCoordinator
+from aggregator.receiver.training_requests import RetrainingCoordinator, to_message
 from aggregator.receiver.upload_stream import SHA256_PATTERN
 from aggregator.receiver.uploads import Uploads, cached_sha256, parse_announcement
-from aggregator.resources.common import ConditionUpdates
+from aggregator.resources.common import ConditionUpdates, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
@@ -49,6 +50,7 @@ from datavector.errors import (
     TryAgain,
     UsageError,
 )
+from datavector.wire.poll_reply import version_of
 from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import (
@@ -120,6 +122,7 @@ class Receiver:
         self._evaluation_visits = EvaluationVisits(store, self.resources, self.metrics, wake)
         self._guest_visits = GuestVisits(store, self.resources, self.metrics, wake)
         self._retraining = RetrainingCoordinator()
+        self._policy_states: dict[str, PolicyState] = {}
         self._restore_hold = RestoreHold(store, wake)
         self._reported_condition: ConditionUpdates = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
@@ -261,7 +264,7 @@ class Receiver:
         if not call.hospital and request.WhichOneof("source") != "release":
             raise read_only_error()
         path = await self._resolve_file(request)
-        version_name = request.visit or request.release
+        version_name = version_of(request.visit) or request.release
         if path.suffix in MODEL_FILE_SUFFIXES:
             call.add_log_fields(file=request.file, base=request.base_digest, version=version_name)
         size = path.stat().st_size
@@ -284,7 +287,7 @@ class Receiver:
             case "base_digest":
                 files = _base_files(await self._require_base(request.base_digest))
             case "visit":  # the name of a version whose weights are fetched for evaluation or retraining
-                weights = self.store.weights(self._require_ready(request.visit).name)
+                weights = self.store.weights(self._require_ready(version_of(request.visit)).name)
                 files = {weights.name: weights}
             case "release":
                 files = self._release_files(request.release)
@@ -366,7 +369,7 @@ class Receiver:
             Replaced: The version is revoked or deleted. The partial upload of the vector is discarded.
         """
         for version in self.resources.versions():
-            matches = version.name == info.start and version.spec.base_model_ref == info.base_digest
+            matches = version.name == version_of(info.start) and version.spec.base_model_ref == info.base_digest
             if matches and version.status.phase is not Phase.REVOKED:
                 return version
         self._uploads.discard(hospital, info.sha256)
@@ -417,11 +420,12 @@ class Receiver:
             versions = self._offered_versions(policy_name) if hospital else []
             newest = newest_ready(versions)
             served = newest_served(versions)
-            if hospital and not request.guest:
-                policy = self.resources.by_name(MergePolicy).get(policy_name)
-                waits_for_cohort = policy is not None and hospital in policy.status.alone
+            state = await self._policy_state(policy_name) if hospital and not request.guest else None
+            if state:
+                waits_for_cohort = hospital in state.policy.status.alone
+                newest = state.version_to_evaluate if versions else None
                 if not request.only_looks:
-                    retraining = await self._retraining_request(hospital, policy_name)
+                    retraining = await self._retraining_request(hospital, state)
 
         reply = BeginVisitReply(
             poll_seconds=self._poll_seconds(),
@@ -494,39 +498,36 @@ class Receiver:
             raise TryAgain(f"{version.name!r} has just been superseded or revoked", remedy="try again")
         return None
 
-    async def _retraining_request(self, hospital: str, policy_name: str) -> Network | None:
-        """Describe the neural network that a hospital should retrain, if any. An empty `version` is the base model."""
+    async def _policy_state(self, policy_name: str) -> PolicyState | None:
+        """Return what decides a policy's training plan; None if the policy or its base model is missing."""
         policy = self.resources.by_name(MergePolicy).get(policy_name)
-        if policy is None or RestoreState.read(self.store).on_hold:
+        base = await self._policy_base(policy) if policy else None
+        if policy is None or base is None:
             return None
-        base = await self._policy_base(policy)
-        if base is None:
-            return None
-        request = self._retraining.request_for(
-            hospital,
-            policy,
-            base,
-            self.resources.vectors(),
-            self.resources.versions(),
-            has_unreconciled_vector=self.resources.has_unreconciled_vector(hospital),
+        vectors = [vector for vector in self.resources.vectors() if vector.spec.base_model_ref == base.digest]
+        state = PolicyState.from_resources(
+            policy, base, vectors, self.resources.versions(), self.store.released_vectors()
         )
+        if state != self._policy_states.get(policy_name):  # an unchanged state keeps its cached properties
+            self._policy_states[policy_name] = state
+        return self._policy_states[policy_name]
+
+    async def _retraining_request(self, hospital: str, state: PolicyState) -> Network | None:
+        """Describe the neural network that a hospital should retrain, if any. An empty `version` is the base model."""
+        if RestoreState.read(self.store).on_hold:
+            return None
+        request = self._retraining.request_for(hospital, state, utc_now())
         if request is None:
             return None
-        if request.start_version is None:
-            logger.debug("asking %s to retrain from the base model of %s", hospital, policy_name)
-            return Network(last_sequence=request.last_sequence)
-        weights = await self._describe_weights(request.start_version)
-        if weights is None:
-            return None
-        logger.debug(
-            "asking %s to train generation %d from %s", hospital, request.generation, request.start_version.name
-        )
-        return Network(
-            version=request.start_version.name,
-            weights=weights,
-            generation=request.generation,
-            last_sequence=request.last_sequence,
-        )
+        message = to_message(request, hospital, state)
+        if request.start_version:
+            weights = await self._describe_weights(request.start_version)
+            if weights is None:
+                return None
+            message.weights.CopyFrom(weights)
+        start = message.version or f"the base model of {state.policy.name}"
+        logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
+        return message
 
     async def _complete_visit(self, report: VisitReport, call: Call) -> VisitReply:
         version = self._require_ready(report.version)

@@ -1,131 +1,92 @@
-"""Decides which hospitals are asked to retrain when they connect.
+"""Passes the requests of a policy's training plan on to the hospitals that connect, and recruits them for top-ups.
 
-Usually a hospital retrains from a version, for the next generation. A hospital is also asked for a new vector to
-complete a cohort. Only as many hospitals are asked as the cohort needs, in the order in which they connect.
+Only as many hospitals are asked for a top-up as the cohort needs, in the order in which they connect. Among agents that
+are online together, the one that has trained least is asked.
 """
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Mapping
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from aggregator.control.generations import Generations
-from aggregator.control.policy_state import VectorIndex
-from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector, last_sequence
-from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import BaseModel
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.training_plan import OpenCohort, TrainingRequest
+from aggregator.resources.vector import last_sequence
+from datavector.wire.poll_reply import start_label
+from datavector.wire.v1.exchange_pb2 import Network
 
-# If a hospital has not delivered the requested vector after this time, another hospital is asked.
-RESPONSE_TIMEOUT_SECONDS = 3600.0
+RESPONSE_TIMEOUT = timedelta(hours=1)  # a cohort counts on a requested vector for this long, and then asks for another
+ONLINE_PERIOD = timedelta(minutes=3)  # an agent that has polled within this time is expected to poll again
 
 
-class TrainingRequest(NamedTuple):
-    """The aggregator's request that a hospital retrain.
+class _Poll(NamedTuple):
+    """A hospital's latest poll.
 
     Attributes:
-        start_version: The merged version to start from. None means the base model, with a new seed.
-        generation: The generation of the new vector.
-        last_sequence: The highest sequence number among the hospital's vectors, which it numbers in upload order.
+        sequence: The highest sequence number of its vectors at that time.
+        generation: Of the vector that it was asked for; None if it was asked for none.
+        is_reliable: False once it has polled again without delivering. An agent does not poll while it trains, so it
+            has postponed the request, or is too old to know it.
     """
 
-    start_version: ModelVersion | None
-    generation: int
-    last_sequence: int
-
-
-class _CohortRequest(NamedTuple):
-    """A request to complete a cohort: the hospital's last sequence number at that time, and the monotonic time."""
-
+    at: datetime
     sequence: int
-    requested_at: float
-
-
-_NEVER_REQUESTED = _CohortRequest(sequence=-1, requested_at=0.0)
+    generation: int | None
+    is_reliable: bool
 
 
 class RetrainingCoordinator:
-    """Issues training requests, and tracks in memory which hospitals were asked to complete a cohort."""
+    """Issues training requests, and tracks in memory which hospitals are working on one."""
 
     def __init__(self) -> None:
-        # By policy, then by hospital.
-        self._cohort_requests: defaultdict[str, dict[str, _CohortRequest]] = defaultdict(dict)
-        # By policy: hospitals that polled again without delivering. An agent does not poll while it trains, and older
-        # agents ignore the request, so these hospitals are not counted on.
-        self._idle_hospitals: defaultdict[str, set[str]] = defaultdict(set)
+        self._polls: defaultdict[str, dict[str, _Poll]] = defaultdict(dict)  # by policy, then by hospital
 
-    def request_for(
-        self,
-        hospital: str,
-        policy: MergePolicy,
-        base: BaseModel,
-        vectors: Iterable[DataVector],
-        versions: Iterable[ModelVersion],
-        *,
-        has_unreconciled_vector: bool,
-    ) -> TrainingRequest | None:
-        """Return the training that a hospital should run now, if any. A request to complete a cohort is remembered.
+    def request_for(self, hospital: str, state: PolicyState, now: datetime) -> TrainingRequest | None:
+        """Return the training that a polling hospital should run now, if any."""
+        polls = self._polls[state.policy.name]
+        sequences = {vector.spec.hospital: vector.spec.sequence for vector in state.table.vectors.oldest_first}
+        request = state.training_plan.requests(now).get(hospital)
+        cohort = state.training_plan.open_cohort(now)
+        is_free = cohort is not None and (request is None or request.generation > cohort.request.generation)
+        if cohort and is_free and _is_recruited(hospital, cohort, polls, sequences, now):
+            request = cohort.request
 
-        Args:
-            base: The policy's base model.
-            has_unreconciled_vector: The hospital has uploaded a vector that the control loop has not processed yet.
-        """
-        base_vectors = VectorIndex(vector for vector in vectors if vector.spec.base_model_ref == base.digest)
-        current_vectors = [
-            vector for vector in base_vectors.newest if vector.has_consent and not vector.status.erased_at
-        ]
-        generations = Generations(policy, base, versions, current_vectors)
-        awaits_review = any(vector.spec.hospital == hospital for vector in base_vectors.quarantined)
-        is_needed = (
-            not has_unreconciled_vector
-            and not awaits_review
-            and self._recruit_for_cohort(hospital, policy, base_vectors)
+        sequence = sequences.get(hospital, 0)
+        previous = polls.get(hospital)
+        is_reliable = (
+            previous is None or previous.sequence != sequence or (previous.is_reliable and previous.generation is None)
         )
-        start_version = generations.version_to_retrain_from(hospital, is_needed_for_cohort=is_needed)
-        sequence = last_sequence(base_vectors, hospital, base.digest)
-        if start_version:
-            return TrainingRequest(start_version, generations.next_generation(start_version), sequence)
-        if is_needed and sequence:
-            return TrainingRequest(None, 0, sequence)
-        return None
+        polls[hospital] = _Poll(now, sequence, request.generation if request else None, is_reliable)
+        return request
 
-    def _recruit_for_cohort(self, hospital: str, policy: MergePolicy, vectors: VectorIndex) -> bool:
-        """Return True if the policy's cohort rule needs a new vector from this hospital, and record the request."""
-        if policy.spec.suspend:
-            return False
-        if hospital in policy.status.parted:  # it left the model when a member of its cohort withdrew
-            return True
-        waiting_hospitals = policy.status.alone  # their new vectors wait for a cohort
-        if not waiting_hospitals or hospital in waiting_hospitals:
-            return False
 
-        last_sequences = {vector.spec.hospital: vector.spec.sequence for vector in vectors.oldest_first}
-        requests = self._cohort_requests[policy.name]
-        idle_hospitals = self._idle_hospitals[policy.name]
-        now = time.monotonic()
-        pending_hospitals = {
-            name
-            for name, request in requests.items()
-            if last_sequences.get(name) == request.sequence and now - request.requested_at < RESPONSE_TIMEOUT_SECONDS
-        }
-        if hospital in pending_hospitals:
-            idle_hospitals.add(hospital)
-            return True
-
-        sequence = last_sequences.get(hospital, 0)
-        previous_request = requests.get(hospital, _NEVER_REQUESTED)
-        has_not_delivered = previous_request.sequence == sequence
-        if has_not_delivered and now - previous_request.requested_at < 2 * RESPONSE_TIMEOUT_SECONDS:
-            return False  # its request has timed out, and other hospitals get their turn first
-        expected_cohort_size = len(waiting_hospitals) + len(pending_hospitals - idle_hospitals)
-        if expected_cohort_size >= policy.spec.trigger.min_cohort_size:
-            return False
-
-        requests[hospital] = _CohortRequest(sequence, now)
-        if has_not_delivered:
-            idle_hospitals.add(hospital)
+def _is_recruited(
+    hospital: str, cohort: OpenCohort, polls: Mapping[str, _Poll], sequences: Mapping[str, int], now: datetime
+) -> bool:
+    """Whether a cohort needs this hospital, besides those that are training for it or are about to be asked."""
+    if hospital not in cohort.candidates:
+        return False
+    expected_vectors = 0
+    for other in (cohort.candidates - {hospital}) & polls.keys():
+        poll = polls[other]
+        if not poll.is_reliable or poll.sequence != sequences[other]:
+            continue
+        if poll.generation is None:
+            expected_vectors += now - poll.at < ONLINE_PERIOD and poll.sequence < sequences[hospital]
         else:
-            idle_hospitals.discard(hospital)
-        return True
+            expected_vectors += now - poll.at < RESPONSE_TIMEOUT and poll.generation == cohort.request.generation
+    return expected_vectors < cohort.missing
+
+
+def to_message(request: TrainingRequest, hospital: str, state: PolicyState) -> Network:
+    """Return a request as the protocol has it, without the description of the weights."""
+    assert state.base  # noqa: S101  otherwise there are no requests
+    message = Network(
+        generation=request.generation, last_sequence=last_sequence(state.vectors, hospital, state.base.digest)
+    )
+    if request.start_version:
+        replaced_sequence = state.training_plan.replaced_sequence(hospital, request.generation)
+        message.version = start_label(request.start_version.name, replaced_sequence)
+    return message

@@ -103,6 +103,7 @@ def parse_announcement(
             class_counts=tuple(info.class_counts),
             start=start_version.name if start_version else None,
             generation=info.generation,
+            top_up_of=info.top_up_of if 0 < info.top_up_of < info.sequence else None,
         ),
     )
 
@@ -119,8 +120,7 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModel, start_version: Mod
         return False
     if start_version is None:
         return info.generation == 0
-    # Retraining normally advances the generation (the round of federated training) by 1. A vector that was requested
-    # only so that another hospital's is not released alone stays in the same generation, which is then at least 1.
+    # Retraining advances the generation by 1, except for a top-up that DataVector 0.15 or older has asked for.
     start_generation = start_version.spec.generation
     return info.generation in (max(start_generation, 1), start_generation + 1)
 
@@ -277,7 +277,7 @@ class Uploads:
             return None
         if recorded:
             return recorded
-        self._check_quota(vector.spec.hospital)
+        self._check_quota(vector)
         return self._record_vector(vector)
 
     def _require_acceptable(self, announced: DataVector) -> DataVector | None:
@@ -318,8 +318,9 @@ class Uploads:
             )
         return existing
 
-    def _check_quota(self, hospital: str) -> None:
+    def _check_quota(self, announced: DataVector) -> None:
         """Raise QuotaExceeded if a hospital has reached its limit of vectors per day, or of stored vectors."""
+        hospital = announced.spec.hospital
         vectors = [vector for vector in self._resources.vectors() if vector.spec.hospital == hospital]
         recent = [
             vector for vector in vectors if vector.status.stored_at and is_within_last_day(vector.status.stored_at)
@@ -329,7 +330,8 @@ class Uploads:
                 f"{hospital!r} has sent {MAX_VECTORS_PER_DAY} vectors within a day, which is the limit",
                 remedy="wait until tomorrow",
             )
-        stored = [vector for vector in vectors if self._store.blob_size(vector) is not None]
+        same_generation = (vector for vector in vectors if vector.spec.generation == announced.spec.generation)
+        stored = [vector for vector in same_generation if self._store.blob_size(vector) is not None]
         if len(stored) >= self._limits.vectors_per_hospital:
             raise QuotaExceeded(
                 f"{hospital!r} has {len(stored)} vectors stored, which is the limit",
@@ -346,7 +348,7 @@ class Uploads:
         max_uploads = self._limits.uploads_per_hospital
         if older_stream := self._streams.pop(vector.blob_key, None):
             older_stream.abort(interrupted_error("another stream of this vector took over"))
-        self._check_quota(hospital)
+        self._check_quota(vector)
         streaming_digests = {digest for uploader, digest in self._streams if uploader == hospital}
         if len(streaming_digests) >= max_uploads:
             raise QuotaExceeded(

@@ -8,7 +8,7 @@ API: do not rename them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
@@ -19,6 +19,7 @@ from pydantic.alias_generators import to_camel
 GROUP = "datavector.dev"
 API_VERSION = "v1alpha1"
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MAX_CLOCK_SKEW = timedelta(minutes=5)  # between the machines that write timestamps
 
 # The name of any resource, within Kubernetes' limit of 253 characters.
 ObjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$")]

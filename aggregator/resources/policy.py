@@ -100,6 +100,10 @@ class GenerationSettings(FrozenModel):
         description="Minimum number of hospitals in a merged model's latest generation before hospitals retrain from "
         "it. Defaults to trigger.minHospitals.",
     )
+    wait_seconds: Seconds = Field(
+        default=86400,
+        description="How long a generation waits for the vectors of expectedMembers, from its first new vector on.",
+    )
 
 
 class GateCriterion(FrozenModel):
@@ -194,8 +198,8 @@ class PolicySpec(FrozenModel):
     expected_members: tuple[Name, ...] | None = Field(
         default=None,
         max_length=1000,
-        description="Hospitals that are expected to take part. The web page lists those that have not contributed. "
-        "This neither restricts access nor delays a version.",
+        description="Hospitals that are expected to take part. Waiting for them saves trainings; see "
+        "generations.waitSeconds. The web page lists those that have not contributed. This does not restrict access.",
     )
     job: JobSettings = Field(default=JobSettings(), description="Settings of merge Jobs. Ignored outside Kubernetes.")
     history_limit: int = Field(default=5, ge=1, description="Number of Ready versions to keep.")

@@ -42,6 +42,11 @@ class VectorSpec(FrozenModel):
     start: ObjectName | None = Field(
         default=None, description="ModelVersion that the vector was retrained from; absent for the base model."
     )
+    top_up_of: int | None = Field(
+        default=None,
+        ge=1,
+        description="Sequence number of the vector of generation 0 whose training this one repeats with a new seed.",
+    )
     accepted: bool = Field(
         default=False, description="Set to true after a manual review to merge the vector although it is quarantined."
     )

@@ -2,6 +2,8 @@
 
 A version *adds* vectors to its *start model*, which is the base model or an earlier version. It *inherits* the vectors
 of the versions that it builds on, and marks these as `held`.
+
+Up to DataVector 0.15, a version could be a *chain*, whose sum has several vectors of one hospital and generation.
 """
 
 from __future__ import annotations
@@ -83,6 +85,11 @@ class VersionSpec(FrozenModel):
         default=None, description="ModelVersion to whose weights the vectors are added; absent for the base model."
     )
     inputs: tuple[VersionInput, ...] = Field(min_length=1, description="All vectors in the version, sorted by digest.")
+    replaced: tuple[ObjectName, ...] | None = Field(
+        default=None,
+        description="Inputs that are not in the sum, but in a model from which a hospital retrained. Absent in "
+        "generation 0, and before DataVector 0.16.",
+    )
     body: str = Field(
         default="",
         description="Digest that identifies the merged backbone. Versions with the same body differ only in the head.",
@@ -181,15 +188,41 @@ class ModelVersion(Resource):
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
 
     @property
+    def has_final_head(self) -> bool:
+        """Whether the head is fitted on hospitals' feature statistics."""
+        return self.status.head is not None and self.status.head.kind == "hospitals"
+
+    @property
     def hospitals(self) -> tuple[str, ...]:
         """The hospitals with a vector in the version, sorted."""
         return tuple(sorted({entry.hospital for entry in self.spec.inputs}))
 
     @property
+    def summed_inputs(self) -> tuple[VersionInput, ...]:
+        """The vectors whose weighted sum is the difference between this model and the base model."""
+        replaced = set(self.spec.replaced or ())
+        return tuple(entry for entry in self.spec.inputs if entry.data_vector not in replaced)
+
+    @property
+    def contributions(self) -> tuple[VersionInput, ...]:
+        """The vectors that reports list: those in the sum, and the others of a hospital that has none there."""
+        replaced = set(self.spec.replaced or ())
+        summed = {entry.hospital for entry in self.summed_inputs}
+        return tuple(
+            entry for entry in self.spec.inputs if entry.data_vector not in replaced or entry.hospital not in summed
+        )
+
+    @property
+    def is_chain(self) -> bool:
+        """Whether an older DataVector has built the version, in a way that may depend on the order of arrival."""
+        spec = self.spec
+        return spec.replaced is None if spec.start else len(spec.inputs) > len(self.hospitals)
+
+    @property
     def disclosed_sizes(self) -> dict[str, int]:
         """Each hospital's number of training images in the classes whose counts it did not suppress."""
         # Sorted, so that each hospital's latest generation overwrites its earlier ones.
-        by_generation = sorted(self.spec.inputs, key=lambda entry: entry.generation)
+        by_generation = sorted(self.contributions, key=lambda entry: entry.generation)
         sizes = {entry.hospital: entry.told_count for entry in by_generation}
         for hospital, counts in (self.spec.class_counts or {}).items():  # multi-label: absent and present, by finding
             sizes[hospital] = max(map(add, counts[::2], counts[1::2]), default=0)
@@ -198,7 +231,7 @@ class ModelVersion(Resource):
     @property
     def latest_contributors(self) -> frozenset[str]:
         """The hospitals that contributed a vector to the version's latest generation."""
-        latest = (entry for entry in self.spec.inputs if entry.generation == self.spec.generation)
+        latest = (entry for entry in self.summed_inputs if entry.generation == self.spec.generation)
         return frozenset(entry.hospital for entry in latest)
 
     @property
@@ -264,6 +297,25 @@ def newest_ready(versions: Iterable[ModelVersion]) -> ModelVersion | None:
     """Return the version that became Ready most recently."""
     ready = [version for version in versions if version.status.phase is Phase.READY]
     return max(ready, key=lambda version: (version.status.ready_at or UNIX_EPOCH, version.name), default=None)
+
+
+def current_versions(versions: Iterable[ModelVersion]) -> list[ModelVersion]:
+    """Return, for each generation in turn, the newest Ready version that has it."""
+    current: list[ModelVersion] = []
+    candidates = list(versions)
+    while newest := newest_ready(version for version in candidates if version.spec.generation >= len(current)):
+        current.append(newest)
+    return current
+
+
+def current_vectors(versions: Iterable[ModelVersion]) -> set[str]:
+    """Name the vectors that were merged last in each generation of one policy."""
+    return {
+        entry.data_vector
+        for generation, version in enumerate(current_versions(versions))
+        for entry in version.summed_inputs
+        if entry.generation == generation
+    }
 
 
 def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:

@@ -111,7 +111,7 @@ service:
 
 # Quotas, rate limits and timeouts of the receiver.
 limits:
-  # Maximum stored vectors per hospital.
+  # Maximum stored vectors per hospital and generation.
   vectorsPerHospital: 16
   # Maximum concurrent uploads per hospital.
   uploadsPerHospital: 2

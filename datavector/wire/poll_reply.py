@@ -7,26 +7,45 @@ from dataclasses import dataclass
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network
 
 
+def start_label(version: str, replaced_sequence: int) -> str:
+    """Return `Network.version`. Agents derive their seed from it, and with its old seed a replacement would cancel."""
+    return f"{version}+{replaced_sequence}" if replaced_sequence else version
+
+
+def version_of(label: str) -> str:
+    """Return the name of the version in a `start_label`."""
+    return label.partition("+")[0]
+
+
 @dataclass(frozen=True)
 class RetrainingRequest:
     """A request to train another vector.
 
     Attributes:
-        version: the merged model to start from; empty to start from the base model with another seed.
+        label: the `start_label` of the merged model to start from; empty for the base model, with another seed.
         weights: the file of that merged model.
         generation: the generation of the new vector.
         last_sequence: the highest sequence number of the hospital's vectors at the aggregator.
     """
 
-    version: str
+    label: str
     weights: FileInfo
     generation: int
     last_sequence: int
 
+    @property
+    def version(self) -> str:
+        return version_of(self.label)
+
+    @property
+    def name(self) -> str:
+        """A name that no other training of this hospital has. It determines the seed, so it must not change."""
+        return self.label or f"anew after {self.last_sequence}"
+
     @classmethod
     def from_message(cls, message: Network) -> RetrainingRequest:
         return cls(
-            version=message.version,
+            label=message.version,
             weights=message.weights,
             generation=message.generation,
             last_sequence=message.last_sequence,
@@ -66,6 +85,11 @@ class PollReply:
     revoked: tuple[str, ...]
     withdrawn_vectors: frozenset[tuple[str, str]] | None
     poll_seconds: int
+
+    @property
+    def retrains_from_release(self) -> bool:
+        """Whether the hospital is asked to retrain from the release that it is to evaluate."""
+        return bool(self.version) and self.retraining is not None and self.retraining.version == self.version
 
     @classmethod
     def from_message(cls, message: BeginVisitReply) -> PollReply:

@@ -90,6 +90,7 @@ def vector(
     images: int = 100,
     start: ModelVersion | None = None,
     generation: int | None = None,
+    top_up_of: int | None = None,
 ) -> DataVector:
     """Return a stored vector. `content` determines its name and digest, and defaults to `hospital-sequence`."""
     content = content or f"{hospital}-{sequence}"
@@ -107,6 +108,7 @@ def vector(
             consent="Withdrawn" if withdrawn else "Granted",
             start=start.name if start else None,
             generation=generation,
+            top_up_of=top_up_of,
         ),
         status=VectorStatus(
             stored_at=START + timedelta(seconds=at), withdrawn_at=START + timedelta(seconds=at) if withdrawn else None

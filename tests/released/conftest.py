@@ -25,6 +25,7 @@ COMMITS = dict(
     for line in (Path(__file__).parent / "commits.txt").read_text().splitlines()
     if not line.startswith("#") and (" * " in line or os.environ.get("RELEASES") != "promised")
 )
+LAST_WITH_CHAINS = "f1e9f8d73f530ef967e6781cd281e4ff56e25824"  # 0.15.0
 HOSPITALS = ("north", "south", "west", "east", "centre")
 COLOURS = {"keratosis": (150, 110, 70), "nevus": (190, 130, 120)}
 
@@ -59,7 +60,10 @@ def commit(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="session")
 def checkout(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the commit."""
-    folder = tmp_path_factory.mktemp("code")
+    return check_out(commit, tmp_path_factory.mktemp("code"))
+
+
+def check_out(commit: str, folder: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(git_archive(commit))) as files:
         files.extractall(folder, filter="data")
     return folder

@@ -103,7 +103,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class VectorInfo(_message.Message):
-    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation")
+    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class VectorInfo(_message.Message):
     CLASS_COUNTS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    TOP_UP_OF_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     sha256: str
     size: int
@@ -120,7 +121,8 @@ class VectorInfo(_message.Message):
     class_counts: _containers.RepeatedScalarFieldContainer[int]
     start: str
     generation: int
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
+    top_up_of: int
+    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ...) -> None: ...
 
 class BeginUploadReply(_message.Message):
     __slots__ = ("offset", "committed", "vector")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from PIL import Image
@@ -21,6 +22,7 @@ from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
 from datavector.release.export import write_graph
+from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
 from tests.conftest import build_once
@@ -118,6 +120,32 @@ def test_hospitals_retrain_from_release_and_next_release_is_generation_1(receive
     assert check_consent(ledger, inputs.base.digest) == "granted; vectors were sent of generation 0, 1"
 
 
+def test_release_is_downloaded_once_for_evaluation_and_retraining(receiver, contribute, monkeypatch):
+    north = contribute("north")
+    contribute("south")
+    first = receiver.release()
+    client = north[0].client
+    fetch = Mock(wraps=client._fetch_remainder)
+    monkeypatch.setattr(client, "_fetch_remainder", fetch)
+    poll_releases(*north, once=True)
+    assert generations(receiver)["north"] == [0, 1]
+    assert [call.args[0].visit for call in fetch.call_args_list] == [first.name]
+    assert not any(north[0].state.visit.glob("*.safetensors"))
+
+
+def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_first(receiver, contribute):
+    north, south, west = (contribute(name) for name in ("north", "south", "west"))
+    first = receiver.release()
+    for pair in ((north, south), (west, north)):
+        for agent in pair:
+            poll_releases(*agent, once=True)
+        newest = receiver.release()
+    assert generations(receiver) == {"north": [0, 1, 1], "south": [0, 1], "west": [0, 1]}
+    assert {vector.spec.start for vector in receiver.records.vectors()} == {None, first.name}
+    assert sorted(newest.added_vectors.values()) == ["north", "south", "west"]
+    assert len(receiver.store.blobs()) == 6
+
+
 def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiver, contribute, capsys):
     agents = {name: contribute(name) for name in ("north", "south", "west")}
     receiver.release()
@@ -128,6 +156,7 @@ def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiv
         receiver.reconcile()
     assert generations(receiver) == {"north": [0, 0], "south": [0, 0], "west": [0]}
     assert receiver.release().hospitals == ("north", "south")
+    assert [vector.spec.top_up_of for vector in receiver.records.vectors() if vector.spec.sequence == 2] == [1, 1]
     assert "retraining from the base model, as the aggregator asks, for generation 0" in capsys.readouterr().out
     north, inputs, _ = agents["north"]
     poll_releases(*agents["north"], once=True)
@@ -184,7 +213,7 @@ def test_interrupted_retraining_keeps_checkpoint_and_completes_on_next_poll(rece
     assert generations(receiver)["north"] == [0, 1]
 
 
-def test_replaced_vector_is_retrained_with_next_seed_when_images_return(receiver, make_hospital, capsys):
+def test_replaced_vector_is_retrained_with_new_seed_when_images_return(receiver, make_hospital, capsys):
     north, inputs = make_hospital("north")
     first = contribute_as_usual(north, inputs)
     fewer = with_images(inputs, [record for record in inputs.images if record.label != CLASSES[0]])
@@ -193,7 +222,7 @@ def test_replaced_vector_is_retrained_with_next_seed_when_images_return(receiver
     assert len({first.sha256, smaller.sha256, restored.sha256}) == 3
     assert (first.sample_count, smaller.sample_count, restored.sample_count) == (15, 10, 15)
     output = capsys.readouterr().out
-    assert "training again with the next seed" in output
+    assert output.count("training a new vector, with a new seed") == 2
     assert output.count("delivered: ") == 3
     assert contribute_as_usual(north, inputs) == restored
     assert "there already: " in capsys.readouterr().out, "a restart reuses that vector"
@@ -223,6 +252,6 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
         trained.append(network.version)
 
     monkeypatch.setattr("agent.training.retraining._train", train)
-    for start in ("small-1", "small-4", ""):
-        retrain(agent, None, Network(version=start, generation=1), VectorInfo())
+    for start in ("small-1", "small-1+2", "small-4", ""):
+        retrain(agent, None, RetrainingRequest.from_message(Network(version=start, generation=1)), VectorInfo())
     assert trained == ["small-1"]

@@ -6,8 +6,9 @@ from datetime import datetime
 
 from aggregator.control.actions import Action, CreateVersion, SaveStatus
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.vector import DataVector, VectorStatus
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.release.evaluation import evaluate_reference_set

@@ -21,9 +21,10 @@ from aggregator.control.actions import (
 )
 from aggregator.control.job_runner import JobFailure
 from aggregator.control.policy_planner import apply_job_failure, plan_policy
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
-from aggregator.control.status import with_policy_status
+from aggregator.control.training_plan import TrainingRequest
+from aggregator.control.vector_index import VectorIndex
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -62,6 +63,8 @@ class Aggregator:
         self.on_disk: set[str] = set()
         self.served: dict[str, str] = {}  # version name by policy
         self.blobs: set[str] = set()
+        self.data_sequences: dict[str, int] = {}  # by hospital, of the vector that brought its current data
+        self._states: dict[str, PolicyState] = {}
         self._crashes: Iterator[int] = iter(crashes)
 
     # --- External events
@@ -69,7 +72,7 @@ class Aggregator:
     def handle(self, event: tuple[str, object]) -> None:
         match event:
             case ("arrive", str(hospital)):
-                self._upload(hospital)
+                self.upload(hospital)
             case ("withdraw", str(hospital)):
                 vectors, versions = withdraw(self.vectors.values(), self.versions.values(), hospital, self.now)
                 self.vectors |= {withdrawn.name: withdrawn for withdrawn in vectors}
@@ -93,11 +96,20 @@ class Aggregator:
     def _elapsed_seconds(self) -> float:
         return (self.now - START).total_seconds()
 
-    def _upload(self, hospital: str, start: ModelVersion | None = None, generation: int | None = None) -> None:
+    def upload(self, hospital: str, request: TrainingRequest | None = None) -> DataVector:
+        """Store a vector of new data, or the one that `request` asks for."""
         sequence = 1 + sum(existing.spec.hospital == hospital for existing in self.vectors.values())
-        uploaded = vector(hospital, sequence, at=self._elapsed_seconds, start=start, generation=generation)
+        if request is None:
+            self.data_sequences[hospital] = sequence
+        start = request.start_version if request else None
+        top_up_of = self.data_sequences[hospital] if request and not start else None
+        uploaded = vector(hospital, sequence, at=self._elapsed_seconds, start=start, top_up_of=top_up_of)
         self.vectors[uploaded.name] = uploaded
         self.blobs.add(uploaded.name)
+        return uploaded
+
+    def poll(self, hospital: str, merge_policy: MergePolicy) -> TrainingRequest | None:
+        return self.training_requests.request_for(hospital, self.policy_state(merge_policy), self.now)
 
     def _visit(self, hospital: str) -> None:
         """Evaluate each policy's newest version, and upload feature statistics if the hospital is part of it."""
@@ -112,17 +124,8 @@ class Aggregator:
     def _retrain(self, hospital: str) -> None:
         """Upload a new vector for each policy that requests one."""
         for merge_policy in self.policies:
-            current = with_policy_status(self.policy_state(merge_policy), self.now)
-            request = self.training_requests.request_for(
-                hospital,
-                current,
-                RETRAINABLE_BASE,
-                self.vectors.values(),
-                self.versions.values(),
-                has_unreconciled_vector=False,
-            )
-            if request:
-                self._upload(hospital, request.start_version, request.generation)
+            if request := self.poll(hospital, merge_policy):
+                self.upload(hospital, request)
 
     def _end_job(self, index: int, error: str = "", *, is_transient: bool = False) -> None:
         if not self.running:
@@ -134,6 +137,7 @@ class Aggregator:
             self.versions[name] = apply_job_failure(version, JobFailure(error, is_transient=is_transient, at=self.now))
         else:
             assert version.added_vectors.keys() <= self.blobs, "a job lost its input"
+            assert version.spec.start in (None, *self.on_disk), "a job lost its start model"
             self.visits.setdefault(version.spec.body, {})  # the job stores the projection there
             self.reports[name] = {
                 "weights_sha256": fingerprint(version),
@@ -180,24 +184,19 @@ class Aggregator:
         return actions
 
     def policy_state(self, merge_policy: MergePolicy) -> PolicyState:
-        versions = self.versions.values()
-        return PolicyState(
-            policy=merge_policy,
-            base=RETRAINABLE_BASE,
-            vectors=tuple(self.vectors.values()),
-            versions=tuple(version for version in versions if version.spec.policy_ref == merge_policy.name),
-            released=dict(self.released),
-            preceding_versions=tuple(
-                version
-                for version in versions
-                if version.status.phase is Phase.PENDING and version.spec.policy_ref < merge_policy.name
+        state = replace(
+            PolicyState.from_resources(
+                merge_policy, RETRAINABLE_BASE, self.vectors.values(), self.versions.values(), dict(self.released)
             ),
-            reports=self.reports,
-            visits=self.visits,
-            evaluators=self.evaluators,
+            reports=dict(self.reports),
+            visits={body: dict(visits) for body, visits in self.visits.items()},
+            evaluators=dict(self.evaluators),
             versions_with_thresholds=frozenset(self.versions_with_thresholds),
             running=frozenset(self.running),
         )
+        if state != self._states.get(merge_policy.name):  # an unchanged state keeps its cached properties
+            self._states[merge_policy.name] = state
+        return self._states[merge_policy.name]
 
     @property
     def versions_with_thresholds(self) -> set[str]:

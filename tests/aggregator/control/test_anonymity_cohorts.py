@@ -35,8 +35,11 @@ def vectors(names: str) -> dict[str, str]:
         (["a b c d"], "b c d", "", "b c"),
         (["a b c d e"], "b c d e", "", "b c d"),
         (["a b c"], "a2 b c", "a b c", "a b c"),
-        (["a b c"], "a2 b2 c", "a b c", "a b c a2 b2"),
+        (["a b c"], "a2 b2 c", "a b c", "a2 b2 c"),
         (["a b c d"], "a2 b2 c d", "a b c d", "a2 b2 c d"),
+        (["a b"], "b c a2", "a b", "a2 b c"),
+        (["a b", "a2 b c"], "b a2", "", ""),
+        (["a b c d", "a2 b c d e"], "b c d a2", "", "b c a2"),
     ],
     ids=[
         "first release of two",
@@ -47,8 +50,11 @@ def vectors(names: str) -> dict[str, str]:
         "of four, the last leaves with the withdrawn one",
         "of five, the last leaves with the withdrawn one",
         "a new vector waits, and the one before stays",
-        "a replaced vector stays as long as its cohort needs it",
+        "two of three are replaced together",
         "two are replaced together",
+        "a top-up replaces its own slot",
+        "a top-up cannot stay when the hospital that it hid withdraws",
+        "or another leaves too, but not the one whose old vector that would reveal",
     ],
 )
 def test_select_releasable_adds_and_removes_vectors_only_in_cohorts(released, candidates, served, expected):
@@ -79,7 +85,8 @@ class History:
 
     Attributes:
         max_cosine: the highest cosine between the span of all releases and the span of one hospital's vectors.
-        longest_wait: the most connections of other hospitals after which a hospital still waited for a cohort.
+        max_vector_cosine: the same for a single vector.
+        longest_wait: the most connections of other hospitals after which a first vector still waited for a cohort.
         missing: hospitals that are not in the model once every member has connected twice.
     """
 
@@ -100,7 +107,7 @@ class History:
                 waits = {name: count + (name != hospital) for name, count in waits.items()}
             waits = {
                 name: waits.get(name, 0)
-                for name in self.aggregator.policy_state(merge_policy).hospitals_awaiting_cohort
+                for name in self.aggregator.policy_state(merge_policy).table.generations[0].waiting
             }
             self.longest_wait = max([self.longest_wait, *waits.values()])
         for hospital in 2 * sorted(members):
@@ -119,6 +126,8 @@ class History:
             for name in {data_vector.spec.hospital for data_vector in self.aggregator.vectors.values()}
         ]
         self.max_cosine = max(np.linalg.norm(computable @ basis.T, 2) for basis in hospital_bases)
+        directions = [_basis([random_vector(name)]) for name in self.aggregator.vectors]
+        self.max_vector_cosine = max(np.linalg.norm(computable @ direction.T) for direction in directions)
 
     def _apply(self, event: str, hospital: str) -> None:
         apply_and_settle(self.aggregator, event, hospital)
@@ -151,7 +160,9 @@ SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ran
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_history_reveals_no_hospital_and_delays_none(seed):
     history = History(seed, together=2)
-    assert history.max_cosine < 0.85, "of two vectors that are always together each has cosine 0.71 with the sum"
+    # In one sum of two, each has 0.71. Averaging releases in which other vectors were replaced gives more.
+    assert history.max_vector_cosine < 0.95
+    assert history.max_cosine < 0.99
     assert history.longest_wait == 0
     assert not history.missing
 

@@ -9,8 +9,9 @@ from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.control.actions import RecordEvaluations, RunJob, WakeAt
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.policy_planner import abandon_versions, apply_job_failure, plan_policy
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import explain_wait
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
 from tests.aggregator.control.planning import (

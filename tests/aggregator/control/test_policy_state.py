@@ -10,8 +10,9 @@ import pytest
 from aggregator.control.actions import RunJob, WakeAt
 from aggregator.control.debounce import merge_due_at
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.common import Metadata
 from aggregator.resources.version import Phase, Visit
 from datavector.labels import multilabel_classes

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from aggregator.control.actions import EraseBlob, EraseVersion, StopJob
 from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import PolicyState, VectorIndex
+from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import expired_resources, plan_erasure
+from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.version import Phase
 from tests.aggregator.control.planning import EAST, NORTH, SOUTH, erased, erasure_actions
 from tests.aggregator.samples import BASE, at, policy, vector, version

@@ -62,8 +62,8 @@ def test_every_policy_converges_to_its_desired_version(events):
         desired_name = state.desired_version.name
         desired = aggregator.versions[desired_name]
         assert desired.status.phase is Phase.READY or desired.status.message == "no luck"
-        assert len(ready) <= merge_policy.spec.history_limit + merge_policy.spec.generations.most, (
-            "starts are kept, too"
+        assert len(ready) <= merge_policy.spec.history_limit + merge_policy.spec.generations.most + 2, (
+            "starts are kept, too, and the model from before a hospital joined"
         )
         if desired.status.phase is Phase.READY:
             assert ready[-1].name == desired_name, "clients take the version that became Ready last"

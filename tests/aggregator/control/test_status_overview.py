@@ -75,7 +75,7 @@ REASONS = {
     "it would reveal a hospital's vector": (
         state_with(vectors=THREE, released={"first": FIRST.added_vectors}),
         "warn",
-        "waiting for a cohort: east, until a new vector arrives from 1 other hospital.",
+        "waiting for a cohort: east, until a new vector arrives from 1 other hospital; asked for a top-up",
     ),
     "the store lacks its base model": (state_with(base=None), "bad", "import it: datavector base import"),
     "the policy is suspended": (state_with(policy=policy(suspend=True)), "warn", "Suspended: set suspend to false"),
@@ -158,7 +158,7 @@ def test_next_steps_name_who_has_yet_to_evaluate_and_retrain():
     state = state_with(base=retraining_base, evaluators={FIRST.name: frozenset({"north"})})
     assert progress_of(state).next_steps[:2] == [
         f"Yet to evaluate {FIRST.name}: south.",
-        "Yet to retrain from a merged model: north, south.",
+        "Asked to retrain for generation 1: north, south.",
     ]
     (finished,) = progress_of(state_with(evaluators={FIRST.name: frozenset({"north", "south"})})).next_steps
     assert finished.endswith("no further generation is due.")

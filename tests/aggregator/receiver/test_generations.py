@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from agent.transport.client import Client
 from agent.transport.upload import upload
+from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
@@ -128,21 +130,23 @@ def test_hospital_that_has_not_retrained_counts_as_zero_vector(start):
     after_south = federation.retrain("south")
     mean = (weight_delta(federation, "north", 1) + weight_delta(federation, "south", 1)) / 3
     assert np.allclose(federation.weights(after_south), before + mean, atol=1e-6)
-    assert [federation.start_model(name).generation for name in HOSPITALS] == [2, 2, 2]
+    assert [federation.start_model(name).generation for name in HOSPITALS] == [2, 2, 1]
 
 
-def test_late_joiner_is_merged_immediately_and_retrains_from_newest_generation(start):
+def test_late_joiner_enters_generation_0_and_all_retrain_from_the_model_with_it(start):
     federation = start()
     federation.send("north", "south")
     federation.receiver.release()
-    before = federation.weights(federation.retrain("north", "south"))
+    federation.retrain("north", "south")
     federation.send("west")  # like an older agent, which never retrains
     late = federation.receiver.release()
     assert late.hospitals == HOSPITALS
-    mean = (weight_delta(federation, "north", 1) + weight_delta(federation, "south", 1)) / 2
-    expected = before - mean + (2 * mean + weight_delta(federation, "west", 0)) / 3
+    slots = [("north", 0), ("north", 1), ("south", 0), ("south", 1), ("west", 0)]
+    with federation.base.open() as pretrained:
+        expected = pretrained.read("mix.weight") + sum(weight_delta(federation, *slot) for slot in slots) / 3
     assert np.allclose(federation.weights(late), expected, atol=1e-6)
-    assert federation.start_model("west").generation == 2
+    labels = [federation.start_model(name).version for name in HOSPITALS]
+    assert labels == [f"{late.spec.start}+2", f"{late.spec.start}+2", late.spec.start]
 
 
 @pytest.mark.parametrize("generations", [0, 1, 2, 3])
@@ -236,7 +240,7 @@ def test_vector_with_wrong_generation_number_is_rejected(start):
         upload(federation.clients["north"], path, info)
 
 
-def test_new_base_vector_is_merged_and_reopens_last_generation_for_its_hospital(start):
+def test_new_base_vector_replaces_the_old_one_and_reopens_generation_1(start):
     federation = start()
     federation.send(*HOSPITALS)
     federation.receiver.release()
@@ -245,10 +249,14 @@ def test_new_base_vector_is_merged_and_reopens_last_generation_for_its_hospital(
     federation.retrain(*HOSPITALS)
     path = write_random_vector(federation.folder / "new", federation.base, seed=99)
     upload(federation.clients["north"], path, announce(path, federation.base, sequence=9))
-    added = {entry.hospital: entry.generation for entry in federation.receiver.release().spec.inputs if not entry.held}
-    assert added == {"north": 0, "south": 3, "west": 3}, "the newest vector is merged immediately"
-    assert federation.start_model("north").generation == 3
-    assert federation.start_model("south") is None
+    version = federation.receiver.release()
+    release = json.loads((federation.receiver.store.release(version.name) / "release.json").read_bytes())
+    slots = sorted((entry["hospital"], entry.get("generation", 0)) for entry in release["inputs"])
+    assert slots == [(name, generation) for name in HOSPITALS for generation in range(4)]
+    old_digest = f"sha256:{federation.vector('north')[1].sha256}"
+    assert [entry["digest"] for entry in release["replacedInputs"]] == [old_digest]
+    assert not federation.receiver.store.blob("north", old_digest).exists()
+    assert [federation.start_model(name).generation for name in HOSPITALS] == [1, 1, 1]
 
 
 def test_stale_vector_is_merged_after_next_generation_has_started(start):
@@ -261,8 +269,7 @@ def test_stale_vector_is_merged_after_next_generation_has_started(start):
     assert before.spec.generation == 2
     upload(federation.clients["west"], *late)
     after = federation.receiver.release()
-    added = {entry.hospital: entry.generation for entry in after.spec.inputs if not entry.held}
-    assert added == {"north": 2, "west": 1}
+    assert [entry.generation for entry in after.summed_inputs].count(1) == 3
     assert np.allclose(
         federation.weights(after), federation.weights(before) + weight_delta(federation, "west", 1) / 3, atol=1e-6
     )
@@ -342,10 +349,8 @@ def test_cohort_training_request_moves_on_from_unresponsive_hospital(start, monk
     north, south, west = (federation.clients[name] for name in ("north", "south", "west"))
     assert (west.begin_visit().alone, north.begin_visit(trains=False).alone) == (True, False)
     if idle == "comes once a day":
-        for now in (86_400, 172_800):
-            monkeypatch.setattr(
-                "aggregator.receiver.training_requests.time", SimpleNamespace(monotonic=lambda now=now: now)
-            )
+        for days in (1, 2):
+            monkeypatch.setattr("aggregator.receiver.service.utc_now", lambda days=days: utc_now() + timedelta(days))
             assert north.begin_visit().HasField("anew")  # an agent of 0.3.0 ignores this request
     elif idle == "never trains again":
         assert not north.begin_visit(trains=False).HasField("anew")

@@ -153,6 +153,11 @@ spec:
                 x-kubernetes-validations:
                 - rule: self == oldSelf
                   message: start cannot change; a hospital that has something new sends a new vector
+              topUpOf:
+                description: Sequence number of the vector of generation 0 whose training this one repeats with
+                  a new seed.
+                type: integer
+                minimum: 1
               accepted:
                 description: Set to true after a manual review to merge the vector although it is quarantined.
                 type: boolean

@@ -163,6 +163,7 @@ spec:
                 type: object
                 default:
                   most: 1
+                  waitSeconds: 86400
                 properties:
                   most:
                     description: 'Maximum number of generations, that is, of asynchronous rounds in which hospitals
@@ -177,6 +178,13 @@ spec:
                       retrain from it. Defaults to trigger.minHospitals.
                     type: integer
                     minimum: 1
+                  waitSeconds:
+                    description: How long a generation waits for the vectors of expectedMembers, from its first
+                      new vector on.
+                    type: number
+                    minimum: 0
+                    maximum: 315360000
+                    default: 86400
               gate:
                 description: Release gate that a Ready version must pass before it is served. Even without a gate,
                   a version is held back while it lacks decision thresholds or a final head, if the served version
@@ -328,8 +336,8 @@ spec:
                     maxLength: 500
                     default: ''
               expectedMembers:
-                description: Hospitals that are expected to take part. The web page lists those that have not contributed.
-                  This neither restricts access nor delays a version.
+                description: Hospitals that are expected to take part. Waiting for them saves trainings; see generations.waitSeconds.
+                  The web page lists those that have not contributed. This does not restrict access.
                 type: array
                 maxItems: 1000
                 items:

@@ -174,6 +174,13 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - dataVector
+              replaced:
+                description: Inputs that are not in the sum, but in a model from which a hospital retrained. Absent
+                  in generation 0, and before DataVector 0.16.
+                type: array
+                items:
+                  type: string
+                  pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
               body:
                 description: Digest that identifies the merged backbone. Versions with the same body differ only
                   in the head.

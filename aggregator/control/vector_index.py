@@ -1,0 +1,77 @@
+"""The vectors of one base model, and which of them have replaced which."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from functools import cached_property
+
+from aggregator.resources.vector import DataVector
+
+
+class VectorIndex(tuple[DataVector, ...]):
+    """The vectors of one base model, with cached subsets that all policies and runs of the control loop share."""
+
+    @classmethod
+    def wrap(cls, vectors: Iterable[DataVector]) -> VectorIndex:
+        """Wrap `vectors`. An existing instance is reused, together with its caches."""
+        return vectors if isinstance(vectors, cls) else cls(vectors)
+
+    @cached_property
+    def newest(self) -> tuple[DataVector, ...]:
+        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn."""
+        candidates = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
+        by_slot = {vector.slot: vector for vector in sorted(candidates, key=replacement_order)}
+        return tuple(by_slot.values())
+
+    @cached_property
+    def eligible(self) -> tuple[DataVector, ...]:
+        """The newest vector of each slot, if it can be merged; sorted by digest.
+
+        If the newest vector is withdrawn, erased or quarantined, no older one takes its place.
+        """
+        return sort_by_digest(vector for vector in self.newest if vector.is_usable)
+
+    @cached_property
+    def usable(self) -> tuple[DataVector, ...]:
+        """All vectors that can be merged, including replaced ones."""
+        return tuple(vector for vector in self if vector.is_usable)
+
+    @cached_property
+    def quarantined(self) -> tuple[DataVector, ...]:
+        """The newest vectors that are quarantined and await review."""
+        return tuple(vector for vector in self.newest if vector.has_consent and vector.quarantine_reason)
+
+    @cached_property
+    def obsolete(self) -> tuple[DataVector, ...]:
+        """The withdrawn or replaced vectors that have not been erased yet."""
+        newest_names = {vector.name for vector in self.newest}
+        return tuple(
+            vector
+            for vector in self
+            if not vector.status.erased_at
+            and (not vector.has_consent or (vector.status.stored_at and vector.name not in newest_names))
+        )
+
+    @cached_property
+    def withdrawn_digests(self) -> frozenset[str]:
+        return frozenset(vector.spec.artifact.digest for vector in self if not vector.has_consent)
+
+    @cached_property
+    def retrained(self) -> tuple[DataVector, ...]:
+        """The vectors that were trained from a merged model."""
+        return tuple(vector for vector in self if vector.spec.start)
+
+    @cached_property
+    def oldest_first(self) -> tuple[DataVector, ...]:
+        """The vectors with consent, in the order in which each hospital's vectors replaced each other."""
+        return tuple(sorted((vector for vector in self if vector.has_consent), key=replacement_order))
+
+
+def sort_by_digest(vectors: Iterable[DataVector]) -> tuple[DataVector, ...]:
+    return tuple(sorted(vectors, key=lambda vector: (vector.spec.artifact.digest, vector.name)))
+
+
+def replacement_order(vector: DataVector) -> tuple[int, datetime, str]:
+    """Sort key for one hospital's vectors: by sequence number, with arrival time and name as tie-breakers."""
+    return vector.spec.sequence, vector.arrived_at, vector.name
