@@ -59,6 +59,18 @@ def simulate(
     generations: Annotated[
         int | None, _option(FEDERATION, "How often hospitals retrain from the merged model. Default: 1.", min=0)
     ] = None,
+    schedule: Annotated[
+        str | None,
+        _option(FEDERATION, "Also list every release, with these training and joining times: north=10m,south=2h@7d."),
+    ] = None,
+    expect_members: Annotated[
+        bool,
+        typer.Option(
+            "--expect-members",
+            help="In that schedule, the policy lists all hospitals as expectedMembers.",
+            rich_help_panel=FEDERATION,
+        ),
+    ] = False,
     rounds: Annotated[
         int | None, _option(FEDERATION, "Add the row fedavg, with this many rounds. With --rows fedavg: 10.", min=1)
     ] = None,
@@ -117,6 +129,8 @@ def simulate(
         rows=rows,
         method=method,
         generations=generations,
+        schedule=schedule,
+        expect_members=expect_members,
         rounds=rounds,
         fedavg_learning_rate=fedavg_learning_rate,
         policy=policy,

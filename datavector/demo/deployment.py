@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -57,7 +57,7 @@ class LocalDeployment:
                 "policy": folder / "policy.yaml",
                 "base": base,
                 "listen": "127.0.0.1:0",
-                "tls": self._tls("aggregator"),
+                "tls": self.tls("aggregator"),
                 "signing": {
                     "certificate": self.certificates / "releases.crt",
                     "key": self.certificates / "releases.key",
@@ -65,7 +65,7 @@ class LocalDeployment:
                 "limits": {"poll_seconds": 1},
             },
         )
-        log = self._log("aggregator")
+        log = self.log("aggregator")
         with _running(["aggregator", "--config", str(folder / "aggregator.toml")], log) as process:
             self.address = _wait_for_address(process, log)
             yield folder / "store"
@@ -81,7 +81,7 @@ class LocalDeployment:
                 "aggregator": self.address,
                 "state": self.state_folder(hospital),
                 "about": folder / "about.toml",
-                "tls": self._tls(hospital),
+                "tls": self.tls(hospital),
                 "data": {"path": data},
                 "training": training,
             },
@@ -92,17 +92,20 @@ class LocalDeployment:
         for first in range(0, len(hospitals), MAX_CONCURRENT_AGENTS):
             self._run_concurrently(hospitals[first : first + MAX_CONCURRENT_AGENTS], command)
 
+    def start(
+        self, hospital: str, command: Sequence[str], threads: int
+    ) -> AbstractContextManager[subprocess.Popen[bytes]]:
+        """Run a hospital's `datavector` command while the block runs."""
+        config = self.folder / hospital / "agent.toml"
+        return _running([*command, "--config", str(config)], self.log(hospital), OMP_NUM_THREADS=str(threads))
+
     def _run_concurrently(self, hospitals: Sequence[str], command: Sequence[str]) -> None:
-        threads = str(max(1, available_cores() // len(hospitals)))
+        threads = max(1, available_cores() // len(hospitals))
         with ExitStack() as running:
-            processes = {}
-            for hospital in hospitals:
-                config = self.folder / hospital / "agent.toml"
-                started = _running([*command, "--config", str(config)], self._log(hospital), OMP_NUM_THREADS=threads)
-                processes[hospital] = running.enter_context(started)
+            processes = {name: running.enter_context(self.start(name, command, threads)) for name in hospitals}
             for hospital, process in processes.items():
                 if process.wait() != 0:
-                    log = self._log(hospital)
+                    log = self.log(hospital)
                     raise DataVectorError(
                         f"{hospital}: `{' '.join(command)}` failed: {_tail(log)}", remedy=f"see {log}"
                     )
@@ -114,22 +117,22 @@ class LocalDeployment:
         """Return the file of the vector that a hospital has trained from the base model."""
         path = self.state_folder(hospital) / "vector.safetensors"
         if not path.is_file():
-            remedy = f"give it more images of each class, or a larger --images; see {self._log(hospital)}"
+            remedy = f"give it more images of each class, or a larger --images; see {self.log(hospital)}"
             raise DataError(f"{hospital} has too few images to train", remedy=remedy)
         return path
 
     def last_log_line(self, hospitals: Sequence[str]) -> str:
         """Return the newest line of these hospitals' logs, with the hospital's name instead of the timestamp."""
-        log = max(filter(Path.is_file, map(self._log, hospitals)), key=os.path.getmtime, default=None)
+        log = max(filter(Path.is_file, map(self.log, hospitals)), key=os.path.getmtime, default=None)
         if log is None:
             return "starting"
         _, _, message = _tail(log, num_lines=1).partition(" ")
         return f"{log.stem}: {message or 'starting'}"
 
-    def _log(self, name: str) -> Path:
+    def log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
 
-    def _tls(self, name: str) -> dict[str, Path]:
+    def tls(self, name: str) -> dict[str, Path]:
         return {
             "certificate": self.certificates / f"{name}.crt",
             "key": self.certificates / f"{name}.key",

@@ -20,6 +20,7 @@ from datavector.pki.authority import init_authority, issue_aggregator, issue_hos
 from datavector.training.create_base import create_and_warm_start
 
 SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 81
+QUIET_SECONDS = 2
 PURPOSE = "A demonstration on one machine, not for use with patients."
 
 
@@ -92,14 +93,6 @@ def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]
             "expectedMembers": hospitals,
             "about": about,
             "method": {"name": options.method},
-            "trigger": _trigger(options, len(hospitals)),
+            "trigger": {"quietPeriodSeconds": QUIET_SECONDS},
         },
     }
-
-
-def _trigger(options: DemoOptions, num_hospitals: int) -> dict[str, int]:
-    """Wait for all hospitals, which saves the merges of intermediate versions, unless one is going to withdraw."""
-    trigger = {"minHospitals": 2 if options.withdrawal else num_hospitals, "quietPeriodSeconds": 1}
-    if options.method != "krum":  # it releases a single vector, and so allows no cohorts
-        trigger["together"] = trigger["minHospitals"]
-    return trigger

@@ -150,7 +150,7 @@ class Consortium:
                 break
             # `alone` hospitals wait for a cohort partner. `parted` ones have lost theirs, and must retrain.
             merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
-            retrained = self._ask_to_retrain([*status.parted, *merged][:2] if status.parted else merged[:1])
+            retrained = self._ask_to_retrain(status.parted[:2] or merged[:1])
             if not retrained:
                 raise NotReady("no hospital completes a cohort", remedy=f"see the logs in {self.deployment.folder}")
             print_detail(f"{' and '.join(retrained)} retrained, because vectors enter a model only in cohorts of two")

@@ -181,6 +181,7 @@ class Lineage(TypedDict):
     version: str
     created: str  # RFC 3339; the only timestamp in a release
     inputs: list[VectorEntry]
+    replacedInputs: NotRequired[list[VectorEntry]]  # no longer in the sum, but in a model that a hospital retrained
     inputsHash: str  # the hash from which the version's name is derived
     method: MergeMethod
     weights_sha256: str  # of the merged weights

@@ -28,6 +28,8 @@ from datavector.simulation.options import (
 )
 from datavector.simulation.partition import Sources, read_partition
 from datavector.simulation.results import SimulationResult
+from datavector.simulation.schedule import Schedule
+from datavector.simulation.timeline import ScheduledRun
 from datavector.utils.console import print_line
 from datavector.utils.fs import atomic_write, claim_folder, locked, user_path, write_json
 
@@ -46,6 +48,8 @@ def simulate(
     rows: str | Iterable[str] | None = None,
     method: str = "auto",
     generations: int | None = None,
+    schedule: str | None = None,
+    expect_members: bool = False,
     rounds: int | None = None,
     fedavg_learning_rate: float | None = None,
     policy: str = "simulation",
@@ -74,6 +78,8 @@ def simulate(
             fedavg.
         rounds, fedavg_learning_rate: of FedAvg, by default 10 and the other rows' rate. Either adds the row fedavg.
         method, generations, policy: the MergePolicy's method, `generations.most` and name.
+        schedule: each hospital's training time and joining time, such as "north=10m,south=2h@7d". It adds a `timeline`.
+        expect_members: in that schedule, the policy lists all hospitals as `expectedMembers`.
         epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the deal and the head.
         config: an agent's TOML file, whose tables `data`, `training` and `visits` apply to every hospital.
         settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
@@ -83,6 +89,8 @@ def simulate(
         DataVectorError: with a `message` and a `remedy`. The rows that were finished by then are saved.
     """
     kinds = parse_rows(rows)
+    if expect_members and schedule is None:
+        raise UsageError("--expect-members needs --schedule", remedy="give both, or neither")
     fedavg_options = FedAvgOptions(DEFAULT_ROUNDS if rounds is None else rounds, fedavg_learning_rate)
     if rounds or fedavg_learning_rate:
         kinds |= {RowKind.FEDAVG}
@@ -100,6 +108,9 @@ def simulate(
 
     classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", pictures=pictures)
     partition = read_partition(sources, agent.require_data().manifest_options(classes), agent)
+    timings = None
+    if schedule is not None:
+        timings = Schedule.parse(schedule, partition.hospitals, partition.titles, expects_members=expect_members)
 
     folder = user_path(output)
     with _output_folder(folder):
@@ -128,6 +139,10 @@ def simulate(
         experiment = Experiment(federation, fedavg_options, partition.titles)
         try:
             result = experiment.run(kinds)
+            if timings:
+                timeline = ScheduledRun(federation, timings).run()
+                schedule_notes = [f"Schedule: {note}" for note in timeline.notes]
+                result = replace(result, timeline=timeline, notes=[*result.notes, *schedule_notes])
         except Exception:
             with suppress(DataVectorError, OSError):  # such as a full disk; the first error is the one to report
                 _save_finished_rows(experiment.result(kinds), notes, folder)

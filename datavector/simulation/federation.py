@@ -1,7 +1,7 @@
 """Hospitals and an aggregator without a network between them: the agent's training, and the real planner and merge Job.
 
-It follows the schedule in which every hospital connects once between two merges. With the same base model, settings and
-policy, agents and an aggregator that follow this schedule release the same weights.
+`Federation.release` follows the lock-step schedule, in which every hospital connects once between two merges. With the
+same base model, settings and policy, real agents that do so release the same weights. `timeline` has other schedules.
 
 Every result is kept in the federation's folder, so that an interrupted run resumes.
 """
@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from agent.settings import AgentSettings
 from agent.training.evaluation_visit import VisitDeclined, require_near_base, statistics_to_upload
@@ -20,11 +21,8 @@ from agent.training.retraining import retraining_seed
 from aggregator.control.generations import last_generation
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.publishing import sign_release
-from aggregator.job import build_version
-from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus, vector_name
-from aggregator.resources.version import HeadReport, ModelVersion, Phase
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import write_vector_for_upload
@@ -39,14 +37,22 @@ from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.hospital import Hospital
 from datavector.simulation.options import RowKind
 from datavector.simulation.partition import prefix_data_errors
+from datavector.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback, print_line
-from datavector.utils.fs import atomic_write, sha256_file
+from datavector.utils.fs import atomic_write
 
 
 class NoModel(DataVectorError):
     """The aggregator would release no model from these vectors."""
+
+
+class Start(NamedTuple):
+    """What a retraining starts from: merged weights, or None for the base model, and the name that gives its seed."""
+
+    weights: Path | None
+    request_name: str
 
 
 @dataclass(frozen=True)
@@ -56,8 +62,8 @@ class Generation:
     Attributes:
         provisional: the release that is made from the vectors alone. Hospitals evaluate it, and retrain from it.
         final: the release whose head is refitted from the hospitals' feature statistics.
-        state: the aggregator's vectors and versions afterwards.
-        retraining: the hospitals that would retrain from it.
+        state: the aggregator's vectors and versions when hospitals connect to evaluate the provisional release.
+        retraining: the hospitals that are asked to retrain from it, and agree.
         notes: what the guards of the aggregator and the agents did.
         provisional_notes: those of `notes` that concern the provisional release.
     """
@@ -145,26 +151,39 @@ class Federation:
         """Train a hospital's vector of the generation after `previous`, unless it exists, and return its file."""
         generation = previous.number + 1 if previous else 0
         path = self.vector_path(name, generation)
-        if path.is_file():
-            return path
+        if not path.is_file():
+            start = Start(previous.provisional_weights, previous.provisional.name) if previous else None
+            self.write_trained_vector(name, path, start, on_step, curve_generation=generation)
+        return path
+
+    def write_trained_vector(
+        self, name: str, path: Path, start: Start | None, on_step: ProgressCallback, curve_generation: int | None = None
+    ) -> None:
+        """Train at a hospital as its agent does. Without `start`, this is its first training.
+
+        Args:
+            curve_generation: the generation under which the training curve is saved; None saves none.
+        """
         base = self.base
         settings = self.settings.training
-        if previous is not None:
-            base = base.starting_from(previous.provisional_weights)
-            settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, previous.provisional.name)})
+        if start is not None:
+            base = base.starting_from(start.weights) if start.weights else base
+            settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, start.request_name)})
         hospital = self.hospitals[name]
         checkpoints = self.folder / "training" / path.stem
         images = without_suppressed_labels(hospital.train, base, self.settings.visits.smallest_class)
         with prefix_data_errors(name):
             result = train(base, images, hospital.val, settings, checkpoints, on_step=on_step)
-        points = [
-            CurvePoint.from_report(report, RowKind.MERGED, name, generation, generation * report.epochs + report.epoch)
-            for report in result.history
-        ]
-        save_curve(self.curve_path(name, generation), points)
+        if (generation := curve_generation) is not None:
+            points = [
+                CurvePoint.from_report(
+                    report, RowKind.MERGED, name, generation, generation * report.epochs + report.epoch
+                )
+                for report in result.history
+            ]
+            save_curve(self.curve_path(name, generation), points)
         write_vector_for_upload(path, base, result.tensors(base))
         shutil.rmtree(checkpoints)
-        return path
 
     def vectors(self, previous: Generation | None = None) -> dict[str, Path]:
         """The vectors of the generation after `previous`, by hospital."""
@@ -203,93 +222,68 @@ class Federation:
             vectors: the files by hospital.
             control: the name of a control experiment. It gets a store of its own, and no guard rejects its vectors.
         """
-        store = Store(self.folder / "stores" / (control or "default"))
-        state = previous.state if previous else PolicyState(self.policy, store.import_base(self.base.path))
-        uploaded = [self._upload(store, name, file, previous) for name, file in vectors.items()]
-        notes: list[str] = []
-        state = replace(state, vectors=(*state.vectors, *uploaded))
-        state, provisional = _merge(store, state, notes, quarantine=not control)
+        if previous:
+            aggregator = VirtualAggregator(previous.store, previous.state, previous.final.status.ready_at or BEGINNING)
+            start = {"start": previous.provisional.name, "generation": previous.number + 1}
+        else:
+            aggregator = self.start_aggregator(control or "default")
+            start = {}
+        for name, file in vectors.items():
+            self.upload(aggregator, name, file, accepted=bool(control), **start)
+        aggregator.run_until_idle()
+        notes = aggregator.notes
+        if not aggregator.releases:
+            raise NoModel(
+                "; ".join((*notes, "fewer than two vectors are left to merge")),
+                remedy="check the hospitals' images with `datavector check`",
+            )
+        provisional = aggregator.releases[-1]
         provisional_notes = [*notes]
-        body = provisional.spec.body
-        store.record_release(body, provisional.added_vectors)  # so that the next Job does not screen them again
+        state = aggregator.state
         visitors = [*provisional.hospitals] if self.settings.visits.enabled else []
         if not control:
-            visitors = [name for name in visitors if self._accepts(name, store.weights(provisional.name), notes)]
-        self._collect_statistics(store, provisional, visitors)
-        _, final = _merge(store, replace(state, visits={body: store.visits(body)}), notes, quarantine=not control)
+            visitors = [name for name in visitors if self.accepts(aggregator, name, provisional)]
+        requests = state.training_plan.requests(aggregator.now)
+        retraining = [name for name in visitors if name in requests]
+        for name in visitors:
+            self.send_statistics(aggregator, name, provisional)
+        aggregator.run_until_idle()
+        final = aggregator.releases[-1]
         head = final.status.head
         if head is not None and head.kind != "hospitals" and self.base.head:
             notes.append("the head is not refitted from the hospitals' feature statistics")
         if head is not None and head.note and final.spec.visits:
             notes.append(head.note)
-        state = replace(state, versions=(*state.versions, provisional))
-        return Generation(store, provisional, final, state, visitors, notes, provisional_notes)
+        return Generation(aggregator.store, provisional, final, state, retraining, notes, provisional_notes)
 
-    def _upload(self, store: Store, name: str, file: Path, previous: Generation | None) -> DataVector:
-        """Put a vector into a store, as the receiver does."""
-        sha256 = sha256_file(file)
-        blob = store.blob(name, f"sha256:{sha256}")
-        if not blob.is_file():
-            blob.parent.mkdir(parents=True, exist_ok=True)
-            try:
-                blob.hardlink_to(file)
-            except OSError:  # the file system has no hard links
-                shutil.copyfile(file, blob.with_suffix(".part"))
-                blob.with_suffix(".part").replace(blob)
-        generation = previous.number + 1 if previous else 0
-        spec = VectorSpec(
-            hospital=name,
-            base_model_ref=self.base.digest,
-            sequence=1 + generation,
-            artifact=Artifact(digest=f"sha256:{sha256}", size=file.stat().st_size),
-            sample_count=self.hospitals[name].sample_count,
-            class_counts=tuple(self.hospitals[name].class_counts),
-            generation=generation,
-            start=previous.provisional.name if previous else None,
+    def start_aggregator(self, store_name: str) -> VirtualAggregator:
+        store = Store(self.folder / "stores" / store_name)
+        return VirtualAggregator(store, PolicyState(self.policy, store.import_base(self.base.path)))
+
+    def upload(self, aggregator: VirtualAggregator, name: str, file: Path, **announcement: Any) -> None:
+        """Send a hospital's vector with its image counts. `announcement` has further fields of the vector's spec."""
+        hospital = self.hospitals[name]
+        aggregator.receive_vector(
+            name, file, sample_count=hospital.sample_count, class_counts=tuple(hospital.class_counts), **announcement
         )
-        metadata = Metadata(name=vector_name(name, self.base.digest, sha256))
-        return DataVector(metadata=metadata, spec=spec, status=VectorStatus(stored_at=utc_now()))
 
-    def _accepts(self, name: str, weights: Path, notes: list[str]) -> bool:
+    def accepts(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> bool:
         """Apply a hospital's limit on the distance of a merged model from the base model."""
+        weights = aggregator.store.weights(version.name)
         try:
             require_near_base(self.base, self.vector_path(name), weights, self.settings.visits.largest_distance)
         except VisitDeclined as refusal:
-            notes.append(f"{name} refuses the merged model: {refusal.message}")
+            aggregator.notes.append(f"{name} refuses the merged model: {refusal.message}")
             return False
         return True
 
-    def _collect_statistics(self, store: Store, version: ModelVersion, visitors: Sequence[str]) -> None:
-        projection = store.load_projection(version.spec.body)
+    def send_statistics(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> None:
+        """Send a hospital's feature statistics of a version, as the receiver requests and stores them."""
+        projection = aggregator.store.load_projection(version.spec.body)
         if projection is None or not len(projection):
             return
-        for name in visitors:  # as the receiver requests and stores them
-            print_line(f"      feature statistics of {name}")
-            requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
-            statistics = self.statistics(self.hospitals[name], store.weights(version.name), requested)
-            if statistics is not None:
-                store.save_feature_statistics(version.spec.body, name, pad(statistics, len(projection)))
-
-
-def _merge(store: Store, state: PolicyState, notes: list[str], *, quarantine: bool) -> tuple[PolicyState, ModelVersion]:
-    """Run the Job of the version that the planner wants, again without any vector that the Job quarantines.
-
-    Returns:
-        The state without the quarantined vectors, and the Ready version.
-    """
-    while len(state.vectors_to_add) >= state.policy.spec.trigger.min_hospitals:
-        version = state.desired_version
-        store.write_version(version.name, version.dump())
-        report = build_version(store, version.name)
-        outliers = report["outliers"]
-        if not outliers or not (quarantine or "failure" in report):
-            head = HeadReport.model_validate(report["head"])
-            return state, version.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now(), head=head)
-        notes += [
-            f"the vector of {version.added_vectors[name]} is quarantined: {reason}" for name, reason in outliers.items()
-        ]
-        state = replace(state, vectors=tuple(vector for vector in state.vectors if vector.name not in outliers))
-    raise NoModel(
-        "; ".join((*notes, "fewer than two vectors are left to merge")),
-        remedy="check the hospitals' images with `datavector check`",
-    )
+        print_line(f"      feature statistics of {name}")
+        requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
+        statistics = self.statistics(self.hospitals[name], aggregator.store.weights(version.name), requested)
+        if statistics is not None:
+            aggregator.receive_statistics(name, version.spec.body, pad(statistics, len(projection)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.simulation.curves import CurvePoint
 from datavector.simulation.metrics import METRICS, Bootstrap, Estimate
 from datavector.simulation.options import RowKind
+from datavector.simulation.schedule import format_time
 from datavector.simulation.tables import Table, align_columns
 
 FORMAT = "datavector-simulation/1"
@@ -72,6 +74,83 @@ class HospitalGain:
         return self.merged.difference(self.alone, metric)
 
 
+class TimedRelease(NamedTuple):
+    """A release of a schedule.
+
+    Attributes:
+        time: since the beginning.
+        vectors: how many it has of each generation.
+        is_served: whether clients got it.
+    """
+
+    time: timedelta
+    row: Row
+    vectors: Sequence[int]
+    has_final_head: bool
+    is_served: bool
+
+
+class HospitalCost(NamedTuple):
+    """A hospital's work in a schedule. A connection is a poll that leads to an evaluation, a training, or both."""
+
+    hospital: str
+    trainings: int
+    connections: int
+    megabytes_up: float
+    megabytes_down: float
+
+
+@dataclass(frozen=True)
+class Timeline:
+    """What happened in a schedule."""
+
+    releases: Sequence[TimedRelease]
+    hospitals: Sequence[HospitalCost]
+    notes: Sequence[str]
+
+    def tables(self) -> list[Table]:
+        releases = [
+            [
+                format_time(release.time),
+                " + ".join(map(str, release.vectors)),
+                "final" if release.has_final_head else "provisional",
+                "yes" if release.is_served else "no",
+                *map(format_estimate, _estimates(release.row).values()),
+            ]
+            for release in self.releases
+        ]
+        costs = [
+            [name, str(trainings), str(connections), f"{up:,.1f}", f"{down:,.1f}"]
+            for name, trainings, connections, up, down in self.hospitals
+        ]
+        return [
+            Table(
+                "Every release of the schedule, with its vectors by generation. In %, with 95% confidence intervals:",
+                ["Time", "Vectors", "Head", "Served", *METRIC_TITLES.values()],
+                releases,
+            ),
+            Table(
+                "Each hospital's work in the schedule:",
+                ["Hospital", "Trainings", "Connections", "MB up", "MB down"],
+                costs,
+            ),
+        ]
+
+    def to_dict(self) -> dict[str, Any]:
+        releases = [
+            {
+                "version": release.row.model,
+                "minutes": release.time // timedelta(minutes=1),
+                "vectors": [*release.vectors],
+                "final_head": release.has_final_head,
+                "served": release.is_served,
+                **_to_json(_estimates(release.row)),
+            }
+            for release in self.releases
+        ]
+        return {"releases": releases, "hospitals": [cost._asdict() for cost in self.hospitals]}
+
+
 @dataclass(frozen=True, repr=False)
 class SimulationResult:
     """The models of a simulation, compared on one test set. `print(result)` and notebooks show the tables.
@@ -83,6 +162,7 @@ class SimulationResult:
         curves: of the trainings behind the rows.
         unit: what `test_images` counts: "image" or "case".
         patient_ids: which of them have one. Each of the others counts as one of `test_patients`.
+        timeline: None without a schedule.
     """
 
     rows: Sequence[Row]
@@ -94,6 +174,7 @@ class SimulationResult:
     curves: Sequence[CurvePoint] = ()
     unit: str = "image"
     patient_ids: PatientIds = PatientIds.UNKNOWN
+    timeline: Timeline | None = None
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -127,6 +208,7 @@ class SimulationResult:
 
     def _tables(self) -> list[Table]:
         comparisons = [self._best_hospital_table(), self._baseline_table(), self._hospital_table()]
+        comparisons += self.timeline.tables() if self.timeline else []
         return [self._model_table(), *(table for table in comparisons if table.lines)]
 
     def _model_table(self) -> Table:
@@ -202,7 +284,8 @@ class SimulationResult:
             for hospital in self.hospitals
         ]
         test = {"images": self.test_images, "patients": self.test_patients}
-        return {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
+        content = {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
+        return content | {"timeline": self.timeline.to_dict()} if self.timeline else content
 
 
 def _estimates(row: Row) -> dict[str, Estimate]:

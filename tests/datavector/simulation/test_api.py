@@ -16,6 +16,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
+from datavector.utils.fs import sha256_file
 from tests.datavector.release.samples import write_graph_cached
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.integration.conftest import draw_images
@@ -297,3 +298,35 @@ def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_link
     assert result.release == tmp_path / "runs/first/release"
     (prediction,) = datavector.load_release("~/runs/first/release").predict("~/north/nevus/00.png")
     assert "label" in prediction
+
+
+def test_schedule_with_equal_timings_ends_with_the_lock_step_model(simulate, images):
+    result = simulate(rows="merged", aggregator_images=images / "aggregator", schedule="north=30m")
+    last = result.timeline.releases[-1]
+    assert (last.vectors, last.has_final_head, last.is_served) == ([2, 2], True, True)
+    [weights] = result.release.parent.glob(f"work/stores/schedule-*/versions/{last.row.model}/weights.safetensors")
+    assert sha256_file(weights) == json.loads((result.release / "release.json").read_bytes())["weights_sha256"]
+    assert [cost.trainings for cost in result.timeline.hospitals] == [2, 2]
+
+
+@pytest.mark.parametrize(("expect_members", "trainings"), [(False, [4, 3, 2]), (True, [2, 2, 2])])
+def test_schedule_reports_a_late_joiner_and_resumes(simulate, images, tmp_path, monkeypatch, expect_members, trainings):
+    draw_images(tmp_path / "west", seed=7, images=30)
+    data = [*(images / name for name in HOSPITALS), tmp_path / "west"]
+    options = {"rows": "base", "schedule": "west=@10h", "expect_members": expect_members}
+    result = simulate(data, **options)
+    timeline = json.loads((tmp_path / "out/results.json").read_bytes())["timeline"]
+    assert [hospital["trainings"] for hospital in timeline["hospitals"]] == trainings
+    assert [release["vectors"] for release in timeline["releases"] if release["served"]][-1] == [3, 3]
+    assert "3 + 3" in str(result)
+    monkeypatch.setattr("datavector.simulation.federation.train", None)
+    assert str(simulate(data, **options)) == str(result)
+
+
+@pytest.mark.parametrize(
+    "schedule", ["", "north", "north=", "north=5", "north=0m", "north=@9999d", "x=1h", "north=1h,north=2h"]
+)
+def test_invalid_schedule_is_refused_before_any_work(simulate, tmp_path, schedule):
+    with pytest.raises(UsageError, match="--schedule"):
+        simulate(schedule=schedule)
+    assert not (tmp_path / "out").exists()
