@@ -18,6 +18,7 @@ from google.protobuf.json_format import MessageToDict
 from agent.downloads.releases import fetched_releases, log_revoked
 from agent.evaluation.splits import is_evaluation_only
 from agent.evaluation.training_history import TrainingHistory
+from agent.identity import Identity, record_hospital
 from agent.runtime import (
     Agent,
     connect,
@@ -262,6 +263,8 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
     settings = agent.settings
     if not settings.visits.enabled:
         logger.info("releases are not evaluated: visits.enabled is false")
+    record_hospital(agent.state, agent.client.hospital)
+    former_evaluations = Identity.read(agent.state).former_evaluations
     visitor = _create_visitor(agent, inputs, vector)
     base_checked_at = time.monotonic()
     while True:
@@ -278,7 +281,9 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
                     logger.info("policy %s has another base model now", inputs.policy.name)
                     return
             skip_reason = ""
-            if poll.version and settings.visits.enabled:
+            if poll.version in former_evaluations:
+                skip_reason = f"{poll.version} was evaluated under this hospital's earlier name"
+            elif poll.version and settings.visits.enabled:
                 skip_reason = visitor.skip_reason(poll)
                 if not skip_reason:
                     visit = partial(visitor.visit, poll, agent.state.visit)
@@ -372,7 +377,7 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
-        agent.withdrawal_replay.update(is_missing=bool(unconfirmed))
+        agent.withdrawal_replay.update(is_missing=bool(unconfirmed - Identity.read(agent.state).former_vectors))
     return poll
 
 

@@ -4,6 +4,7 @@ ledger.jsonl            disclosure ledger: everything that was sent, and the hos
 vector.safetensors      the data vector
 vector.local.*          the hospital's own head and last block, if the vector leaves them out; never sent
 vector.json             its announcement: the metadata that is sent first (digest, size, image counts)
+identity.json           the hospital's name, and the withdrawals that the aggregator has confirmed
 policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
@@ -46,6 +47,7 @@ class StateFolder:
         self.ledger = Ledger(root / "ledger.jsonl")
         self.vector = root / "vector.safetensors"
         self.announcement = root / "vector.json"
+        self.identity = root / "identity.json"
         self.policy = root / "policy.json"
         self.images = root / "images"
         self.training = root / "training"

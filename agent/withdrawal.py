@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 
+from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import DIGEST_PATTERN
-from datavector.errors import DataVectorError, Interrupted, UsageError, rebuild_error
-from datavector.utils.console import print_line
+from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
+from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import claim_folder
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
@@ -47,6 +49,13 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
+    unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
+    with suppress(DiskFull):  # only a later change of name needs this record
+        record_withdrawn(state, agent.client.hospital, reply.vectors)
+    if unlisted:
+        if reply.vectors:
+            print_line(f"withdrawn: {', '.join(reply.vectors)}; revoked: {', '.join(reply.revoked_versions) or 'none'}")
+        raise _other_name_error(state, agent.client.hospital, unlisted)
     print_line(f"withdrawn: {', '.join(reply.vectors) or 'nothing was there'}")
     none_revoked = "no model contained it"
     if PrivacyBudget.from_ledger(state.ledger.entries()):  # the hospital sends only differentially private statistics
@@ -61,14 +70,28 @@ def withdraw(
 
 def print_uses(settings: AgentSettings) -> None:
     """Print the vectors and models to which this hospital's images have contributed."""
-    StateFolder(settings.state).require_exists()
+    state = StateFolder(settings.state)
+    state.require_exists()
     with connect(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as client:
         reply = client.withdraw("", preview=True)
+    if unlisted := find_unlisted(state, client.hospital, reply.vectors):
+        raise _other_name_error(state, client.hospital, unlisted)
     print_line(
         f"this hospital's images have contributed to: {', '.join(reply.vectors) or 'nothing that the aggregator has'}"
     )
     print_line(f"models that contain it, unless revoked: {', '.join(reply.revoked_versions) or 'none'}")
     print_line("`datavector withdraw` withdraws all of that; `datavector agent ledger` shows everything that was sent")
+
+
+def _other_name_error(state: StateFolder, hospital: str, unlisted: Collection[SentVector]) -> DataVectorError:
+    digests = format_list(sorted(sha256[:16] for _, sha256 in unlisted))
+    recorded = Identity.read(state).hospital
+    earlier = "the name that sent them" if recorded in ("", hospital) else repr(recorded)
+    return DataVectorError(
+        f"the aggregator does not count these uploads as {hospital}'s, so they are NOT withdrawn, and models with them "
+        f"may still be served: {digests}",
+        remedy=f"run this again with a certificate for {earlier}; see {RENAMING_GUIDE}",
+    )
 
 
 def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:

@@ -6,6 +6,7 @@ import logging
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -13,6 +14,7 @@ from typing import TypeVar
 from agent.downloads.base_models import load_or_fetch_base
 from agent.evaluation.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
 from agent.evaluation.training_history import TrainingHistory
+from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
 from agent.state_folder import AGENT, StateFolder, read_stored
@@ -125,6 +127,8 @@ def check_certificate(settings: AgentSettings) -> str:
     tls = settings.tls
     credentials = read_credentials(tls.certificate, tls.key, tls.ca)
     require_hospital(credentials.report, settings.hospital)
+    with suppress(OSError):  # the check of the state folder reports it
+        require_same_hospital(StateFolder(settings.state), credentials.report.identity.name)
     days = days_until(credentials.expires_at)
     detail = f"issued to {credentials.report.hospital}, valid for {days} days"
     if days < RENEW_DAYS:

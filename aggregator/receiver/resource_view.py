@@ -15,10 +15,11 @@ from aggregator.control.registry import ResourceReader, ResourceT
 from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector, vector_name
+from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from aggregator.store.private_statistics import DamagedQueryLog, GuestStore
+from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 

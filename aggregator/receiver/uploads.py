@@ -41,14 +41,13 @@ from aggregator.resources.vector import (
     VectorSpec,
     VectorStatus,
     last_sequence,
-    vector_name,
 )
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import Layout
-from datavector.artifacts.vector import VectorScanner
+from datavector.artifacts.vector import VectorScanner, vector_name
 from datavector.errors import (
     AlreadyWithdrawn,
     ArtifactError,
@@ -58,6 +57,7 @@ from datavector.errors import (
     QuotaExceeded,
     Replaced,
     TryAgain,
+    UsageError,
     WrongLayout,
 )
 from datavector.labels import count_images
@@ -285,6 +285,7 @@ class Uploads:
 
         Raises:
             AlreadyWithdrawn: The vector was withdrawn, by this hospital or by another one that sent the same bytes.
+            UsageError: Another hospital has sent the same bytes, as a renamed one does.
             Replaced: The hospital has sent a newer vector for the same policy and generation.
         """
         spec = announced.spec
@@ -299,6 +300,11 @@ class Uploads:
         same_slot = (vector for vector in vectors.values() if vector.slot == announced.slot)
         newest_sequence = last_sequence(same_slot, spec.hospital, spec.base_model_ref)
         if existing is None:
+            if any(vector.spec.artifact.digest == spec.artifact.digest for vector in vectors.values()):
+                raise UsageError(
+                    "the aggregator has this vector under another hospital's name, and would count it twice",
+                    remedy="use the earlier certificate; to change the name, see docs/consortium.md#renaming-a-hospital",
+                )
             if spec.sequence < newest_sequence:
                 raise Replaced(
                     f"{spec.hospital!r} has sent a newer vector (sequence {newest_sequence}) than this one "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
 from datetime import datetime
 from enum import StrEnum
@@ -117,17 +116,6 @@ class DataVector(Resource):
     def arrived_at(self) -> datetime:
         """When the file was stored. Falls back to the resource's creation time, then to the Unix epoch."""
         return self.status.stored_at or self.metadata.creation_timestamp or UNIX_EPOCH
-
-
-def vector_name(hospital: str, base_digest: str, sha256: str) -> str:
-    """Return the deterministic resource name of a vector.
-
-    Args:
-        base_digest: Digest of the base model, as sha256:<hex>.
-        sha256: Hash of the vector's file, as 64 hex digits.
-    """
-    suffix = hashlib.sha256(f"{base_digest}{sha256}".encode()).hexdigest()[:10]
-    return f"{hospital}-{suffix}"
 
 
 def last_sequence(vectors: Iterable[DataVector], hospital: str, base_digest: str) -> int:

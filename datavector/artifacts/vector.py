@@ -42,6 +42,17 @@ def vector_sha256(base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
     return digest.hexdigest()
 
 
+def vector_name(hospital: str, base_digest: str, sha256: str) -> str:
+    """Return the deterministic resource name of a vector.
+
+    Args:
+        base_digest: Digest of the base model, as sha256:<hex>.
+        sha256: Hash of the vector's file, as 64 hex digits.
+    """
+    suffix = hashlib.sha256(f"{base_digest}{sha256}".encode()).hexdigest()[:10]
+    return f"{hospital}-{suffix}"
+
+
 def open_vector(path: Path, base: BaseModel) -> TensorFile:
     """Open a vector of `base` for reading."""
     return TensorFile(path, base.vector_layout)

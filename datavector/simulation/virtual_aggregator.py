@@ -13,9 +13,10 @@ from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import PolicyState
 from aggregator.job import build_version
 from aggregator.resources.common import Artifact, Metadata
-from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus, last_sequence, vector_name
+from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus, last_sequence
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
+from datavector.artifacts.vector import vector_name
 from datavector.head.ridge import FeatureStatistics
 from datavector.utils.fs import sha256_file
 
