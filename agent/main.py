@@ -32,7 +32,7 @@ from agent.runtime import (
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training import preflight
-from agent.training.finetune import TrainingInputs, contribute, load_images, report_progress
+from agent.training.finetune import TrainingInputs, contribute, is_share_outage, load_images, report_progress
 from agent.training.gpu_wait import retry_while_gpu_busy
 from agent.training.retraining import TRANSIENT_ERRORS, delete_retraining_files, retrain
 from agent.training.time_window import unknown_zone
@@ -45,6 +45,7 @@ from datavector.errors import (
     AlreadyWithdrawn,
     ArtifactError,
     CertificateError,
+    DataError,
     Interrupted,
     TryAgain,
     Unreachable,
@@ -101,8 +102,14 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
             with connect(settings, patience_seconds=0) as single_try_client:
                 _repeat_withdrawals(agent, single_try_client)
             while True:
+                had_images = agent.prepared
                 try:
                     _participate(agent, once=once, trains=trains)
+                except DataError as error:  # at the first start, it is a mistake that somebody waits to see
+                    if once or not (had_images or (agent.prepared and is_share_outage(error))):
+                        raise
+                    logger.warning("waiting for the images: %s", error)
+                    _wait(agent, RETRY_SECONDS)
                 except CertificateError as error:  # the certificate may have expired since the start
                     if once or not agent.prepared:
                         raise
@@ -299,6 +306,12 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
             raise
         except RETRYABLE_ERRORS as error:
             agent.status.update("poll", f"the newest release could not be evaluated: {error}", logging.WARNING)
+            pause = RETRY_SECONDS
+            outcome = "failed"
+        except DataError as error:
+            if once or not is_share_outage(error):
+                raise
+            agent.status.update("poll", f"waiting for the images: {error}", logging.WARNING)
             pause = RETRY_SECONDS
             outcome = "failed"
         finally:

@@ -61,8 +61,7 @@ class Agent:
         can_train: False if those checks found too few images to train on.
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
-        failed_retrainings: names of the merged models from which a retraining failed permanently; "" stands for the
-            base model.
+        failed_retrainings: names of the requests whose retraining has failed permanently.
     """
 
     settings: AgentSettings

@@ -36,7 +36,7 @@ from datavector.data import (
     describe_training_minimum,
     report_decode_failures,
 )
-from datavector.errors import DataError, DataVectorError, Interrupted, Replaced
+from datavector.errors import DataError, DataErrorCode, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.utils.console import format_count, format_list, progress
@@ -330,6 +330,11 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
         datasets.append(images)
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
+
+
+def is_share_outage(error: DataVectorError) -> bool:
+    """Whether images that were indexed cannot be opened now, as when their network share is away."""
+    return isinstance(error, DataError) and error.code is DataErrorCode.READ_FAILED
 
 
 def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[DecodedImages]) -> None:

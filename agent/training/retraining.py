@@ -15,7 +15,7 @@ from pathlib import Path
 
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
-from agent.training.finetune import TrainingInputs, deliver, fine_tune
+from agent.training.finetune import TrainingInputs, deliver, fine_tune, is_share_outage
 from agent.training.gpu_wait import retry_while_gpu_busy
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
@@ -53,6 +53,7 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
         Interrupted: the agent is stopped. The next call resumes.
+        DataError: the images cannot be read at the moment.
     """
     if start and (not agent.settings.accepts_retraining or start.name in agent.failed_retrainings):
         logger.debug("ignoring the request to retrain %s: disabled, or failed before", _describe_start(start))
@@ -89,9 +90,11 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
     except TRANSIENT_ERRORS as error:
         return f"retraining {origin} will be retried: {error}"
     except DataVectorError as error:  # a retry would fail in the same way
+        if is_share_outage(error):
+            raise
         agent.failed_retrainings.add(start.name)
         logger.error("not retrained %s: %s", origin, error)
-    shutil.rmtree(folder)
+    delete_retraining_files(agent)
     return ""
 
 

@@ -29,7 +29,7 @@ from datavector.data.records import (
     count_classes,
     require_known_labels,
 )
-from datavector.errors import DataError, UnreadableData
+from datavector.errors import DataError, DataErrorCode, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import is_readable_file
@@ -227,12 +227,15 @@ class ImageDataset:
         # If most of the files cannot even be opened, the drive is the likely cause.
         if 2 * inaccessible_count > len(corrupt):
             remedy = "check that their drive is mounted and readable, then start again"
+            code = DataErrorCode.READ_FAILED
         else:
+            code = DataErrorCode.OTHER
             remedy = "replace or remove these files, or raise data.max_corrupt"
         ellipsis = "; ..." if len(corrupt) > 1 else ""
         raise DataError(
             f"{len(corrupt)} of {count} images cannot be decoded, more than {max_corrupt:.0%}: {corrupt[0]}{ellipsis}",
             remedy=remedy,
+            code=code,
         )
 
     def cache_requirements(self, input: Input, cache: Path) -> tuple[int, int]:

@@ -187,6 +187,30 @@ def test_training_settings_can_disable_or_defer_retraining(
     assert expected in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("work", ["evaluation", "retraining", "top-up"])
+def test_outage_of_the_image_share_only_delays_the_agent(receiver, contribute, monkeypatch, tmp_path, capsys, work):
+    north = contribute("north")
+    contribute("south")
+    receiver.release()
+    if work != "evaluation":
+        poll_releases(*north, once=True, trains=False)
+    if work == "top-up":
+        contribute("west")
+        receiver.reconcile()
+    unmounted = (tmp_path / "north").rename(tmp_path / "unmounted")
+
+    def mount_or_stop(*_):
+        if not unmounted.exists():
+            raise Interrupted("stopped", remedy="")
+        unmounted.rename(tmp_path / "north")
+
+    monkeypatch.setattr("agent.main._wait", mount_or_stop)
+    with pytest.raises(Interrupted):
+        poll_releases(*north, once=False)
+    assert "waiting for the images" in capsys.readouterr().out
+    assert generations(receiver)["north"] == [0, 0 if work == "top-up" else 1]
+
+
 def test_withdrawal_aborts_retraining_without_upload(receiver, contribute, monkeypatch):
     north, inputs, announcement = contribute("north")
     contribute("south")
