@@ -36,6 +36,8 @@ def split_for_training(
 ) -> ImageDataset:
     """Split the images of a hospital that trains. A patient who was trained on is never chosen for the test split.
 
+    One who was held out stays in it, unless the data define the test split or `data.test` is 0.
+
     Args:
         recipe: that of the base model; None stands for the recipe of a new one.
         state: the agent's; None for a hospital that has never trained.
@@ -47,13 +49,21 @@ def split_for_training(
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    return usable.with_splits(
+    assigned = usable.with_splits(
         validation=data.validation,
         seed=seed,
         test=choose_test_fraction(usable, data, recipe, state),
         was_trained_on=was_trained_on,
         train_on_validation=recipe is None or recipe.trains_on_validation,
     )
+    if not (history.held_out and data.test) or len(images.subset("test")):
+        return assigned
+    training = assigned.subset("train", "val")
+    trained = {record.group or record for record in training if was_trained_on(record)}
+    untrained = (record for record in training if (record.group or record) not in trained)
+    kept = {record.group or record for record in untrained if history.was_held_out(record, data.folder)}
+    records = (replace(record, split="test") if (record.group or record) in kept else record for record in assigned)
+    return replace(assigned, records=sorted(records))
 
 
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:

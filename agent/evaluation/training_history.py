@@ -29,6 +29,7 @@ class TrainingHistory(BaseModel):
 
     Attributes:
         images: digests of the patients, file names and file contents that were used for training or validation.
+        held_out: the same for the test split.
         unrevoked: the files used since the last complete withdrawal, each as NAME_DIGEST=FINGERPRINT; None if an
             older DataVector wrote the history.
         whole: whether the history is complete; False if the file was damaged, or if an older DataVector that kept no
@@ -42,6 +43,7 @@ class TrainingHistory(BaseModel):
 
     format: Literal["datavector-taught/1"]
     images: frozenset[str] = frozenset()
+    held_out: frozenset[str] = frozenset()
     unrevoked: frozenset[str] | None = None
     whole: bool = True
     trained: str = ""
@@ -62,7 +64,7 @@ class TrainingHistory(BaseModel):
             logger.warning("%s cannot be read and is recreated", state.training_history)
             return EMPTY.model_copy(update={"whole": False})
 
-    @field_serializer("images", "unrevoked")
+    @field_serializer("images", "held_out", "unrevoked")
     def _sorted(self, digests: frozenset[str] | None) -> list[str] | None:
         return digests if digests is None else sorted(digests)
 
@@ -77,9 +79,15 @@ class TrainingHistory(BaseModel):
         Args:
             folder: the dataset's root, which file names are relative to, so that the dataset can move.
         """
-        if not self.images:
-            return False
-        return not self.images.isdisjoint(chain(_identity_digests(record, folder), _fingerprints(record)))
+        return bool(self.images) and not self.images.isdisjoint(_all_digests(record, folder))
+
+    def was_held_out(self, record: ImageRecord, folder: Path) -> bool:
+        """Whether the record's patient, file name or file content was in the test split of an earlier training."""
+        return bool(self.held_out) and not self.held_out.isdisjoint(_all_digests(record, folder))
+
+    def with_test_split(self, records: Iterable[ImageRecord], folder: Path) -> TrainingHistory:
+        digests = {digest for record in records for digest in _all_digests(record, folder)}
+        return self.model_copy(update={"held_out": self.held_out | digests})
 
     def has_removed_images(self, records: Iterable[ImageRecord], folder: Path) -> bool:
         """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
@@ -117,6 +125,10 @@ class TrainingHistory(BaseModel):
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1")
+
+
+def _all_digests(record: ImageRecord, folder: Path) -> Iterator[str]:
+    return chain(_identity_digests(record, folder), _fingerprints(record))
 
 
 def _paths(record: ImageRecord) -> Iterable[Path]:

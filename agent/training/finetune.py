@@ -113,6 +113,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     if not state.ledger.active_vectors():
         history = history.after_withdrawal()
     folder = agent.settings.require_data().folder
+    history = history.with_test_split(inputs.images.subset("test").records, folder)
     history.after_training(inputs.images.subset("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info

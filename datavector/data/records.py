@@ -268,8 +268,7 @@ def _choose_test_set(
 ) -> set[ImageRecord]:
     """Choose the `fraction` of each class's patients whose IDs hash lowest, and return their records.
 
-    The choice depends on no seed or folder, and changes little when images are added or removed. A patient who was
-    used for evaluation therefore rarely ends up in training later.
+    The choice depends on no seed or folder, and changes little when images are added or removed.
 
     A class for which this gives fewer than MIN_TEST_PATIENTS_PER_CLASS patients contributes none.
     """
