@@ -80,7 +80,7 @@ def _contributions(state: PolicyState) -> dict[str, str]:
     if served := newest_served(state.versions):
         unit = state.base.classes.unit if state.base else "image"
         contributions |= {guest.hospital: "guest" for guest in served.spec.guests}
-        for entry in sorted(served.contributions, key=lambda entry: entry.generation):
+        for entry in served.current_inputs.values():
             contributions[entry.hospital] = format_count(entry.sample_count, unit)
     return dict(sorted(contributions.items()))
 
@@ -167,7 +167,7 @@ def _hospital_rows(
 def _describe_contribution(version: ModelVersion, hospital: str, unit: str) -> str:
     """Describe a hospital's contribution to a version, such as "100 images, 2 vectors"."""
     entries = [entry for entry in version.contributions if entry.hospital == hospital]
-    newest = max(entries, key=lambda entry: entry.generation)
+    newest = version.current_inputs[hospital]
     return f"{format_count(newest.sample_count, unit)}, {format_count(len(entries), 'vector')}"
 
 

@@ -213,6 +213,12 @@ class ModelVersion(Resource):
         )
 
     @property
+    def current_inputs(self) -> dict[str, VersionInput]:
+        """By hospital, the vector that has its most recent data. New data arrive in generation 0."""
+        oldest_first = sorted(self.contributions, key=lambda entry: (-entry.generation, entry.sample_count))
+        return {entry.hospital: entry for entry in oldest_first}
+
+    @property
     def is_chain(self) -> bool:
         """Whether an older DataVector has built the version, in a way that may depend on the order of arrival."""
         spec = self.spec
@@ -221,9 +227,7 @@ class ModelVersion(Resource):
     @property
     def disclosed_sizes(self) -> dict[str, int]:
         """Each hospital's number of training images in the classes whose counts it did not suppress."""
-        # Sorted, so that each hospital's latest generation overwrites its earlier ones.
-        by_generation = sorted(self.contributions, key=lambda entry: entry.generation)
-        sizes = {entry.hospital: entry.told_count for entry in by_generation}
+        sizes = {hospital: entry.told_count for hospital, entry in self.current_inputs.items()}
         for hospital, counts in (self.spec.class_counts or {}).items():  # multi-label: absent and present, by finding
             sizes[hospital] = max(map(add, counts[::2], counts[1::2]), default=0)
         return sizes

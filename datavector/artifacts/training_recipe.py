@@ -157,6 +157,27 @@ class Recipe:
             del content["mode"], content["trains_on_validation"]
         return content
 
+    def describe(self, mirror: str) -> str:
+        """Describe the training for a methods section. `mirror` names the flips that keep an image's label."""
+        layers = "the last blocks and the head" if self.mode is Mode.LAST_BLOCKS else "all blocks and the head"
+        ranges = self.augmentation
+        augmentation = (
+            f"augmentation by rotation up to {ranges.degrees:g} degrees, shift up to {ranges.shift:.0%}, zoom "
+            f"{ranges.zoom - ranges.zoom_spread:g} to {ranges.zoom + ranges.zoom_spread:g}, brightness and contrast up "
+            f"to {ranges.light:.0%}, flips: {mirror}"
+        )
+        clauses = (
+            f"fine-tuning of {layers}" + (", which starts as a ridge classifier" if self.mode.has_ridge_head else ""),
+            f"{self.epochs} epochs" + (f", and at least {self.min_steps} steps" if self.min_steps else ""),
+            f"AdamW with warm-up and cosine decay, peak learning rate {self.learning_rate:g}",
+            f"{self.head_rate_factor:g} times that for the head" if self.head_rate_factor != 1 else "",
+            f"layer-wise decay {self.layer_decay:g}" if self.layer_decay != 1 else "",
+            f"gradient norm clipped to {self.max_gradient_norm:g}" if self.max_gradient_norm else "",
+            f"patch dropout {self.patch_dropout:g}" if self.patch_dropout else "",
+            "no augmentation" if self.mode is Mode.LAST_BLOCKS else augmentation,
+        )
+        return "; ".join(filter(None, clauses))
+
     def expected_steps(self, samples: int, max_case_images: int = 1) -> float:
         """Estimate the optimiser steps of a hospital with this many training images or cases, and default settings."""
         return max(self.min_steps, self.epochs * samples * min(max_case_images, MAX_CASE_SLOTS) / DEFAULT_BATCH_SIZE)

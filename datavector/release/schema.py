@@ -200,6 +200,7 @@ class BaseModelInfo(TypedDict):
     architecture: str
     source: NotRequired[str]
     licence: NotRequired[str]
+    training: NotRequired[str]  # its recipe, as text
 
 
 class ReleaseInfo(Lineage):

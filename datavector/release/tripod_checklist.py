@@ -100,6 +100,10 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
     method = f"{release['method']['name']} ({parameters or 'defaults'})"
     yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {_format_head(release['head'])}"
+    if recipe := base.get("training"):
+        retrainings = format_count(max(entry.get("generation", 0) for entry in release["inputs"]), "retraining")
+        defaults = "These are the base model's defaults, which a hospital's settings can override"
+        yield "12c", "Training", f"One training, and {retrainings} from a merged model. Each: {recipe}. {defaults}"
     current_method = "AUROC at a new hospital: Student's prediction interval on the logit scale"
     older_method = "Random effects on the logit scale, with a prediction interval"
     # Releases that used the older method are recognised by lacking the key "rest".
