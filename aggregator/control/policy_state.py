@@ -15,6 +15,8 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any
 
+import numpy as np
+
 from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new
 from aggregator.control.generations import TableRow, UpdateTable, last_generation
 from aggregator.control.job_runner import JobFailure
@@ -35,6 +37,7 @@ from aggregator.resources.version import (
 )
 from datavector.artifacts.base_model import BaseModel, Recipe
 from datavector.errors import ConfigError
+from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classes
 from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
@@ -409,8 +412,10 @@ class PolicyState:
         if start:
             summed = {*(entry.data_vector for entry in start.summed_inputs), *(vector.name for vector in vectors)}
             spec["replaced"] = sorted(entries.keys() - summed)
+        class_counts = self._class_counts(inputs)
+        spec["rare_classes"] = _rare_classes(class_counts.values(), self.base.classes) or None
         if self.base.classes.is_multilabel:
-            spec["class_counts"] = self._class_counts(inputs)
+            spec["class_counts"] = class_counts
         return self._new_version(VersionSpec.model_validate(spec))
 
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
@@ -507,6 +512,15 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
     if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
         entry["generation"] = spec.generation
     return entry
+
+
+def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
+    """Return the indices of the classes on which no hospital has trained; none if an old agent has sent no counts."""
+    if any(len(counts) != len(classes) for counts in class_counts):
+        return []
+    has_enough = np.array([*class_counts]) >= MIN_TRAINING_IMAGES  # (hospitals, classes)
+    is_trained = has_enough & has_competing_classes(has_enough, classes.softmax_size).reshape(has_enough.shape)
+    return [int(index) for index in np.flatnonzero(~is_trained.any(axis=0))]
 
 
 def _visit_entries(visits: Mapping[str, Visit]) -> list[dict[str, str]]:

@@ -164,7 +164,16 @@ class VersionBuilder:
         guest_store = GuestStore(store.root)
         guests = guest_store.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
         sizes = [*self.version.disclosed_sizes.values()]
-        refit = fit_head(self.base, self.weights_path, vector_paths, sizes, statistics, stored_projection, guests)
+        refit = fit_head(
+            self.base,
+            self.weights_path,
+            vector_paths,
+            sizes,
+            statistics,
+            stored_projection,
+            guests,
+            spec.rare_classes or (),
+        )
         replace_tensors(self.weights_path, self.base, refit.head)
         store.save_projection(spec.body, refit.projection)
         if refit.frame:
@@ -217,11 +226,13 @@ class VersionBuilder:
             lineage["taught"] = {  # each hospital's training images per finding, as [absent, present]
                 hospital: np.reshape(counts, (-1, 2)).tolist() for hospital, counts in class_counts.items() if counts
             }
-        report = {
+        report: dict[str, Any] = {
             "weights_sha256": sha256_file(self.weights_path),
             "head": refit.report.model_dump(mode="json", exclude=None if refit.report.guests else {"guests"}),
             "evaluation": evaluate_reference_set(refit.held_out_results),
         }
+        if refit.untrained:
+            report["untrained"] = [*refit.untrained]
         threshold_stds = threshold_stds_for(self.base.recipe)
         detector = None if refit.features is None else OodDetector.fit(refit.features, threshold_stds)
         if detector:

@@ -8,24 +8,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from aggregator.control.policy_state import MIN_HOSPITALS_FOR_HEAD
 from aggregator.pipeline.reference_set import ReferenceSet
 from aggregator.pipeline.screening import find_contradicting_hospitals
+from aggregator.pipeline.untrained_classes import find_untrained, suppress
 from aggregator.resources.version import HeadReport
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
-from datavector.artifacts.local_layers import fill_unknown_classes
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector
 from datavector.evaluation.classification import balanced_accuracy, mean_accuracy_margins
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.head.linear import LinearHead, one_vs_rest_classes
+from datavector.head.linear import LinearHead, is_one_vs_rest, one_vs_rest_classes
 from datavector.head.nested_statistics import allowed_dimensions, impute_missing_dimensions, without_padding
 from datavector.head.private_statistics import ClippingFrame, GuestStatistics, effective_statistics_by_guest
 from datavector.head.ridge import (
@@ -69,6 +70,7 @@ class HeadRefit:
             serve only to compare models with each other.
         features: The head's inputs for the whole reference set, shape (images, features).
         frame: The centre and clipping norm for guests' DP queries; None if guests cannot be queried.
+        untrained: The classes or findings of which the head has seen no example. It never predicts them.
     """
 
     head: Mapping[str, FloatArray]
@@ -78,6 +80,7 @@ class HeadRefit:
     screening_results: EvaluationResults | None
     features: FloatArray | None = None
     frame: ClippingFrame | None = None
+    untrained: Sequence[str] = ()
 
 
 def fit_head(
@@ -88,6 +91,7 @@ def fit_head(
     statistics: Mapping[str, FeatureStatistics],
     projection: FloatArray | None = None,
     guests: GuestStatistics = NO_GUESTS,
+    rare_classes: Collection[int] = (),
 ) -> HeadRefit:
     """Fit the provisional head, and then the final head if there are feature statistics.
 
@@ -100,6 +104,7 @@ def fit_head(
         statistics: Projected feature statistics by hospital.
         projection: The projection of this backbone, if one was chosen earlier; shape (dimensions, features).
         guests: Guests' noisy feature statistics. They are used only in addition to hospitals' statistics.
+        rare_classes: The indices of the classes on which no hospital has trained.
     """
     if not base.head:
         report = HeadReport(kind="merged", note="the model has no single linear head")
@@ -131,9 +136,27 @@ def fit_head(
             head = final_head
             report = final_report
             results = final_results
+    used_statistics = [statistics[name] for name in report.hospitals]
+    untrained = find_untrained(base.classes, _has_examples(base, rare_classes, used_statistics))
+    head = suppress(head, untrained)
+    if untrained and reference:
+        results = reference.held_out.evaluate(head)
     screening_results = reference.for_screening(base.recipe).evaluate(head) if reference else None
     features = reference.full.features if reference else None
-    return HeadRefit(head.tensors(base), projection, report, results, screening_results, features, frame)
+    return HeadRefit(head.tensors(base), projection, report, results, screening_results, features, frame, untrained)
+
+
+def _has_examples(
+    base: BaseModel, rare_classes: Collection[int], statistics: Sequence[FeatureStatistics]
+) -> NDArray[np.bool_]:
+    """Return for each class whether it is in the reference set, in the uploaded heads or in the statistics."""
+    reference_counts = base.reference_summary.get("images", {})
+    has_examples = np.array([reference_counts.get(name, 0) > 0 for name in base.classes])
+    if not base.keeps_heads_local:
+        has_examples |= ~np.isin(np.arange(len(base.classes)), [*rare_classes])
+    for sums in statistics:
+        has_examples |= (sums.counts[1::2] if is_one_vs_rest(base.classes) else sums.counts) > 0
+    return has_examples
 
 
 def _degrees_of_freedom(classes: Classes) -> int:
@@ -203,11 +226,6 @@ class MergedModel:
                     statistics, penalty=PROVISIONAL_RIDGE_PENALTY, prior_bias_fraction=self.bias_retention
                 )
                 report = HeadReport(kind="site", images=len(train.labels))
-                if not self.head.weight.any():
-                    weight, bias = (
-                        fill_unknown_classes(rows, statistics.counts > 0) for rows in (head.weight, head.bias)
-                    )
-                    head = LinearHead(weight, bias, classes)
         if classes.is_case_level:
             head = train.calibrate_bias(head)
             merged_head = train.calibrate_bias(self.head)
@@ -329,6 +347,7 @@ def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
     merged = MergedModel.load(base, weights)
     assert merged.reference  # noqa: S101
     head, _ = merged.fit_provisional_head()
+    head = suppress(head, find_untrained(base.classes, _has_examples(base, (), ())))
     return merged.reference.for_screening(base.recipe).evaluate(head)
 
 

@@ -105,6 +105,9 @@ class VersionSpec(FrozenModel):
         default=None,
         description="Training images per class, by hospital, as reported with the vectors. Multi-label models only.",
     )
+    rare_classes: tuple[int, ...] | None = Field(
+        default=None, description="Indices of the classes that no hospital had enough images to train on."
+    )
 
 
 class Score(FrozenModel):

@@ -73,7 +73,7 @@ def unmerged_layers(base: BaseModel, vectors: Sequence[Path]) -> dict[str, Float
     return {}
 
 
-def fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> FloatArray:
+def _fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> FloatArray:
     """Give the classes that the reference set lacks a faint copy of a known class's row of a head's weight or bias.
 
     Their rows would be zero, and every version of DataVector refuses a release with a logit that is constant. The known
@@ -108,7 +108,7 @@ def _placeholders(base: BaseModel) -> dict[str, FloatArray]:
         tensors = {spec.name: start.read(spec.name) for spec in _local_layout(base).tensors}
     is_known = np.array([base.reference_summary["images"].get(name, 0) > 0 for name in base.classes])
     for name in base.head_tensors:
-        tensors[name] = np.float32(base.recipe.head_scale) * fill_unknown_classes(tensors[name], is_known)
+        tensors[name] = np.float32(base.recipe.head_scale) * _fill_unknown_classes(tensors[name], is_known)
     return tensors
 
 

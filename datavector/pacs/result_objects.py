@@ -225,6 +225,8 @@ def _measurement_groups(
             *common_evaluations,
             *(QualitativeEvaluation(reaches_code, answer) for answer in threshold_codes),
         ]
+        if label in prediction.get("untrained", ()):
+            evaluations.append(QualitativeEvaluation(_private_code("untrained", "Not trained, never predicted"), YES))
         groups.append(
             build_group(
                 label, sample.decisive_image(label), measurements=measurements, qualitative_evaluations=evaluations

@@ -142,6 +142,8 @@ def _no_scores(reason: str, position: str) -> Iterator[Sequence[Text]]:
 
 def describe_thresholds(prediction: Prediction, label: str) -> str:
     """Describe the thresholds that a class's score reaches."""
+    if label in prediction.get("untrained", ()):
+        return "unknown: the model is not trained on it"
     names = reached_thresholds(prediction, label)
     if names is None:
         return "unknown: evaluated on too few patients to set thresholds"

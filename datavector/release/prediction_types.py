@@ -70,6 +70,8 @@ class Prediction(TypedDict):
         unfamiliar: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
             OOD image decides the result. None if the model has no OOD detector.
         version: the model's version.
+        untrained: the classes that the model never predicts, for lack of training data; absent if there are none. Their
+            low probabilities rule nothing out.
         decided_by: by class, the image that contributes most; only of case-level models.
         pictures: all images that the model saw, in order; only of case-level models.
         left_out: notes on the files and images that the model did not see.
@@ -88,6 +90,7 @@ class Prediction(TypedDict):
     above: dict[str, list[str] | None] | None
     unfamiliar: bool | None
     version: str
+    untrained: NotRequired[list[str]]
     decided_by: NotRequired[dict[str, DecisiveImage]]
     pictures: NotRequired[list[ImagePrediction]]
     left_out: NotRequired[Sequence[Note]]

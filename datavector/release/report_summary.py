@@ -37,6 +37,23 @@ class Headline(NamedTuple):
 
 def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
+    summary = _evaluation_headline(release)
+    untrained = release.get("untrained")
+    if not untrained:
+        return summary
+    text = f"{describe_untrained(untrained)}. {summary.text}"
+    critical = normalize_name(release.get("about", {}).get("critical", ""))
+    if label := next((label for label in untrained if normalize_name(label) == critical), None):
+        return Headline("bad", f"The model cannot detect {label}", text)
+    return Headline("bad" if summary.kind == "bad" else "warn", summary.title, text)
+
+
+def describe_untrained(labels: Sequence[str]) -> str:
+    names = format_list(labels, 20)
+    return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
+
+
+def _evaluation_headline(release: ReleaseInfo) -> Headline:
     critical = release.get("about", {}).get("critical", "")
     by_class = outcomes(release)
     # Use the model's spelling of the critical class, which the operator typed by hand.

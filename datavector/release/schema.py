@@ -186,6 +186,7 @@ class Lineage(TypedDict):
     method: MergeMethod
     weights_sha256: str  # of the merged weights
     head: HeadOrigin
+    untrained: NotRequired[list[str]]  # the classes or findings that had too few examples, and are never predicted
     cohort: VectorSimilarity  # despite its name, not about patients
     evaluation: Evaluation
     # Multi-label only: [negative, positive] training images by hospital and finding; 0 if unlabelled or suppressed.

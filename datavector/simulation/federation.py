@@ -32,6 +32,7 @@ from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import write_local_weights
+from datavector.release.report_summary import describe_untrained
 from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.hospital import Hospital
@@ -238,7 +239,7 @@ class Federation:
                 remedy="check the hospitals' images with `datavector check`",
             )
         provisional = aggregator.releases[-1]
-        provisional_notes = [*notes]
+        provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]
         state = aggregator.state
         visitors = [*provisional.hospitals] if self.settings.visits.enabled else []
         if not control:
@@ -249,6 +250,7 @@ class Federation:
             self.send_statistics(aggregator, name, provisional)
         aggregator.run_until_idle()
         final = aggregator.releases[-1]
+        notes += _untrained_notes(aggregator.store, final)
         head = final.status.head
         if head is not None and head.kind != "hospitals" and self.base.head:
             notes.append("the head is not refitted from the hospitals' feature statistics")
@@ -287,3 +289,8 @@ class Federation:
         statistics = self.statistics(self.hospitals[name], aggregator.store.weights(version.name), requested)
         if statistics is not None:
             aggregator.receive_statistics(name, version.spec.body, pad(statistics, len(projection)))
+
+
+def _untrained_notes(store: Store, version: ModelVersion) -> list[str]:
+    untrained = (store.report(version.name) or {}).get("untrained")
+    return [describe_untrained(untrained)] if untrained else []

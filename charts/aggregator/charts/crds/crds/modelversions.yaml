@@ -243,6 +243,11 @@ spec:
                   type: array
                   items:
                     type: integer
+              rareClasses:
+                description: Indices of the classes that no hospital had enough images to train on.
+                type: array
+                items:
+                  type: integer
             x-kubernetes-validations:
             - rule: self == oldSelf
               message: the spec of a ModelVersion cannot change; change its MergePolicy, which makes a new version
