@@ -16,7 +16,12 @@ from aggregator.control.actions import Action, CreateVersion, RecordEvaluations,
 from aggregator.control.debounce import discard_future, merge_due_at
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.policy_state import PolicyState
-from aggregator.control.release_gate import gate_failure_reason, missing_thresholds_reason, provisional_head_reason
+from aggregator.control.release_gate import (
+    gate_failure_reason,
+    missing_thresholds_reason,
+    provisional_head_reason,
+    unfinished_move_reason,
+)
 from aggregator.control.status import mark_quarantined
 from aggregator.resources.version import (
     JOB_FAILED,
@@ -40,7 +45,7 @@ def plan_policy(state: PolicyState, now: datetime) -> list[Action]:
     """
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
-    job_updates = _record_job_problems(state, now)
+    job_updates = _record_job_problems(state, now) or _supersede_without_weights(state, now)
     if job_updates:
         return job_updates
     creation = _plan_desired_version(state, now)
@@ -98,6 +103,23 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
         elif recorded_message and not message and version.name in state.running and retry_at is None:
             updated.append(version.with_message(reason, "", now=now))  # the job makes progress again
     return [SaveStatus(version) for version in updated]
+
+
+def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
+    """Have the versions rebuilt whose lost weights are still needed, as a start model or for an evaluation."""
+    served = newest_served(state.ready)
+    starts = {version.spec.start for version in state.pending}
+    needed = {
+        version.name
+        for version in state.built
+        if version is not served or version.spec.generation < state.table.last_generation
+    }
+    lost = state.without_weights & (needed | starts)
+    return [
+        supersede(version, "its weights are gone from the store", now)
+        for version in state.ready
+        if version.name in lost
+    ]
 
 
 def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersion:
@@ -180,8 +202,12 @@ def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
         return f"it is only the start model of generation {version.spec.generation + 1}"
-    head_reason = provisional_head_reason(version, served, state.base) if state.base else ""
-    return head_reason or missing_thresholds_reason(version, served, state.versions_with_thresholds)
+    base = state.bases.get(version.spec.base_model_ref)
+    return (
+        unfinished_move_reason(version, served, state.policy, state.bases)
+        or (provisional_head_reason(version, served, base) if base else "")
+        or missing_thresholds_reason(version, served, state.versions_with_thresholds)
+    )
 
 
 # --- Existing versions ------------------------------------------------------------------------------------------
@@ -260,7 +286,7 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
             approver = gate.approved_by or "a person"
         else:
             if gate:
-                hold_reason = gate_failure_reason(version, served, gate, state.base.classes, state.evaluation_results)
+                hold_reason = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)
         if condition.reason and condition.message != hold_reason:

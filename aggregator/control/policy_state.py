@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new
+from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.generations import TableRow, UpdateTable, last_generation
 from aggregator.control.job_runner import JobFailure
 from aggregator.control.release_gate import ResultsByHospital
@@ -42,7 +43,6 @@ from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
 MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
-MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics of a single hospital
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,8 @@ class PolicyState:
         failures: The job failures of Pending versions, by version.
         troubles: (reason, message) for each Pending version whose job makes no progress.
         silent_hospitals: Hospitals that have connected but never uploaded anything.
-        base_names: The names of all base models in the store.
+        other_bases: The other base models in the store.
+        without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
         is_store_full: Whether the store lacks room for another vector and its version.
     """
@@ -90,7 +91,8 @@ class PolicyState:
     failures: Mapping[str, JobFailure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     silent_hospitals: tuple[str, ...] = ()
-    base_names: tuple[str, ...] = ()
+    other_bases: tuple[BaseModel, ...] = ()
+    without_weights: frozenset[str] = frozenset()
     spec_error: str = ""
     is_store_full: bool = False
 
@@ -126,6 +128,11 @@ class PolicyState:
             preceding_versions=preceding_versions,
             spec_error=spec_error,
         )
+
+    @property
+    def bases(self) -> dict[str, BaseModel]:
+        """All base models in the store, by digest."""
+        return {base.digest: base for base in (*self.other_bases, self.base) if base}
 
     # --- Existing versions
 

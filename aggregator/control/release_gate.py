@@ -1,4 +1,4 @@
-"""The checks that hold a Ready version back from clients: the policy's release gate, and two built-in safeguards.
+"""The checks that hold a Ready version back from clients: the policy's release gate, and built-in safeguards.
 
 Hospitals evaluate a Ready version on their own patients, and upload score histograms. A class's *decision thresholds*
 are chosen from these, and a score above one raises an alarm.
@@ -10,19 +10,35 @@ that clients currently get, or None.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
-from aggregator.resources.policy import GateCriterion, ReleaseGate
+from aggregator.control.final_head import missing_statistics_reason
+from aggregator.control.generations import last_generation
+from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, at_threshold, auroc, operating_points
 from datavector.release.evaluation import pool_scores
-from datavector.utils.console import format_count
+from datavector.utils.console import format_count, format_list
 
 ResultsByHospital = Mapping[str, EvaluationResults]
 """The evaluation results of one version."""
+
+
+class _ClassScores(NamedTuple):
+    """A version's evaluation results, and the position of one class among those of its own base model."""
+
+    results: ResultsByHospital
+    class_index: int
+
+    def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
+        """Sum these hospitals' score histograms. Shape (2, bins): negative patients, then positive ones."""
+        scores = (self.results[name].scores for name in hospitals)
+        histograms = [by_class[self.class_index] for by_class in scores if by_class is not None]
+        return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
 
 def missing_thresholds_reason(
@@ -40,19 +56,17 @@ def missing_thresholds_reason(
 
 
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
-    """Hold back a version with a provisional head if the served one has a final head.
+    """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
 
     The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
-    has a provisional head, which can miss rare classes far more often. The check applies only to base models for
-    which each hospital fits its own head from scratch (`recipe.mode.has_ridge_head`).
+    has a provisional head, which can miss rare classes far more often. Within one base model, the check applies only
+    if each hospital fits its own head from scratch (`recipe.mode.has_ridge_head`).
     """
-    if (
-        not base.recipe.mode.has_ridge_head
-        or served is None
-        or served.spec.base_model_ref != version.spec.base_model_ref
-    ):
+    if served is None or version.has_final_head or not served.has_final_head:
         return ""
-    if version.has_final_head or not served.has_final_head:
+    if served.spec.base_model_ref == base.digest and not base.recipe.mode.has_ridge_head:
+        return ""
+    if missing_statistics_reason(base, version.disclosed_sizes.values()):
         return ""
     return (
         "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
@@ -60,16 +74,43 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
     )
 
 
+def unfinished_move_reason(
+    version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModel]
+) -> str:
+    """Hold back a version of a new base model until the served version's hospitals have got as far with it.
+
+    If the policy lists `expectedMembers`, only these count.
+    """
+    base = bases.get(version.spec.base_model_ref)
+    if served is None or base is None or served.spec.base_model_ref == base.digest:
+        return ""
+    generation = last_generation(policy, base)
+    if served.spec.generation < last_generation(policy, bases.get(served.spec.base_model_ref, base)):
+        generation = min(generation, served.spec.generation)  # its hospitals may never retrain
+    finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
+    unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
+    unfinished &= set(policy.spec.expected_members or unfinished)
+    if not unfinished:
+        return ""
+    return (
+        f"these hospitals have not finished training the new base model: {format_list(sorted(unfinished), 20)} "
+        "(to go on without one, omit it from expectedMembers)"
+    )
+
+
 def gate_failure_reason(
     version: ModelVersion,
     served: ModelVersion | None,
     gate: ReleaseGate,
-    classes: Sequence[str],
+    bases: Mapping[str, BaseModel],
     results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
-    """Hold back a version that fails one of the gate's criteria (`demands`). `classes` are the base model's."""
+    """Hold back a version that fails one of the gate's criteria (`demands`). `bases` are keyed by digest."""
     if not gate.demands:
         return "it waits for manual approval"
+    if any(model and model.spec.base_model_ref not in bases for model in (version, served)):
+        return "the store lacks its base model, or that of the served version: import it again"
+    classes = bases[version.spec.base_model_ref].classes
     spec_errors = [_criterion_error(criterion, classes) for criterion in gate.demands]
     if any(spec_errors):
         return f"{'; '.join(filter(None, spec_errors))}: change spec.gate of the policy"
@@ -77,8 +118,14 @@ def gate_failure_reason(
     results = {hospital: result for hospital, result in all_results.items() if result.scores is not None}
     if len(results) < gate.min_hospitals:
         return f"{len(results)} of {gate.min_hospitals} hospitals have evaluated it"
-    served_results = results_by_version.get(served.name, {}) if served else None
-    reasons = [_check_criterion(criterion, list(classes), results, served_results) for criterion in gate.demands]
+    reasons = []
+    for criterion in gate.demands:
+        served_scores = None  # also for a class that the served version lacks: there is nothing to compare with
+        if served and criterion.label in (served_classes := bases[served.spec.base_model_ref].classes):
+            served_scores = _ClassScores(results_by_version.get(served.name, {}), served_classes.index(criterion.label))
+        reasons.append(
+            _check_criterion(criterion, _ClassScores(results, classes.index(criterion.label)), served_scores)
+        )
     return "; ".join(filter(None, reasons))
 
 
@@ -91,28 +138,19 @@ def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:
     return ""
 
 
-def _check_criterion(
-    criterion: GateCriterion,
-    classes: Sequence[str],
-    results: ResultsByHospital,
-    served_results: ResultsByHospital | None,
-) -> str:
-    """Return why a version's `results` do not meet a criterion, or an empty string.
+def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _ClassScores | None) -> str:
+    """Return why a version's `scores` do not meet a criterion, or an empty string.
 
     `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
     The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
     at the served version's screening (high-sensitivity) threshold, which clients have configured, or if there is none,
     at the new version's.
-
-    Args:
-        served_results: The served version's evaluation results; None if no version is served.
     """
-    class_index = classes.index(criterion.label)
-    histograms = _sum_histograms(results, class_index)
-    served_pooled = pool_scores(list((served_results or {}).values()))
+    histograms = scores.histograms(scores.results)
+    served_pooled = pool_scores([*served.results.values()]) if served else None
     if min(histograms.sum(axis=1)) < MIN_PATIENTS:
         return f"it was evaluated on {_describe_too_few(histograms, criterion.label)}"
-    served_points = operating_points(*served_pooled[class_index]) if served_pooled is not None else {}
+    served_points = operating_points(*served_pooled[served.class_index]) if served and served_pooled is not None else {}
     threshold = (served_points or operating_points(*histograms))["screening"].threshold
     metric_name = f"its {criterion.measure} for {criterion.label}"
 
@@ -120,12 +158,12 @@ def _check_criterion(
         value = _compute_metric(criterion, histograms, threshold)
         if value < criterion.least:
             return f"{metric_name} is {value:.3f}, but {criterion.least:g} is required"
-    if criterion.most_below is None or served_results is None:
+    if criterion.most_below is None or served is None:
         return ""
 
-    common_hospitals = results.keys() & served_results.keys()
-    histograms = _sum_histograms({name: results[name] for name in common_hospitals}, class_index)
-    served_histograms = _sum_histograms({name: served_results[name] for name in common_hospitals}, class_index)
+    common_hospitals = scores.results.keys() & served.results.keys()
+    histograms = scores.histograms(common_hospitals)
+    served_histograms = served.histograms(common_hospitals)
     if min(*histograms.sum(axis=1), *served_histograms.sum(axis=1)) < MIN_PATIENTS:
         too_few = _describe_too_few(np.minimum(histograms, served_histograms), criterion.label)
         return f"it can be compared with the served version on {too_few}"
@@ -139,12 +177,6 @@ def _check_criterion(
 def _describe_too_few(histograms: ScoreHistograms, label: str) -> str:
     negatives, positives = histograms.sum(axis=1)
     return f"only {positives} patients with {label} and {negatives} without it ({MIN_PATIENTS} of each are needed)"
-
-
-def _sum_histograms(results: ResultsByHospital, class_index: int) -> ScoreHistograms:
-    """Sum the hospitals' score histograms of one class. Shape (2, bins): negative patients, then positive ones."""
-    histograms = [result.scores[class_index] for result in results.values() if result.scores is not None]
-    return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
 
 def _compute_metric(criterion: GateCriterion, histograms: ScoreHistograms, threshold: float) -> float:

@@ -23,7 +23,7 @@ from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
-from aggregator.store.files import Store, find_bases, object_name
+from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
@@ -250,6 +250,7 @@ def _read_policy_state(
     pending_names = [version.name for version in state.pending]
     backbones = {version.spec.body for version in (*state.ready, *state.pending)}
     reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
+    without_weights = frozenset(name for name in ready_names if not store.weights(name).is_file())
     evaluation_results = {}
     if policy.spec.gate:
         for name in ready_names:
@@ -263,7 +264,7 @@ def _read_policy_state(
         guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
         # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
         # files describe other models.
-        evaluators={name: store.evaluators(name) for name in ready_names if store.weights(name).is_file()},
+        evaluators={name: store.evaluators(name) for name in ready_names if name not in without_weights},
         versions_with_thresholds=frozenset(
             name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
         ),
@@ -272,7 +273,8 @@ def _read_policy_state(
         failures={name: failures[name] for name in pending_names if name in failures},
         troubles={name: troubles[name] for name in pending_names if name in troubles},
         silent_hospitals=silent_hospitals,
-        base_names=tuple(sorted(object_name(model.name) for model in snapshot.bases.values())),
+        other_bases=tuple(other for other in snapshot.bases.values() if other is not base),
+        without_weights=without_weights,
         is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )
 

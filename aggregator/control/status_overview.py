@@ -59,6 +59,10 @@ def _progress(state: PolicyState, now: datetime) -> Progress:
     contributions = _contributions(state)
     members = state.policy.spec.expected_members or ()
     missing = dict.fromkeys(members, "")
+    served = newest_served(state.versions)
+    if served and state.base and served.spec.base_model_ref != state.base.digest:
+        stayers = (name for name in served.hospitals if name in members or not members)
+        missing |= dict.fromkeys(stayers, f"not moved to the base model {state.base.name} yet")
     for vector in sorted(state.vectors, key=lambda vector: vector.arrived_at):  # the newest gives the reason
         missing[vector.spec.hospital] = _unusable_reason(vector)
     return Progress(
@@ -72,12 +76,15 @@ def _progress(state: PolicyState, now: datetime) -> Progress:
 def _contributions(state: PolicyState) -> dict[str, str]:
     """Describe each hospital's largest contribution. Later assignments replace earlier ones."""
     uploaders = {vector.spec.hospital for vector in state.vectors}
-    evaluators = {name for names in state.evaluators.values() for name in names}
+    versions = state.table.versions if state.base else {version.name: version for version in state.versions}
+    evaluators = {name for version in versions for name in state.evaluators.get(version, ())}
     contributions = dict.fromkeys(evaluators - uploaders, "evaluation only")
-    contributions |= {name: "guest" for guests in state.guests.values() for name in guests}
+    contributions |= {
+        name: "guest" for version in versions.values() for name in state.guests.get(version.spec.body, ())
+    }
     eligible = VectorIndex.wrap(state.vectors).eligible
     contributions |= {vector.spec.hospital: "not in a served model yet" for vector in eligible}
-    if served := newest_served(state.versions):
+    if served := newest_served(versions.values()):
         unit = state.base.classes.unit if state.base else "image"
         contributions |= {guest.hospital: "guest" for guest in served.spec.guests}
         for entry in served.current_inputs.values():
@@ -93,7 +100,7 @@ def _unusable_reason(vector: DataVector) -> str:
 
 def _next_steps(state: PolicyState, now: datetime) -> Iterator[str]:
     """Name the hospitals that are asked to evaluate or to retrain when they next connect."""
-    newest = newest_ready(state.versions)
+    newest = newest_ready(state.table.versions.values())
     if newest is None or state.base is None:
         return
     evaluators = state.evaluators.get(newest.name, frozenset())

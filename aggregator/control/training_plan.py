@@ -171,17 +171,23 @@ class TrainingPlan:
         return waits
 
     def _awaited_hospitals(self, row: TableRow) -> set[str]:
-        """Return the expected members that owe a vector. Those that are known to only evaluate, and guests, do not."""
-        expected = set(self.policy.spec.expected_members or ())
-        if row.number:
-            trained = self.table.generations[row.number - 1].merged
-            return {name for name in expected & self._members if name in trained and self._purpose(name, row)}
-        expected -= {vector.spec.hospital for vector in self.table.vectors}
+        """Return the expected members that owe a vector. One that has withdrawn does not."""
+        if row.number == 0:
+            return self.missing_members - {vector.spec.hospital for vector in self.table.vectors}
+        trained = self.table.generations[row.number - 1].merged
+        expected = self._members.intersection(self.policy.spec.expected_members or ())
+        return {name for name in expected if name in trained and self._purpose(name, row)}
+
+    @cached_property
+    def missing_members(self) -> set[str]:
+        """The expected members without a vector, apart from guests and those that are known to only evaluate."""
+        missing = set(self.policy.spec.expected_members or ())
+        missing -= {vector.spec.hospital for vector in self.table.vectors.oldest_first}
         for version in self.table.versions.values():
-            expected -= {guest.hospital for guest in version.spec.guests}
+            missing -= {guest.hospital for guest in version.spec.guests}
             if version.status.evaluation:
-                expected -= version.status.evaluation.hospitals.keys()
-        return expected
+                missing -= version.status.evaluation.hospitals.keys()
+        return missing
 
     def _first_new_arrival(self, row: TableRow) -> datetime | None:
         """Return when the first vector arrived since a generation was last used: retrained from, or else released."""

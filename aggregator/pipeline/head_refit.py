@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from aggregator.control.policy_state import MIN_HOSPITALS_FOR_HEAD
+from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD, degrees_of_freedom, missing_statistics_reason
 from aggregator.pipeline.reference_set import ReferenceSet
 from aggregator.pipeline.screening import find_contradicting_hospitals
 from aggregator.pipeline.untrained_classes import find_untrained, suppress
@@ -36,7 +36,7 @@ from datavector.head.ridge import (
     is_solvable,
     pool_statistics,
 )
-from datavector.labels import Classes, count_images
+from datavector.labels import count_images
 
 # Ridge penalty that shrinks the provisional head towards the merged head.
 PROVISIONAL_RIDGE_PENALTY = 20.0
@@ -113,6 +113,8 @@ def fit_head(
     reference = merged.reference
     classes = one_vs_rest_classes(base.classes)
     head, report = merged.fit_provisional_head()
+    if reason := missing_statistics_reason(base, image_counts):
+        report = report.model_copy(update={"note": reason})
     if projection is None:
         heads = [] if base.keeps_heads_local else hospital_heads(base, vectors)
         projection = merged.choose_projection(head, heads, image_counts)
@@ -157,11 +159,6 @@ def _has_examples(
     for sums in statistics:
         has_examples |= (sums.counts[1::2] if is_one_vs_rest(base.classes) else sums.counts) > 0
     return has_examples
-
-
-def _degrees_of_freedom(classes: Classes) -> int:
-    """Return the fewest dimensions that can separate all classes: k - 1 for each softmax over k classes."""
-    return len(classes) - len(classes) // classes.softmax_size
 
 
 def _significant_drop(
@@ -248,8 +245,8 @@ class MergedModel:
         """
         classes = one_vs_rest_classes(provisional_head.classes)
         dimensions = allowed_dimensions(max(image_counts, default=0))
-        if 0 < dimensions < _degrees_of_freedom(classes):
-            dimensions = _degrees_of_freedom(classes) if self.reference else 0
+        if 0 < dimensions < degrees_of_freedom(classes):
+            dimensions = degrees_of_freedom(classes) if self.reference else 0
         features = self.reference.train.features if self.reference else None
         weights = [head.weight for head in heads]
         return choose_projection(provisional_head.weight, weights, features, dimensions, classes.softmax_size)
@@ -275,7 +272,7 @@ class MergedModel:
         statistics = {name: without_padding(sums) for name, sums in statistics.items()}
         if not reference:
             dimensions = max(sums.dimensions for sums in statistics.values())
-            if dimensions < min(_degrees_of_freedom(classes), len(projection)):
+            if dimensions < min(degrees_of_freedom(classes), len(projection)):
                 note = "the hospitals' feature statistics have too few dimensions to separate all classes"
                 return provisional_head, provisional_report.model_copy(update={"note": note})
             projection = projection[:dimensions]
@@ -300,7 +297,7 @@ class MergedModel:
                 sampling_error=self.recipe.mode.has_ridge_head,
             )
             for name in excluded:
-                if statistics[name].dimensions < min(_degrees_of_freedom(classes), len(projection)):
+                if statistics[name].dimensions < min(degrees_of_freedom(classes), len(projection)):
                     excluded[name] += ", perhaps only because the hospital is too small to send enough dimensions"
         accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
         has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD

@@ -285,3 +285,28 @@ def test_versions_restored_without_status_become_ready_and_approved_one_is_serve
     after, _ = settle(restored)
     assert {model_version.status.phase for model_version in after.versions} == {Phase.READY}
     assert newest_served(after.versions).name == old.name
+
+
+def state_after_move(classes: tuple[str, ...], label: str, new_results: EvaluationResults) -> PolicyState:
+    """A served version of BASE_WITH_CLASSES that misses no melanoma, and a held one of a base model with `classes`."""
+    merge_policy = gated(demands=[{"label": label, "measure": "auroc", "mostBelow": 0.02}], minHospitals=1)
+    state = state_with_candidate(merge_policy, {"old": {"north": results(0)}, "new": {"north": new_results}})
+    old, new = state.versions
+    old_base = replace(BASE_WITH_CLASSES, digest="sha256:" + "a" * 64)
+    old = old.model_copy(update={"spec": old.spec.model_copy(update={"base_model_ref": old_base.digest})})
+    return replace(state, base=replace(BASE, classes=Classes(classes)), other_bases=(old_base,), versions=(old, new))
+
+
+@pytest.mark.parametrize(("label", "is_served"), [("melanoma", False), ("nevus", True), ("bcc", True)])
+def test_gate_matches_classes_of_two_base_models_by_name(label, is_served):
+    labels = np.repeat([0, 1, 2], 40)
+    logits = np.array([[4.0, -4, 4], [-4, 4, -4], [4, -4, 4]])[labels]  # the new class looks like melanoma
+    _, new = settle(state_after_move(("bcc", "nevus", "melanoma"), label, evaluate_logits(labels, logits)))
+    assert new.is_served == is_served
+    assert is_served or "0.750, and that of the served version 1.000" in new.condition(SERVED).message
+
+
+def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
+    state, new = settle(state_with_heads(replace(FULLY_TUNED, classes=Classes("abcdefg")), head="merged"))
+    assert new.is_served
+    assert "needs a hospital with 144 training images, and the largest has 100" in explain_wait(state, at(1)).message

@@ -108,7 +108,9 @@ def assert_promises(consortium: Consortium) -> None:
     if len(consortium.members) >= consortium.policy.spec.trigger.min_hospitals:
         assert_up_to_date(consortium, consortium.members)
         assert set(consortium.served.hospitals) == consortium.members
-        assert ";" not in status(consortium), "the status names work that nobody is asked for"
+        assert ";" not in status(consortium).partition("; missing members")[0], (
+            "the status names work that nobody is asked for"
+        )
     assert consortium.peak_vectors_per_hospital <= 3 * (consortium.policy.spec.generations.most + 1)
 
 
@@ -159,7 +161,7 @@ def test_retraining_waits_one_day_for_an_expected_member_that_never_comes():
     assert status(consortium).endswith("generation 0 waits until 2030-01-02 00:10:00Z for the expected members c, d")
     consortium.run(timedelta(minutes=2))
     assert consortium.trainings == {"a": 2, "b": 2}
-    assert status(consortium).endswith("is Ready; asked to retrain for generation 1: a, b")
+    assert status(consortium).endswith("is Ready; asked to retrain for generation 1: a, b; missing members: c, d")
 
 
 def founded(*hospitals: str) -> Consortium:

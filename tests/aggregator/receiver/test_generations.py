@@ -304,6 +304,16 @@ def test_erased_generations_are_rebuilt_identically(start):
     assert (rebuilt.name, rebuilt.status.weights_sha256) == (second.name, second.status.weights_sha256)
 
 
+def test_lost_weights_of_a_start_model_are_rebuilt(start):
+    federation = start(max_generations=1)
+    federation.send(*HOSPITALS)
+    first = federation.receiver.release()
+    federation.retrain("north", "south")
+    federation.receiver.store.weights(first.name).unlink()
+    assert federation.receiver.release().spec.generation == 1
+    assert federation.retrain("west").latest_contributors == set(HOSPITALS)
+
+
 # --- Cohorts --------------------------------------------------------------------------------------------------
 
 
