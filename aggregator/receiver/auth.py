@@ -124,13 +124,15 @@ class CallGate:
     as INTERNAL without its text.
 
     Args:
-        on_authenticated: Called with the hospital's name for every authenticated call of a hospital.
+        on_authenticated: Called with the certificate for every authenticated call of a hospital.
 
     Attributes:
         deny_list: None if no deny list is configured.
     """
 
-    def __init__(self, tls: Tls, limits: Limits, metrics: Metrics, on_authenticated: Callable[[str], None]) -> None:
+    def __init__(
+        self, tls: Tls, limits: Limits, metrics: Metrics, on_authenticated: Callable[[CertificateReport], None]
+    ) -> None:
         self.deny_list = DenyList(tls.deny_list) if tls.deny_list else None
         self._trust_domain = tls.trust_domain
         self._limits = limits
@@ -239,7 +241,7 @@ class CallGate:
         if peer.hospital is None and log_entry.method not in READER_METHODS:
             raise read_only_error()
         if peer.hospital:
-            self._on_authenticated(peer.hospital)
+            self._on_authenticated(peer)
         return peer
 
     @contextmanager

@@ -42,6 +42,7 @@ from aggregator.store.restore_hold import RestoreHold, RestoreState
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
 from datavector.errors import (
     BaseModelError,
+    DataVectorError,
     NotFound,
     NotReady,
     OtherVersion,
@@ -50,6 +51,8 @@ from datavector.errors import (
     TryAgain,
     UsageError,
 )
+from datavector.pki.certificate import AGGREGATOR, CertificateReport
+from datavector.serving.certificate_expiry import CertificateExpiry
 from datavector.wire.poll_reply import version_of
 from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
@@ -116,7 +119,9 @@ class Receiver:
         self.port = 0
         self._wake = wake
         self._last_seen = LastSeen(store.root / "seen")
-        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._last_seen.record_call)
+        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._record_call)
+        self._credentials: ReloadingCredentials | None = None
+        self._expiry_dates = dict(CertificateExpiry.read(store.root).dates)
         self._bases: dict[str, BaseModel] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluation_visits = EvaluationVisits(store, self.resources, self.metrics, wake)
@@ -142,7 +147,8 @@ class Receiver:
         if self._gate.deny_list:
             self._gate.deny_list.require_valid()
         credentials = ReloadingCredentials(self.settings.tls)
-        self.metrics.certificate_expiry.set_function(credentials.expiry_timestamp)
+        self.metrics.certificate_expiry.set_function(lambda: credentials.expires_at.timestamp())
+        self._credentials = credentials
         self._bases = {base.digest: base for base in await asyncio.to_thread(self.store.bases)}
         logger.debug("base models in the store: %s", ", ".join(base.name for base in self._bases.values()) or "none")
         self._server = grpc.aio.server(options=_server_options(self.settings.limits))
@@ -191,6 +197,26 @@ class Receiver:
         self.metrics.last_seen.times = {
             hospital: timestamp for hospital, timestamp in self._last_seen.times.items() if hospital not in departed
         }
+        self._save_expiry_dates()
+
+    def _record_call(self, peer: CertificateReport) -> None:
+        hospital = peer.identity.name
+        self._last_seen.record_call(hospital)
+        if self._expiry_dates.get(hospital) != peer.not_after:
+            self._expiry_dates[hospital] = peer.not_after
+            self._save_expiry_dates()
+
+    def _save_expiry_dates(self) -> None:
+        """Record when certificates expire, except those of hospitals that are denied or have withdrawn."""
+        if self._credentials is None:
+            return
+        members = self._last_seen.times.keys() - self.resources.departed_hospitals()
+        dates = {name: date for name, date in self._expiry_dates.items() if name in members}
+        expiry = CertificateExpiry({**dates, AGGREGATOR: self._credentials.expires_at})
+        if expiry != CertificateExpiry.read(self.store.root):
+            with suppress(DataVectorError, OSError):  # a full disk must not block a withdrawal
+                self.store.check()
+                expiry.write(self.store.root)
 
     def _build_handlers(self) -> grpc.GenericRpcHandler:
         """Build the gRPC handlers of all methods, each wrapped by the `CallGate`."""

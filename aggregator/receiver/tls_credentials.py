@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from datetime import datetime
 
 import grpc
 
@@ -28,9 +29,10 @@ class ReloadingCredentials:
         self._files = ReloadableCredentials(tls.certificate, tls.key, tls.ca, self._require_aggregator_identity)
         self._in_use = self._files.current
 
-    def expiry_timestamp(self) -> float:
-        """Return the Unix time at which the certificate or its CA expires, whichever is earlier."""
-        return self._files.current.expires_at.timestamp()
+    @property
+    def expires_at(self) -> datetime:
+        """When the certificate or its CA expires, whichever is earlier."""
+        return self._files.current.expires_at
 
     def for_grpc(self) -> grpc.ServerCredentials:
         """Return dynamic credentials, which gRPC refreshes before each handshake."""

@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from datavector.serving.certificate_expiry import CertificateExpiry
 from datavector.utils.fs import atomic_write, write_json
 
 OVERVIEW_FILE = "overview/site.json"
@@ -115,6 +116,7 @@ class Overview:
         progress: by model name. Older aggregators omit it.
         missing: why the summary is unavailable; None if it was read. Not stored.
         alive: the aggregator's last heartbeat, which is the file's modification time.
+        certificates: read from a file of their own.
     """
 
     reasons: Mapping[str, Reason] = field(default_factory=dict)
@@ -126,6 +128,15 @@ class Overview:
     progress: Mapping[str, Progress] = field(default_factory=dict)
     missing: str | None = None
     alive: datetime | None = None
+    certificates: CertificateExpiry | None = None
+
+    @property
+    def certificate_warnings(self) -> list[tuple[str, str, str]]:
+        return self.certificates.warnings(datetime.now(UTC)) if self.certificates else []
+
+    def certificate_date(self, owner: str) -> str:
+        date = self.certificates.dates.get(owner) if self.certificates else None
+        return f"{date:%Y-%m-%d}" if date else "unknown"
 
     @property
     def is_stale(self) -> bool:
@@ -217,6 +228,7 @@ def read_overview(source: Path) -> Overview:
             content.get("descriptions", {}),
             {name: Progress(**fields) for name, fields in content.get("progress", {}).items()},
             alive=_last_heartbeat(source),
+            certificates=CertificateExpiry.read(source),
         )
     except PermissionError:
         return Overview(missing=FORBIDDEN_MESSAGE)
