@@ -47,6 +47,7 @@ nav:
   - Aggregator teams:
       - Base model: base-model.md
       - Aggregator: aggregator.md
+      - Running a consortium: consortium.md
       - Kubernetes: kubernetes.md
   - Model users:
       - Inference: inference.md
