@@ -242,7 +242,10 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
         if previous and not previous.base:  # only a hand-written file names no base model
             return
         counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_frequencies else None
-        if counts is None or counts.base != read_description(release)["base"]["digest"]:
+        if counts and counts.base != (base := read_description(release)["base"]["digest"]):
+            # While the agent trains a new base model, the old release is still served.
+            counts = previous if previous and previous.base == base else None
+        if counts is None:
             target.unlink(missing_ok=True)
             return
         exported = counts.suppressed(settings.visits.smallest_class)

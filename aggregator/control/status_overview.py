@@ -42,6 +42,8 @@ def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime)
     scores = {
         name: result.all for name, result in evaluations.items() if result.all and result.all.classes not in (0, 1)
     }
+    consenting = {vector.spec.hospital for vector in view.vectors if vector.has_consent}
+    departed = {vector.spec.hospital for vector in view.vectors} - consenting
     return Overview(
         {policy.name: explain_staleness(policy, states.get(policy.name), now) for policy in view.policies},
         _hospital_rows(view.vectors, served_by_policy(view.versions), sample_units),
@@ -51,14 +53,16 @@ def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime)
             name: {hospital: score.images for hospital, score in evaluations[name].hospitals.items()} for name in scores
         },
         descriptions={version.name: _describe_version(version) for version in view.versions},
-        progress={name: _progress(state, now) for name, state in states.items()},
+        progress={name: _progress(state, departed, now) for name, state in states.items()},
     )
 
 
-def _progress(state: PolicyState, now: datetime) -> Progress:
+def _progress(state: PolicyState, departed: Collection[str], now: datetime) -> Progress:
+    """`departed` are the hospitals that have withdrawn their vectors of every base model."""
     contributions = _contributions(state)
     members = state.policy.spec.expected_members or ()
     missing = dict.fromkeys(members, "")
+    missing |= {name: "withdrawn" for version in state.versions for name in version.hospitals if name in departed}
     served = newest_served(state.versions)
     if served and state.base and served.spec.base_model_ref != state.base.digest:
         stayers = (name for name in served.hospitals if name in members or not members)

@@ -147,7 +147,7 @@ class Receiver:
         if self._gate.deny_list:
             self._gate.deny_list.require_valid()
         credentials = ReloadingCredentials(self.settings.tls)
-        self.metrics.certificate_expiry.set_function(lambda: credentials.expires_at.timestamp())
+        self.metrics.certificate_expiry.set_function(lambda: credentials.expiry().timestamp())
         self._credentials = credentials
         self._bases = {base.digest: base for base in await asyncio.to_thread(self.store.bases)}
         logger.debug("base models in the store: %s", ", ".join(base.name for base in self._bases.values()) or "none")
@@ -212,7 +212,7 @@ class Receiver:
             return
         members = self._last_seen.times.keys() - self.resources.departed_hospitals()
         dates = {name: date for name, date in self._expiry_dates.items() if name in members}
-        expiry = CertificateExpiry({**dates, AGGREGATOR: self._credentials.expires_at})
+        expiry = CertificateExpiry({**dates, AGGREGATOR: self._credentials.expiry()})
         if expiry != CertificateExpiry.read(self.store.root):
             with suppress(DataVectorError, OSError):  # a full disk must not block a withdrawal
                 self.store.check()

@@ -29,9 +29,8 @@ class ReloadingCredentials:
         self._files = ReloadableCredentials(tls.certificate, tls.key, tls.ca, self._require_aggregator_identity)
         self._in_use = self._files.current
 
-    @property
-    def expires_at(self) -> datetime:
-        """When the certificate or its CA expires, whichever is earlier."""
+    def expiry(self) -> datetime:
+        """Return when the certificate or its CA expires, whichever is earlier."""
         return self._files.current.expires_at
 
     def for_grpc(self) -> grpc.ServerCredentials:
