@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -30,6 +31,8 @@ from tests.cluster.images import (
 )
 from tests.cluster.node import Node, require_node
 from tests.cluster.programs import NoCluster, cache, find_helm, install
+from tests.e2e.pages import Terminal
+from tests.integration.processes import ENVIRONMENT
 
 LOGS = Path(__file__).parents[2] / "e2e-logs"
 KIND = "datavector-e2e"
@@ -105,6 +108,25 @@ def cluster() -> Cluster:
 def helm(cluster: Cluster) -> Path:
     """The helm program."""
     return find_helm()
+
+
+@pytest.fixture(scope="module")
+def shell_environment(cluster: Cluster, helm: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The shells' environment: `kubectl`, `helm` and `datavector` on PATH, and a kubeconfig."""
+    folder = tmp_path_factory.mktemp("bin")
+    cli = Path(sys.prefix) / "bin" / "datavector"
+    for name, program in {"kubectl": shutil.which(cluster.program), "helm": helm, "datavector": cli}.items():
+        assert program, f"there is no {name}"
+        (folder / name).symlink_to(Path(program).absolute())
+    kubeconfig = shutil.copy(cluster.kubeconfig, folder / "kubeconfig")  # a copy, because the commands modify it
+    return {**ENVIRONMENT, "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
+
+
+def terminal(name: str, shell_environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Terminal:
+    """A shell in a folder that holds the charts, as a checkout does."""
+    folder = tmp_path_factory.mktemp(name)
+    (folder / "charts").symlink_to(Path(__file__).parents[2] / "charts")
+    return Terminal(folder, shell_environment, LOGS / f"{name}.txt")
 
 
 @contextmanager

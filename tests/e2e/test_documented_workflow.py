@@ -7,24 +7,21 @@ continues from the state that the previous one left.
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from tests.charts.rendering import Json
 from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.images import AGENT, AGGREGATOR
-from tests.e2e.conftest import LOGS
+from tests.e2e.conftest import terminal
 from tests.e2e.pages import Terminal, blocks, not_printed, page, section, steps
 from tests.e2e.space import Space
 from tests.integration.conftest import draw_images
-from tests.integration.processes import ENVIRONMENT, free_port
+from tests.integration.processes import free_port
 
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
 TEST_HOSTS = {
@@ -386,18 +383,6 @@ def north(aggregator: Space) -> Space:
 
 
 @pytest.fixture(scope="module")
-def shell_environment(cluster: Cluster, helm: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The shells' environment: `kubectl`, `helm` and `datavector` on PATH, and a kubeconfig."""
-    folder = tmp_path_factory.mktemp("bin")
-    cli = Path(sys.prefix) / "bin" / "datavector"
-    for name, program in {"kubectl": shutil.which(cluster.program), "helm": helm, "datavector": cli}.items():
-        assert program, f"there is no {name}"
-        (folder / name).symlink_to(Path(program).absolute())
-    kubeconfig = shutil.copy(cluster.kubeconfig, folder / "kubeconfig")  # a copy, because the commands modify it
-    return {**ENVIRONMENT, "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
-
-
-@pytest.fixture(scope="module")
 def platform(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Terminal:
     return terminal("platform", shell_environment, tmp_path_factory)
 
@@ -405,13 +390,6 @@ def platform(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPat
 @pytest.fixture(scope="module")
 def hospital(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Terminal:
     return terminal("hospital", shell_environment, tmp_path_factory)
-
-
-def terminal(name: str, shell_environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Terminal:
-    """A shell in a folder that holds the charts, as a checkout does."""
-    folder = tmp_path_factory.mktemp(name)
-    (folder / "charts").symlink_to(Path(__file__).parents[2] / "charts")
-    return Terminal(folder, shell_environment, LOGS / f"{name}.txt")
 
 
 @pytest.fixture

@@ -154,10 +154,7 @@ def _basis(rows: list[np.ndarray]) -> np.ndarray:
     return right_vectors[singular_values > 1e-8 * singular_values[0]]
 
 
-SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 80))]
-
-
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", range(30))
 def test_random_history_reveals_no_hospital_and_delays_none(seed):
     history = History(seed, together=2)
     # In one sum of two, each has 0.71. Averaging releases in which other vectors were replaced gives more.

@@ -1,0 +1,56 @@
+"""A hospital joins an aggregator on a real node, which has the default policy. The agents run outside the cluster.
+
+With TWO_YEARS=1, the story of tests/integration/two_years.py goes on to its end.
+"""
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.images import AGGREGATOR
+from tests.e2e.conftest import terminal
+from tests.e2e.space import Space
+from tests.integration.processes import free_port, policy_file
+from tests.integration.two_years import TwoYears
+
+NAMESPACE = "years"
+KUBECTL = f"kubectl -n {NAMESPACE}"
+
+
+@pytest.mark.timeout(3600)
+def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment, tmp_path_factory):
+    if not cluster.is_local:
+        pytest.skip("the store's volume is not on this machine")
+    platform = terminal("years", shell_environment, tmp_path_factory)
+    space = Space(cluster, NAMESPACE)
+    port = free_port()
+
+    def use_base(policy):
+        base = policy["baseModelRef"]
+        platform.type(f"tar -cf - {base} | {KUBECTL} exec -i deployment/site-receiver -- datavector base import -")
+        (platform.folder / "policy.yaml").write_text(policy_file(policy))
+        platform.type(f"{KUBECTL} apply -f policy.yaml")
+        space.until(lambda: "0 of 2 hospitals" in (story.store / "view.json").read_text())
+
+    def apply_secrets():
+        platform.type(f"datavector certs secret --site --namespace {NAMESPACE} | kubectl apply -f -")
+
+    with ExitStack() as running:
+        story = TwoYears(platform.folder, running)
+        apply_secrets()
+        platform.type("helm upgrade --install datavector-crds charts/crds --namespace default")
+        values = f"image.repository={AGGREGATOR.tag.partition(':')[0]},tls.serverName=localhost,limits.pollSeconds=1"
+        platform.type(f"helm install site charts/aggregator --namespace {NAMESPACE} --set {values} --wait")
+        running.callback(platform.close)
+        platform.type(f"{KUBECTL} port-forward service/site-receiver {port}:8443 &")
+        volume = cluster.get(f"pv/{space.get('pvc/site-store')['spec']['volumeName']}")
+        story.address = f"127.0.0.1:{port}"
+        story.store = Path(volume["spec"]["hostPath"]["path"])
+        story.use_base = use_base
+        story.load_certificate = apply_secrets
+        story.found()
+        story.join_late()
+        if os.environ.get("TWO_YEARS"):
+            story.live_on()
