@@ -18,6 +18,8 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 
+DEFAULT_WAIT = timedelta(days=1)
+
 
 class Purpose(Enum):
     """Why a hospital is asked to train."""
@@ -159,7 +161,8 @@ class TrainingPlan:
 
     @property
     def _max_wait(self) -> timedelta:
-        return timedelta(seconds=self.policy.spec.generations.wait_seconds)
+        seconds = self.policy.spec.generations.wait_seconds
+        return DEFAULT_WAIT if seconds is None else timedelta(seconds=seconds)
 
     @cached_property
     def _waits(self) -> Mapping[int, Wait]:

@@ -100,9 +100,10 @@ class GenerationSettings(FrozenModel):
         description="Minimum number of hospitals in a merged model's latest generation before hospitals retrain from "
         "it. Defaults to trigger.minHospitals.",
     )
-    wait_seconds: Seconds = Field(
-        default=86400,
-        description="How long a generation waits for the vectors of expectedMembers, from its first new vector on.",
+    wait_seconds: Seconds | None = Field(
+        default=None,
+        description="How long a generation waits for the vectors of expectedMembers, from its first new vector on. "
+        "Defaults to one day.",
     )
 
 

@@ -163,7 +163,6 @@ spec:
                 type: object
                 default:
                   most: 1
-                  waitSeconds: 86400
                 properties:
                   most:
                     description: 'Maximum number of generations, that is, of asynchronous rounds in which hospitals
@@ -180,11 +179,10 @@ spec:
                     minimum: 1
                   waitSeconds:
                     description: How long a generation waits for the vectors of expectedMembers, from its first
-                      new vector on.
+                      new vector on. Defaults to one day.
                     type: number
                     minimum: 0
                     maximum: 315360000
-                    default: 86400
               gate:
                 description: Release gate that a Ready version must pass before it is served. Even without a gate,
                   a version is held back while it lacks decision thresholds or a final head, if the served version
