@@ -39,6 +39,7 @@ from datavector.data import (
 from datavector.errors import DataError, DataErrorCode, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
+from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
@@ -125,7 +126,7 @@ def _fine_tune_base_model(agent: Agent, inputs: TrainingInputs, previous_sha256:
     After a few corrected labels, the old seed would give almost the old vector. The two would cancel in the difference
     of two releases, and leave the vector of the cohort's other hospital.
     """
-    from datavector.training.train import RESULT_FILE, OtherResult
+    from datavector.training.train import OtherResult
 
     state = agent.state
     state.ledger.require_consent(inputs.base.digest)

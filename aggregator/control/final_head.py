@@ -14,7 +14,7 @@ MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics o
 
 def degrees_of_freedom(classes: Classes) -> int:
     """Return the fewest dimensions that can separate all classes: k - 1 for each softmax over k classes."""
-    return len(classes) - len(classes) // classes.softmax_size
+    return len(classes) // 2 if classes.is_multilabel else len(classes) - 1
 
 
 def missing_statistics_reason(base: BaseModel, image_counts: Collection[int]) -> str:

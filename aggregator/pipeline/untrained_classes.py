@@ -23,7 +23,7 @@ def find_untrained(classes: Classes, has_examples: NDArray[np.bool_]) -> list[st
 
     Empty if that would leave nothing to predict.
     """
-    is_trained = has_examples.reshape(-1, 2).all(axis=1) if classes.is_multilabel else has_examples
+    is_trained = has_examples[0::2] & has_examples[1::2] if classes.is_multilabel else has_examples
     if is_trained.sum() < (1 if classes.is_multilabel else 2):
         return []
     return [name for name, trained in zip(classes.output_names, is_trained, strict=True) if not trained]

@@ -198,7 +198,8 @@ def test_vector_that_degrades_previous_model_is_reported_as_outlier(
         harmful = harmful.model_copy(update={"spec": harmful.spec.model_copy(update=retrained)})
     ready = first.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now())
     base = replace(reference_base, trained=("blocks",))
-    second = PolicyState(policy(base=base.digest, together=1), base, (*existing, harmful), (ready,)).desired_version
+    merge_policy = policy(base=base.digest, method=first.spec.method.name, together=1)
+    second = PolicyState(merge_policy, base, (*existing, harmful), (ready,)).desired_version
     assert (second.spec.generation, harmful.name in second.added_vectors) == (generation, True)
     store.write_version(second.name, second.dump())
     ((name, reason),) = build_version(store, second.name)["outliers"].items()

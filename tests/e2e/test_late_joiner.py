@@ -50,7 +50,7 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         story.store = Path(volume["spec"]["hostPath"]["path"])
         story.use_base = use_base
         story.load_certificate = apply_secrets
-        story.found()
+        story.begin()
         story.join_late()
         if os.environ.get("TWO_YEARS"):
             story.live_on()

@@ -22,7 +22,7 @@ def test_standalone_consortium_lives_through_two_years(tmp_path):
         story.store = tmp_path / "aggregator/store"
         story.use_base = restart_aggregator
         story.load_certificate = lambda: None  # it watches the files
-        story.found()
+        story.begin()
         assert "expire soon: south" in story.consortium.start("status", "--store", story.store, log="status").succeed()
         story.join_late()
         story.live_on()

@@ -58,7 +58,7 @@ class TwoYears:
 
     # --- The events
 
-    def found(self) -> None:
+    def begin(self) -> None:
         self._change_base("first")
         for hospital, days in (("north", 365), ("south", 20)):
             self._join(hospital, days)

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from agent.downloads import releases
+from agent.downloads.releases import _export_frequencies
 from agent.runtime import Agent
 from agent.settings import AgentSettings, Tls, VisitSettings
 from agent.state_folder import StateFolder
@@ -101,6 +102,9 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
             assert verify_release(current, ca).ok
             assert Prevalence.read(Prevalence.path_beside(current)) == prevalence.suppressed(5)
             replace(prevalence, base="sha256:other").write(StateFolder(settings.state).frequencies)
+            _export_frequencies(settings, current)
+            assert Prevalence.read(Prevalence.path_beside(current)).base == prevalence.base, "kept during a move"
+            replace(prevalence, base="sha256:other").write(Prevalence.path_beside(current))
             wait_for(lambda: not Prevalence.path_beside(current).exists(), "another base model's prevalence is removed")
             connect(aggregator.address, "south").withdraw()
             aggregator.reconcile()

@@ -62,9 +62,9 @@ def make_hospital(receiver, connect, base, tmp_path):
         for number in range(18):
             path = tmp_path / name / f"{number}.png"
             path.parent.mkdir(exist_ok=True)
-            Image.new("RGB", (42, 42), tuple(channel + 2 * number + len(name) for channel in COLOURS[number % 3])).save(
-                path
-            )
+            Image.new(
+                "RGB", (42, 42), tuple(channel + 2 * number + ord(name[0]) % 8 for channel in COLOURS[number % 3])
+            ).save(path)
             records.append(ImageRecord(path, (CLASSES[number % 3],), "train" if number < 15 else "val"))
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
         training_settings = settings.training.model_copy(update={"epochs": 2, "device": "cpu", **training})

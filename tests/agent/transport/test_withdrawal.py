@@ -12,7 +12,7 @@ import pytest
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
-from datavector.errors import NotFound, OtherVersion
+from datavector.errors import NotFound, OtherVersion, UsageError
 from datavector.wire.error_status import error_trailers, status_code
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply, BeginVisitRequest, WithdrawReply, WithdrawRequest
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
@@ -111,3 +111,11 @@ def test_preview_and_empty_replay_withdraw_nothing_on_current_aggregator(
     upload(client, path, announce(path, small_base))
     client.unary(method, request_, WithdrawReply)
     assert receiver.records.vectors()[0].has_consent
+
+
+def test_vector_is_refused_under_a_second_name(receiver, connect, small_base, tmp_path):
+    path = write_random_vector(tmp_path / "tau", small_base)
+    upload(connect(receiver.address, "north"), path, announce(path, small_base))
+    with pytest.raises(UsageError, match="under another hospital's name"):
+        upload(connect(receiver.address, "south"), path, announce(path, small_base))
+    assert [vector.spec.hospital for vector in receiver.records.vectors()] == ["north"]

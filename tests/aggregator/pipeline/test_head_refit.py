@@ -10,6 +10,7 @@ import pytest
 
 from aggregator.pipeline.head_refit import HeadRefit, MergedModel, fit_head
 from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
+from aggregator.pipeline.untrained_classes import suppress
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
@@ -66,7 +67,7 @@ def test_class_missing_from_reference_set_has_varying_logit_and_is_never_predict
     split = ReferenceSplit(features, labels, np.empty(0, dtype=np.int64), classes)
     zeros = np.zeros((3, 6), dtype=np.float32)
     merged = MergedModel(LinearHead(zeros, zeros[:, 0], classes), ReferenceSet(split, split, split), 0.0, base.recipe)
-    logits = merged.fit_provisional_head()[0].logits(features)
+    logits = suppress(merged.fit_provisional_head()[0], ["missing"]).logits(features)
     assert logits.std(axis=0).min() > 0.01
     assert set(logits.argmax(axis=1)) == {0, 2}
 

@@ -71,7 +71,7 @@ def test_untrained_vector_does_not_complete_cohort_of_late_joiner(send):
 
 
 def test_majority_of_untrained_vectors_is_quarantined(send):
-    merged, quarantined = send(north=DEFAULT_UPDATE_SIZE, south=DEFAULT_UPDATE_SIZE, idle1=0, idle2=0, idle3=0)
+    merged, quarantined = send(north=DEFAULT_UPDATE_SIZE, south=DEFAULT_UPDATE_SIZE, idle1=0, idle2=0.001, idle3=0.002)
     assert (merged, quarantined) == ({"north", "south"}, {"idle1", "idle2", "idle3"})
 
 
