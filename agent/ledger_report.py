@@ -120,6 +120,8 @@ def _describe_announcement(info: VectorInfo, base: BaseModel) -> Iterator[str]:
     yield f"Sequence number {info.sequence}, {info.size:,} bytes, for base model {info.base_digest[:19]}."
     if info.start:
         yield f"It was retrained from {info.start}, for generation {info.generation}."
+    if info.top_up_of:
+        yield f"It is a top-up, on the same images as the vector with sequence number {info.top_up_of}."
 
 
 def _describe_vector(entry: Entry, path: Path, base: BaseModel) -> Iterator[str]:
