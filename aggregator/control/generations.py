@@ -110,7 +110,7 @@ class UpdateTable:
             is_released = vector.name in self.released_names
             if in_use is vector:
                 continue
-            if in_use and (in_use.name not in stale if number else self._origin(in_use) == self._origin(vector)):
+            if in_use and self._is_top_up(vector, in_use, stale):
                 if not is_released:
                     spare.add(hospital)
             elif is_released:
@@ -119,6 +119,12 @@ class UpdateTable:
                 waiting[hospital] = vector
         stale_hospitals = frozenset(name for name, vector in {**merged, **waiting}.items() if vector.name in stale)
         return TableRow(number, merged, waiting, withheld, frozenset(spare), stale_hospitals)
+
+    def _is_top_up(self, vector: DataVector, in_use: DataVector, stale_names: set[str]) -> bool:
+        """Whether a vector has nothing that the merged one in its slot lacks."""
+        if vector.spec.generation == 0:
+            return self._origin(vector) == self._origin(in_use)
+        return in_use.name not in stale_names
 
     def _select(self, newest: VectorsByHospital, number: int) -> VectorsByHospital:
         """Apply the cohort rule to the newest vectors of a generation."""
@@ -153,8 +159,9 @@ class UpdateTable:
     def _origin(self, vector: DataVector) -> Hashable:
         """Return what a vector has in common with its top-ups, and with no other vector."""
         spec = vector.spec
-        start = self.versions.get(spec.start or "")
-        return spec.hospital, start.spec.body if start else spec.top_up_of or spec.sequence
+        if start := self.versions.get(spec.start or ""):
+            return spec.hospital, start.spec.body
+        return spec.hospital, spec.top_up_of or spec.sequence
 
 
 def _by_hospital(vectors: Iterable[DataVector]) -> VectorsByHospital:

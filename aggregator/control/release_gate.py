@@ -79,7 +79,7 @@ def unfinished_move_reason(
 ) -> str:
     """Hold back a version of a new base model until the served version's hospitals have got as far with it.
 
-    If the policy lists `expectedMembers`, only these count.
+    If the policy lists `expectedMembers`, only these count. If it lists none of them, the new version's hospitals do.
     """
     base = bases.get(version.spec.base_model_ref)
     if served is None or base is None or served.spec.base_model_ref == base.digest:
@@ -89,12 +89,14 @@ def unfinished_move_reason(
         generation = min(generation, served.spec.generation)  # its hospitals may never retrain
     finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
     unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
-    unfinished &= set(policy.spec.expected_members or unfinished)
+    if members := set(policy.spec.expected_members or ()):
+        has_same_hospitals = not members.isdisjoint(served.hospitals)
+        unfinished = unfinished & members if has_same_hospitals else set(version.hospitals) - finished
     if not unfinished:
         return ""
     return (
         f"these hospitals have not finished training the new base model: {format_list(sorted(unfinished), 20)} "
-        "(to go on without one, omit it from expectedMembers)"
+        "(to go on without one, list only the others in expectedMembers)"
     )
 
 

@@ -199,7 +199,8 @@ def _hospital_notes(vectors: Sequence[DataVector], served: Collection[ModelVersi
 
 def _version_row(version: ModelVersion) -> Version:
     status = version.status
-    time = format_time(_version_time(version))
+    since = _version_time(version)
+    time = "" if since == UNIX_EPOCH else format_time(since)
     return Version(version.name, status.phase.value, time, _describe_score(version), status.message)
 
 

@@ -92,7 +92,7 @@ class TrainingPlan:
     def waits(self, now: datetime) -> dict[int, Wait]:
         """Return, by number, the generations that wait for expected members."""
         latest = now + self._max_wait + MAX_CLOCK_SKEW  # a later deadline comes from a wrong clock
-        return {number: wait for number, wait in self._waits.items() if now < wait.until <= latest}
+        return {number: wait for number, wait in self._deadlines.items() if now < wait.until <= latest}
 
     @property
     def rows(self) -> Sequence[TableRow]:
@@ -165,7 +165,8 @@ class TrainingPlan:
         return DEFAULT_WAIT if seconds is None else timedelta(seconds=seconds)
 
     @cached_property
-    def _waits(self) -> Mapping[int, Wait]:
+    def _deadlines(self) -> Mapping[int, Wait]:
+        """The waits by generation, including those that have expired."""
         waits = {}
         for row in self.rows if self.policy.spec.expected_members else ():
             hospitals = self._awaited_hospitals(row)

@@ -251,6 +251,7 @@ class Receiver:
     # --- Policies, releases and downloads
 
     async def _describe(self, _: DescribeRequest, call: Call) -> DescribeReply:
+        self._retraining.forget_top_up(call.hospital)  # agents call this before they read their images
         policies = []
         for policy in self.resources.policies():
             base = await self._policy_base(policy)
@@ -386,7 +387,7 @@ class Receiver:
                 remedy="fetch one of those and train again",
             )
         start_version = self._require_start_version(info, hospital) if info.start else None
-        return parse_announcement(hospital, base, info, start_version)
+        return self._retraining.mark_top_up(parse_announcement(hospital, base, info, start_version))
 
     def _require_start_version(self, info: VectorInfo, hospital: str) -> ModelVersion:
         """Return the merged version from which a vector was retrained.

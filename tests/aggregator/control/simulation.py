@@ -52,6 +52,7 @@ class Aggregator:
     def __init__(self, crashes: Iterable[int] = (), policies: Sequence[MergePolicy] = POLICIES) -> None:
         self.policies = policies
         self.training_requests = RetrainingCoordinator()
+        self.has_old_agents = False  # which do not say that a vector is a top-up
         self.released: dict[str, dict[str, str]] = {}
         self.now = START
         self.vectors: dict[str, DataVector] = {}
@@ -101,9 +102,11 @@ class Aggregator:
         sequence = 1 + sum(existing.spec.hospital == hospital for existing in self.vectors.values())
         if request is None:
             self.data_sequences[hospital] = sequence
+            self.training_requests.forget_top_up(hospital)
         start = request.start_version if request else None
-        top_up_of = self.data_sequences[hospital] if request and not start else None
+        top_up_of = self.data_sequences[hospital] if request and not start and not self.has_old_agents else None
         uploaded = vector(hospital, sequence, at=self._elapsed_seconds, start=start, top_up_of=top_up_of)
+        uploaded = self.training_requests.mark_top_up(uploaded)
         self.vectors[uploaded.name] = uploaded
         self.blobs.add(uploaded.name)
         return uploaded

@@ -164,6 +164,18 @@ def test_retraining_waits_one_day_for_an_expected_member_that_never_comes():
     assert status(consortium).endswith("is Ready; asked to retrain for generation 1: a, b; missing members: c, d")
 
 
+def test_old_agents_train_no_more_than_current_ones_although_their_top_ups_come_late():
+    def trainings(has_old_agents):
+        consortium = Consortium({"a": 90, "b": 200, "c": 170, "d": 90}, expectedMembers=[*"abc"])
+        consortium.aggregator.has_old_agents = has_old_agents
+        for arrivals in ("abc", "d"):
+            consortium.send_new_data(*arrivals)
+            consortium.run(timedelta(days=2))
+        return consortium.trainings
+
+    assert trainings(True) == trainings(False)
+
+
 def founded(*hospitals: str) -> Consortium:
     consortium = Consortium(UNEQUAL)
     consortium.send_new_data(*hospitals)
@@ -184,6 +196,15 @@ def test_status_names_who_is_asked_and_why_while_a_hospital_joins():
         "asked to repeat generation 1: a, b, as their start models lack newer vectors",
         "asked to retrain for generation 1: c",
     ]
+
+
+def test_hospital_counts_as_retrained_only_with_its_current_data():
+    consortium = founded("a", "b", "c")
+    consortium.send_new_data("a")
+    consortium.run(timedelta(minutes=10))
+    consortium.offline.add("a")
+    consortium.run()
+    assert "2 of 3 hospitals have retrained (not yet: a)" in status(consortium)
 
 
 def test_clients_never_get_a_start_model_in_place_of_a_retrained_one():
