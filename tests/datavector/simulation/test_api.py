@@ -262,7 +262,7 @@ def test_failed_merge_becomes_a_note_unless_it_is_the_only_row(simulate, monkeyp
         attempts.append(version)
         raise ReleaseError("the logits are constant", remedy="train again")
 
-    monkeypatch.setattr("datavector.simulation.federation.build_version", fail)
+    monkeypatch.setattr("datavector.simulation.virtual_aggregator.build_version", fail)
     result = simulate(rows="alone,merged,sum")
     assert [row.kind for row in result.rows] == ["alone", "alone", "sum"]
     assert "Merged, generation 1 is missing: the logits are constant; train again" in result.notes
