@@ -85,6 +85,7 @@ def test_retrained_vector_builds_next_generation_and_is_erased_when_its_start_is
         ("north", False), ("north", True), ("south", True),
     ]  # fmt: skip
     expected_message = f"{second} is Ready, generation 1, 1 of 2 hospitals have retrained (not yet: south)"
+    expected_message += "; asked to retrain for generation 1: south"
     space.until(lambda: waiting_for(space) == expected_message, why=operator.tail)
     (south,) = (data_vector for data_vector in space.items("datavectors") if data_vector["spec"]["hospital"] == "south")
     space.patch(f"datavectors/{south['metadata']['name']}", {"spec": {"consent": "Withdrawn"}})
