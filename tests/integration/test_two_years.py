@@ -7,6 +7,7 @@ from tests.integration.two_years import TwoYears
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3600)
 def test_standalone_consortium_lives_through_two_years(tmp_path):
     port = free_port()
     aggregators = []
