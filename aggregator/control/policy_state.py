@@ -253,19 +253,25 @@ class PolicyState:
         upgrade alone releases nothing.
         """
         newest = self._newest_allowed
-        if newest is None or self._resting_chain:
+        if newest is None or self._resting_chain or self._would_lose_hospital(newest):
             return newest
-        hospitals = {entry.hospital for entry in newest.summed_inputs}
+        is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
+        return newest if (newest.is_chain or is_ahead) and not self._has_news(newest) else None
+
+    def _would_lose_hospital(self, version: ModelVersion) -> bool:
+        """Whether the table leaves out one of a version's hospitals, other than with a withdrawn hospital's cohort."""
         first = self.table.generations[0]
-        if hospitals & (first.hospitals - first.merged.keys()):
-            return newest
-        has_news = any(
-            vector.name not in newest.vector_names and (row is first or vector.name not in self.table.released_names)
+        left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
+        left_out = first.hospitals - first.merged.keys() - left_later
+        return any(entry.hospital in left_out for entry in version.summed_inputs)
+
+    def _has_news(self, version: ModelVersion) -> bool:
+        """Whether the table has a first vector that a version lacks, or a later one that was never released."""
+        return any(
+            vector.name not in version.vector_names and (not row.number or vector.name not in self.table.released_names)
             for row in self._rows
             for vector in row.merged.values()
         )
-        is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
-        return newest if (newest.is_chain or is_ahead) and not has_news else None
 
     @cached_property
     def _desired_generation(self) -> TableRow | None:

@@ -123,6 +123,10 @@ def test_random_history_keeps_every_promise(seed):
     assert_promises(live(seed))
 
 
+def test_absent_hospital_in_the_fallback_after_a_withdrawal_delays_nobody():
+    assert_promises(live(348))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) // 5])
 @pytest.mark.parametrize(
