@@ -14,6 +14,8 @@ from contextlib import suppress
 
 import pytest
 
+from aggregator.store.files import STORE_MARKER
+
 from tests.charts.rendering import Json
 from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.images import AGENT, AGGREGATOR
@@ -202,6 +204,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
     wait_for_predictions(aggregator, merging)
 
     aggregator.patch(POLICY, stall_jobs)
+    in_receiver(aggregator, f"rm /store/{STORE_MARKER}")  # first: a volume is lost at once, not file by file
     aggregator.until(lambda: not in_receiver(aggregator, "find /store -mindepth 1 -delete; ls -A /store"))
     wait_for_reason(aggregator, "ModelAvailable", "StoreMissing")
     aggregator.kubectl("delete", "pods", "--selector=app.kubernetes.io/name=datavector-receiver")
