@@ -17,8 +17,7 @@ METRICS = ("accuracy", "balanced_accuracy", "auroc")
 RESAMPLES = 1000
 RESAMPLES_AT_ONCE = 50  # bounds the memory for large test sets
 Z_95 = 1.96
-# A patient's share of an AUROC is a rank, whose variance at chance level is 1/12, against 1/4 for right or wrong.
-AUROC_VARIANCE_RATIO = 1 / 3
+MIN_PATIENTS_FOR_PLAIN_INTERVAL = 5  # in a class. With 2, the plain interval of a difference in AUROC covers only 84%.
 
 Array = NDArray[np.float64]
 
@@ -38,11 +37,13 @@ class Bootstrap:
     Attributes:
         samples: shape (1 + RESAMPLES, metrics). Row 0 is the test set itself.
         unseen_variance: shape (metrics,). It widens the percentile intervals; see `_unseen_variance`.
+        unseen_paired_variance: the same for a difference from another model.
         lowest: the least possible value of a metric, or of a difference.
     """
 
     samples: Array
     unseen_variance: Array
+    unseen_paired_variance: Array
     lowest: float = 0.0
 
     def estimate(self, metric: str) -> Estimate:
@@ -58,7 +59,8 @@ class Bootstrap:
 
     def __sub__(self, other: Bootstrap) -> Bootstrap:
         """The paired differences. Models that agree on a few patients may still disagree on others."""
-        return Bootstrap(self.samples - other.samples, self.unseen_variance, lowest=-1.0)
+        variance = (self.unseen_paired_variance + other.unseen_paired_variance) / 2
+        return Bootstrap(self.samples - other.samples, variance, variance, lowest=-1.0)
 
 
 def bootstrap(logits: NDArray[np.floating], labels: Labels, patients: Sequence[str]) -> Bootstrap:
@@ -71,8 +73,8 @@ def bootstrap(logits: NDArray[np.floating], labels: Labels, patients: Sequence[s
         # A resample that has lost a class takes its score on the test set, so that all are means of the same classes.
         scores = np.where(np.isnan(scores), scores[..., :1], scores)
         samples.append(_mean_score(scores))
-        variances.append(_unseen_variance(patient_counts, is_scored=~np.isnan(scores[..., 0])))
-    return Bootstrap(np.column_stack(samples), np.array(variances) * (1, 1, AUROC_VARIANCE_RATIO))
+        variances.append(_unseen_variance(METRICS[column], scores[..., 0], patient_counts))
+    return Bootstrap(np.column_stack(samples), *np.transpose(variances))
 
 
 def _count_patients(labels: Labels, patients: Sequence[str], num_logits: int) -> tuple[Array, Array, Array]:
@@ -90,18 +92,28 @@ def _count_patients(labels: Labels, patients: Sequence[str], num_logits: int) ->
     return labelled, positives, np.minimum(positives, negatives)
 
 
-def _unseen_variance(patient_counts: Array, *, is_scored: NDArray[np.bool_]) -> float:
+def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple[float, float]:
     """The variance of `_mean_score` that no resample can show: five correct of five are correct in every resample.
 
     Each score gets the binomial variance of an error-free sample of its size, with two errors and two successes added
     to the proportion (Agresti and Coull). This shrinks with the square of the size, so only small classes matter.
+    An AUROC gets a third of that at chance level, as ranks vary less, and less towards 1 (Hanley and McNeil, 1982).
 
     Args:
-        patient_counts, is_scored: shape (tasks, classes).
+        scores, patient_counts: shape (tasks, classes). Undefined scores are NaN.
+    Returns:
+        The variance for one model, and for a difference (cf. Bonett and Price, 2012).
     """
     proportions = 2 / (patient_counts + 4)
     variances = proportions * (1 - proportions) / np.maximum(patient_counts, 1)
-    return float(variances[is_scored].sum() / max(is_scored.sum(), 1) ** 2)
+    is_scored = ~np.isnan(scores)
+    widens_difference = is_scored
+    if metric == "auroc":
+        areas = (patient_counts * scores + 1) / (patient_counts + 2)
+        variances *= 4 * areas * (1 - areas) / 3
+        widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
+    variances /= max(is_scored.sum(), 1) ** 2
+    return float(variances[is_scored].sum()), float(variances[widens_difference].sum())
 
 
 def _resamples(patients: Sequence[str]) -> Iterator[Array]:

@@ -15,7 +15,6 @@ from contextlib import suppress
 import pytest
 
 from aggregator.store.files import STORE_MARKER
-
 from tests.charts.rendering import Json
 from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.images import AGENT, AGGREGATOR

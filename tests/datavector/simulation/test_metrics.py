@@ -118,3 +118,16 @@ def test_balanced_accuracy_is_undefined_with_a_single_class():
     result = bootstrap(np.eye(3)[[0, 0, 0, 1]], np.zeros(4, dtype=np.int64), [*"abcd"])
     assert result.estimate("accuracy").value == 0.75
     assert np.isnan([result.estimate("balanced_accuracy"), result.estimate("auroc")]).all()
+
+
+def test_paired_auroc_interval_is_as_wide_as_delongs():
+    rng = np.random.default_rng(0)
+    labels = np.arange(200) % 2
+    first = 3 * labels + rng.normal(size=200)
+    second = first + 0.6 * rng.normal(size=200)
+    wins = [scores[labels == 1, None] > scores[labels == 0] for scores in (first, second)]
+    gains = wins[0].astype(float) - wins[1]
+    delong_width = 2 * 1.96 * np.sqrt((gains.mean(axis=0).var(ddof=1) + gains.mean(axis=1).var(ddof=1)) / 100)
+    results = [bootstrap(np.outer(scores, [0, 1]), labels, [*map(str, range(200))]) for scores in (first, second)]
+    _, low, high = (results[0] - results[1]).estimate("auroc")
+    assert high - low == pytest.approx(delong_width, rel=0.1)
