@@ -28,6 +28,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input, Recipe, save_base
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FLOAT
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
@@ -52,6 +53,7 @@ handmade (uint8[batch,height,width,3] images) => (float[batch,2] logits, float[b
     probabilities = Softmax <axis = 1> (logits)
 }"""
 NUM_FEATURES = 8
+DEFAULT_RECIPE = full_fine_tuning_recipe(any_orientation=False)
 
 
 def make_base(
@@ -61,6 +63,7 @@ def make_base(
     elements: int = 1000,
     reference: ReferenceImages | None = None,
     trained: tuple[str, ...] = (),
+    recipe: Recipe = DEFAULT_RECIPE,
 ) -> BaseModel:
     """Create a tiny base model that can be released.
 
@@ -85,7 +88,7 @@ def make_base(
     base = save_base(
         folder, name=name, architecture="handmade", classes=("a", "b"), input=Input(8, (0.5,) * 3, (0.5,) * 3),
         head_seed=0, pretrained="", tensors={key: value.astype(FLOAT) for key, value in tensors.items()},
-        reference_summary=training_summary, trained=trained, recipe=Recipe(method="mean") if trained else Recipe(),
+        reference_summary=training_summary, trained=trained, recipe=recipe,
     )  # fmt: skip
     write_graph(base)
     if reference:

@@ -36,7 +36,8 @@ from aggregator.resources.version import (
     newest_ready,
     newest_served,
 )
-from datavector.artifacts.base_model import BaseModel, Recipe
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ConfigError
 from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classes
 from datavector.merge import get_method
@@ -392,7 +393,7 @@ class PolicyState:
 
     @cached_property
     def _method(self) -> dict[str, Any]:
-        return self.policy.spec.method.resolve((self.base.recipe if self.base else Recipe()).method)
+        return self.policy.spec.method.resolve((self.base.recipe if self.base else CNN_RECIPE).method)
 
     def _has_method(self, version: ModelVersion) -> bool:
         return version.spec.method.model_dump(include={"name", "parameters"}) == self._method

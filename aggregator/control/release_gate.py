@@ -59,12 +59,11 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
     """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
 
     The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
-    has a provisional head, which can miss rare classes far more often. Within one base model, the check applies only
-    if each hospital fits its own head from scratch (`recipe.mode.has_ridge_head`).
+    has a provisional head, which can miss rare classes far more often. Within one base model, legacy modes are exempt.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
-    if served.spec.base_model_ref == base.digest and not base.recipe.mode.has_ridge_head:
+    if served.spec.base_model_ref == base.digest and base.recipe.mode.is_legacy:
         return ""
     if missing_statistics_reason(base, version.disclosed_sizes.values()):
         return ""

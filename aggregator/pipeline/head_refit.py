@@ -203,7 +203,7 @@ class MergedModel:
 
     @property
     def _has_older_case_rules(self) -> bool:
-        return self.head.classes.is_case_level and not self.recipe.mode.has_ridge_head
+        return self.head.classes.is_case_level and self.recipe.mode.is_legacy
 
     def fit_provisional_head(self) -> tuple[LinearHead, HeadReport]:
         """Fit a head on the reference set. Fall back to the merged head if the set is missing or has only one class.
@@ -294,7 +294,7 @@ class MergedModel:
                 labels,
                 screened,
                 classes,
-                sampling_error=self.recipe.mode.has_ridge_head,
+                sampling_error=not self.recipe.mode.is_legacy,
             )
             for name in excluded:
                 if statistics[name].dimensions < min(degrees_of_freedom(classes), len(projection)):

@@ -17,7 +17,7 @@ import numpy as np
 from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.artifacts.checkpoints.tensor_names import describe_mismatch
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
-from datavector.artifacts.training_recipe import Recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ArtifactError, UsageError, WrongLayout
 from datavector.merge import configure_method, merge_tensors
 from datavector.merge.vector_set import VectorSet
@@ -68,7 +68,7 @@ def merge_vectors(
     Raises:
         DataVectorError: an argument is invalid, or the vectors differ in their tensors' names or shapes.
     """
-    configured_method = configure_method(method or Recipe().method, parameters or {})
+    configured_method = configure_method(method or CNN_RECIPE.method, parameters or {})
     vector_set = _to_vector_set(vectors, samples)
     merged: Vector = {spec.name: np.empty(spec.shape, dtype=FLOAT) for spec in vector_set.tensors}
 

@@ -7,7 +7,7 @@ field names are keys of `base.json`. Do not rename them. A field that an older f
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
@@ -40,6 +40,11 @@ class Mode(StrEnum):
     @property
     def is_full_fine_tuning(self) -> bool:
         return self not in (Mode.CNN, Mode.LAST_BLOCKS)
+
+    @property
+    def is_legacy(self) -> bool:
+        """True for the modes that keep older rules, so that their base models train as before. No new mode is one."""
+        return self in (Mode.CNN, Mode.LAST_BLOCKS, Mode.TUNED_HEAD)
 
     @property
     def has_ridge_head(self) -> bool:
@@ -111,7 +116,7 @@ class Recipe:
     head_scale: float = 0.0
     head_ridge: float = 0.3  # with two trained blocks, values from 0.1 to 3 score within 2 percentage points
     augmentation: Augmentation = Augmentation()
-    mode: Mode = Mode.CNN
+    mode: Mode = field(kw_only=True)
     trains_on_validation: bool = False
 
     def __post_init__(self) -> None:
@@ -189,6 +194,7 @@ class Recipe:
         return self == basic and not self.mode.is_full_fine_tuning
 
 
+CNN_RECIPE = Recipe(mode=Mode.CNN)  # for torchvision's networks
 # Recipes for training only the last blocks of a vision transformer.
 LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean", mode=Mode.LAST_BLOCKS)
 # For cases (sets of images with one label). Pooling lets only a few images of a case drive its loss, which makes

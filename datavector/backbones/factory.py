@@ -24,6 +24,7 @@ from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray, TensorSpec
 from datavector.artifacts.timm_spec import TIMM_HEAD, TIMM_PREFIX, ModelArguments, TimmSpec, is_timm
 from datavector.artifacts.training_recipe import (
+    CNN_RECIPE,
     LAST_BLOCKS_CASE_LEVEL_RECIPE,
     LAST_BLOCKS_RECIPE,
     Recipe,
@@ -212,7 +213,7 @@ def _choose_recipe(
     """Return the trainable modules of a new base model (empty for all), and its training recipe."""
     config = DINOV2_CONFIGS.get(architecture)
     if config is None:
-        return (), Recipe()
+        return (), CNN_RECIPE
     if blocks is None:
         return dinov2.full_fine_tuning_modules(config), full_fine_tuning_recipe(any_orientation=input_.mirror == "both")
     if not 1 <= blocks <= config.blocks:

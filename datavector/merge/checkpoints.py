@@ -22,7 +22,7 @@ import numpy as np
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModel, is_batchnorm_statistic
 from datavector.artifacts.checkpoints import StoredTensor, load_checkpoint
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
-from datavector.artifacts.training_recipe import Recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ArtifactError, UsageError
 from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vectors
 from datavector.merge.apply_vector import write_full_weights
@@ -105,7 +105,7 @@ def merge_checkpoints(
         if (base / BASE_DESCRIPTION_FILE).is_file():
             result = _merge_data_vectors(BaseModel.load(base), inputs, target, method, parameters or {}, progress)
         else:
-            result = _merge_fine_tuned(base, inputs, target, method or Recipe().method, parameters or {}, progress)
+            result = _merge_fine_tuned(base, inputs, target, method or CNN_RECIPE.method, parameters or {}, progress)
     notes = (*result.notes, BATCHNORM_NOTE) if result.has_batchnorm else result.notes
     return replace(result, output=output, notes=notes)
 

@@ -139,7 +139,7 @@ def warm_start_settings(
     Args:
         epochs: None selects the default: `WARM_START_EPOCHS`, or no fine-tuning if hospitals fully fine-tune `base`.
     """
-    if epochs is None and base.recipe.mode.has_ridge_head:
+    if epochs is None and not base.recipe.mode.is_legacy:
         return None
     learning_rate = base.recipe.learning_rate if base.trained else RANDOM_HEAD_LEARNING_RATE
     return TrainSettings(
@@ -150,7 +150,7 @@ def warm_start_settings(
 def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path, device: torch.device) -> BaseModel:
     """Write a copy of `base` whose head is a ridge classifier on its pretrained features."""
     features = run_inference(build_model(base), base, train_set.images, device=device).features.numpy()
-    passes = 1 if base.recipe.mode.has_ridge_head else LAST_BLOCKS_HEAD_PASSES
+    passes = LAST_BLOCKS_HEAD_PASSES if base.recipe.mode.is_legacy else 1
     labels = train_set.labels.numpy()
     head = LinearHead.zeros(base).fit(features, labels, train_set.case_sizes, penalty=RIDGE_PENALTY, passes=passes)
     return base.with_weights(output, head.tensors(base))

@@ -21,8 +21,9 @@ from aggregator.resources.policy import (
 )
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, Visit
-from datavector.artifacts.base_model import BaseModel, Input, Origin, Recipe
+from datavector.artifacts.base_model import BaseModel, Input, Origin
 from datavector.artifacts.safetensors_io import Layout, TensorSpec
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.labels import UNNAMED_CLASSES
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -36,7 +37,7 @@ BASE = BaseModel(
     pretrained="",
     origin=Origin(),
     trained=(),
-    recipe=Recipe(),
+    recipe=full_fine_tuning_recipe(any_orientation=False),
     reference_summary={},
     layout=Layout((TensorSpec("weight", (200,)),)),  # so that a vector has 1000 bytes
     digest="sha256:" + "b" * 64,

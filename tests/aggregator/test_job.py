@@ -158,7 +158,8 @@ def test_multilabel_release_records_label_counts_per_hospital(store, deliver, tm
 
 def test_frozen_layer_activations_of_reference_set_are_computed_once(store, prepare, monkeypatch, tmp_path):
     register_tiny_dinov2(monkeypatch)
-    base, reference_set = small_base(tmp_path / "base", tuple("abcde")), reference()  # three classes lack images
+    base = small_base(tmp_path / "base", tuple("abcde"), blocks=2)
+    reference_set = reference()  # three classes lack images
     base = base.with_weights(tmp_path / "taught", {}, reference_summary={"images": {"a": 32, "b": 32}})
     larger = replace(reference_set, images=reference_set.images.repeat(6, axis=1).repeat(6, axis=2)[:, :42, :42])
     save_reference(base.path, larger)

@@ -95,7 +95,7 @@ def test_released_agent_rejects_newer_base_model_format_without_traceback(
     shared.mkdir()
     for name in ("certs", "data"):
         (shared / name).symlink_to(release.deployment.shared / name)
-    base = small_base(shared / "base", tuple(COLOURS), blocks=None)
+    base = small_base(shared / "base", tuple(COLOURS))
     write_graph_cached(base, build_model(base))
     deployment = replace(release.deployment, shared=shared, folder=tmp_path)
     aggregator = deployment.start_aggregator(ROOT, baseModelRef=base.name)

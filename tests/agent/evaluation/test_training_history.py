@@ -14,7 +14,7 @@ from agent.evaluation.splits import assign_splits, choose_test_fraction
 from agent.evaluation.training_history import TrainingHistory
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
-from datavector.artifacts.training_recipe import Recipe, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.data import ImageDataset, ImageRecord
 from datavector.labels import Classes
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
@@ -32,7 +32,7 @@ def make_records(root: Path, patients: int) -> list[ImageRecord]:
 
 
 def split_records(records: list[ImageRecord], settings: AgentSettings) -> dict[str, list[ImageRecord]]:
-    images = assign_splits(ImageDataset(records, CLASSES), settings, Recipe())
+    images = assign_splits(ImageDataset(records, CLASSES), settings, CNN_RECIPE)
     return {name: [*images.subset(name).records] for name in ("train", "val", "test")}
 
 

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def without_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModel:
     register_tiny_dinov2(monkeypatch)
-    return small_base(tmp_path / "base", CLASSES, blocks=None)
+    return small_base(tmp_path / "base", CLASSES)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
-from datavector.artifacts.base_model import Recipe
+from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from tests.aggregator.samples import BASE, START, at, policy, vector
 
 NORTH = vector("north")
@@ -136,7 +136,7 @@ def test_auto_method_uses_base_models_merge_method():
         PolicyState(policy(method=name), BASE, (NORTH, SOUTH)).desired_version.name for name in ("auto", "scaled-sum")
     ]
     assert names[0] == names[1], "the default for base models that name no method"
-    transformer = replace(BASE, recipe=Recipe(method="mean"))
+    transformer = replace(BASE, recipe=LAST_BLOCKS_RECIPE)
     assert PolicyState(policy(method="auto"), transformer, (NORTH, SOUTH)).desired_version.spec.method.name == "mean"
     auto_policy = policy(method="auto")
     auto_policy = auto_policy.model_copy(

@@ -69,7 +69,11 @@ def test_base_model_save_load_round_trip(base):
 def test_legacy_base_without_training_fields_loads_with_default_recipe(base):
     rewrite_description(base.path, origin=None, trained=None, recipe=None)
     legacy = BaseModel.load(base.path)
-    assert (legacy.origin, legacy.trained, legacy.recipe) == (Origin(), (), Recipe(8, 3e-4, "scaled-sum"))
+    assert (legacy.origin, legacy.trained, legacy.recipe) == (
+        Origin(),
+        (),
+        Recipe(8, 3e-4, "scaled-sum", mode=Mode.CNN),
+    )
     assert legacy.vector_layout.tensors == legacy.layout.tensors
 
 

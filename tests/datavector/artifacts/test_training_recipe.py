@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
 from datavector.errors import UsageError
 
 FULL = full_fine_tuning_recipe(any_orientation=True)
 
 
-@pytest.mark.parametrize("recipe", [Recipe(), LAST_BLOCKS_RECIPE, FULL])
+@pytest.mark.parametrize("recipe", [CNN_RECIPE, LAST_BLOCKS_RECIPE, FULL])
 def test_recipe_json_round_trip(recipe):
     assert Recipe.parse(json.loads(json.dumps({"mode": recipe.mode, **recipe.dump()}))) == recipe
 

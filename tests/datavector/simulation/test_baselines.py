@@ -27,7 +27,7 @@ SIZES = {"north": 48, "south": 18}
 def federation(tmp_path, monkeypatch):
     """Two hospitals without validation splits, with two generations of two epochs each."""
     register_tiny_dinov2(monkeypatch)
-    base = small_base(tmp_path / "base", tuple(CLASSES), blocks=None)
+    base = small_base(tmp_path / "base", tuple(CLASSES))
     settings = load_agent_settings(None, {"training.epochs": 2})
     hospitals = {}
     for seed, (name, size) in enumerate(SIZES.items()):

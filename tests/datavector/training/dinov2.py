@@ -20,8 +20,8 @@ def register_tiny_dinov2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
 
 
-def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = 2) -> BaseModel:
-    """Create a base model whose last `blocks` blocks are trainable. With `blocks=None`, all are."""
+def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = None) -> BaseModel:
+    """Create a base model with the default recipe, or one that trains only its last `blocks` blocks."""
     return create_base(
         path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=blocks
     )

@@ -29,7 +29,7 @@ def _register_tiny_dinov2(monkeypatch):
 
 @pytest.fixture
 def base(tmp_path):
-    return small_base(tmp_path / "base", CLASSES)
+    return small_base(tmp_path / "base", CLASSES, blocks=2)
 
 
 def test_vector_holds_only_trainable_tensors_and_merge_keeps_frozen_ones(base, tmp_path):

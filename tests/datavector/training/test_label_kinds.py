@@ -30,7 +30,7 @@ RECIPE = full_fine_tuning_recipe(any_orientation=False)
 @pytest.fixture
 def make_base(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    return lambda classes: small_base(tmp_path / "base", classes, blocks=None)
+    return lambda classes: small_base(tmp_path / "base", classes)
 
 
 def multilabel_images(base, seed, *, labelled=(0, 1)):

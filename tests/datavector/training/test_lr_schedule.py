@@ -43,7 +43,7 @@ def test_learning_rate_warms_up_then_decays_to_near_zero():
 
 def test_layer_wise_lr_decays_towards_input_and_head_has_highest_rate(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    base = small_base(tmp_path, ("a", "b"), blocks=None)
+    base = small_base(tmp_path, ("a", "b"))
     network = build_model(base)
     groups = {id(tensor): group for group in parameter_groups(network, base, 0.01) for tensor in group.parameters}
     by_name = {name: groups[id(tensor)] for name, tensor in network.named_parameters() if id(tensor) in groups}
