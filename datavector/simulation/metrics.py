@@ -109,7 +109,7 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
     is_scored = ~np.isnan(scores)
     widens_difference = is_scored
     if metric == "auroc":
-        areas = (patient_counts * scores + 1) / (patient_counts + 2)
+        areas = (patient_counts * scores + 2) / (patient_counts + 4)
         variances *= 4 * areas * (1 - areas) / 3
         widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
     variances /= max(is_scored.sum(), 1) ** 2
