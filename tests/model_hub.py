@@ -43,6 +43,8 @@ class _Handler(BaseHTTPRequestHandler):
         elif path.startswith("/api/"):
             info = {"id": "lab/model", "sha": COMMIT, "siblings": [{"rfilename": file.name} for file in files]}
             self._reply(200, json.dumps(info).encode(), {})
+        elif self.headers.get("Authorization") == "Bearer without-gated-scope":
+            self._reply(403, b"", {"X-Error-Message": "Please enable access to gated repositories"})
         elif hub.token and self.headers.get("Authorization") != f"Bearer {hub.token}":
             self._reply(403 if "Authorization" in self.headers else 401, b"", {"X-Error-Code": "GatedRepo"})
         else:

@@ -35,7 +35,7 @@ class Snapshot:
         return self.checkpoint.parent.name
 
     def download_weights(self) -> None:
-        """Download the checkpoint and its shards. An interrupted download is resumed."""
+        """Download the checkpoint and its shards. Files that are complete are not downloaded again."""
         if self.is_offline:
             return
         with _translate_errors(self.repository, self.commit):
@@ -97,7 +97,7 @@ def _find_cached_checkpoint(repository: str, revision: str) -> Path | None:
 @contextmanager
 def _translate_errors(repository: str, revision: str) -> Iterator[None]:
     from huggingface_hub import constants
-    from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
+    from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, RepositoryNotFoundError, RevisionNotFoundError
 
     try:
         with translate_disk_full(Path(constants.HF_HUB_CACHE)):
@@ -116,8 +116,14 @@ def _translate_errors(repository: str, revision: str) -> Iterator[None]:
     except DataVectorError:
         raise
     except Exception as error:  # the HTTP client raises its own types for proxy and connection errors
+        cause = error.__cause__ or error  # the Hub's client calls every refusal a bad connection
+        is_refused = isinstance(cause, HfHubHTTPError) and cause.response.status_code in (401, 403)
+        detail = " ".join(str(getattr(cause, "server_message", None) or cause).split())[:300]
+        advice = (
+            "check that the token in HF_TOKEN may read gated repositories, and any proxy" if is_refused else "try again"
+        )
         raise BaseModelError(
-            f"{repository}@{revision} cannot be downloaded from huggingface.co ({' '.join(str(error).split())[:300]})",
-            remedy="try again; or download the weights, the JSON files and README.md on another machine, and give "
+            f"{repository}@{revision} cannot be downloaded from huggingface.co ({detail})",
+            remedy=f"{advice}; or download the weights, the JSON files and README.md on another machine, and give "
             "their folder with --weights",
         ) from error

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import io
+import os
+import platform
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from threading import Lock
@@ -14,13 +16,14 @@ import onnxruntime
 
 from datavector.errors import ReleaseError
 from datavector.release.parity_probes import ImageArray, Logits
+from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
 
 CPU = "CPUExecutionProvider"
 CUDA = "CUDAExecutionProvider"
 FATAL = 4  # ONNX Runtime's log severity; hides its warnings about missing CUDA libraries
-NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE of the driver
+REQUIRE_GPU_VARIABLE = "DATAVECTOR_REQUIRE_GPU"  # if it is 1, nothing falls back to the CPU
 CUDNN = "libcudnn.so.9"
 # ONNX Runtime's default, TF32, rounds the factors of matrix products to 10 bits of mantissa. That exceeds the export's
 # parity tolerance, and a release's thresholds and signed figures are those of float32.
@@ -30,44 +33,50 @@ INSTALL_REMEDY = (
     f"install NVIDIA's driver 580 or newer, and the CUDA libraries: {install_remedy('gpu')} "
     "(not beside a CUDA 12 build of torch), or use the image datavector-aggregator-gpu; see docs/inference.md#gpu"
 )
+PACKAGE_REMEDY = (
+    "run `pip uninstall onnxruntime onnxruntime-gpu`, as they share files, then install only onnxruntime-gpu"
+)
 DEVICE_REMEDY = "check the driver and the GPU's free memory with `nvidia-smi`; see docs/inference.md#gpu"
 
 Provider = str | tuple[str, dict[str, str]]
 """An execution provider's name, alone or with its options."""
 
 
-class CudaUnavailable(Exception):
-    """The CUDA provider, or a library that it needs, cannot be loaded."""
-
-
 class Runtime:
     """Runs a model on the GPU if there is one, and switches to the CPU for good if the GPU fails. Threads may share it.
 
     Attributes:
+        gpu_failure: why a GPU that is present goes unused, with a remedy; otherwise "".
         on_fallback: called with `description` if the GPU fails during inference.
     Raises:
-        ReleaseError: the model is missing or cannot be loaded.
+        ReleaseError: the model is missing or cannot be loaded, or REQUIRE_GPU_VARIABLE is set and no GPU works.
     """
 
     def __init__(self, model: Path | bytes, *, use_gpu: bool = True) -> None:
         self.on_fallback: Callable[[str], None] = lambda _: None
-        self._gpu_failure = ""
+        self.gpu_failure = ""
         self._lock = Lock()
         self._cpu_session: onnxruntime.InferenceSession | None = None
         self._model = b""  # kept while the GPU is in use: the file may be replaced before a fallback
+        self._requires_gpu = use_gpu and os.environ.get(REQUIRE_GPU_VARIABLE) == "1"
         try:
-            if use_gpu and _has_gpu():
+            if use_gpu and nvidia_driver.has_gpu():
                 self.session = self._open_on_gpu(model)
                 return
         except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
-            self._gpu_failure = _explain_gpu_failure(error)
+            self.gpu_failure = _explain_gpu_failure(error)
+        if self._requires_gpu:
+            raise ReleaseError(
+                f"a GPU is required, but unusable: {self.gpu_failure or 'none is visible'}",
+                remedy=f"to use the CPU, unset {REQUIRE_GPU_VARIABLE} (with Helm, serving.gpu.enabled)",
+            )
         self.session = self._cpu_session = open_model(model)
 
     @property
     def description(self) -> str:
         """A log line that names the execution provider, with reason and remedy if a GPU is present but unusable."""
         provider = CPU if self.session is self._cpu_session else CUDA
-        return f"runs on {provider}" + (f", as the GPU is unusable: {self._gpu_failure}" if self._gpu_failure else "")
+        return f"runs on {provider}" + (f", as the GPU is unusable: {self.gpu_failure}" if self.gpu_failure else "")
 
     def run(self, inputs: Mapping[str, Any]) -> list[Any]:
         """Run the model and return all its outputs. A call that fails on the GPU is repeated on the CPU."""
@@ -75,16 +84,20 @@ class Runtime:
         try:
             return list(session.run(None, inputs))
         except Exception as error:
-            if session is self._cpu_session:
+            if session is self._cpu_session or self._requires_gpu:
                 raise
             return self._fall_back(inputs, error)
 
     def _open_on_gpu(self, model: Path | bytes) -> onnxruntime.InferenceSession:
+        if CUDA not in onnxruntime.get_available_providers():
+            is_supported = platform.machine() in ("x86_64", "AMD64")
+            remedy = PACKAGE_REMEDY if is_supported else "DataVector installs onnxruntime-gpu only on x86-64"
+            raise ReleaseError("this build of ONNX Runtime has no CUDA", remedy=remedy)
         _load_cuda_libraries()
         content = model.read_bytes() if isinstance(model, Path) else model
         session = _session(content, [(CUDA, CUDA_OPTIONS), CPU], optimised=True)
         if CUDA not in session.get_providers():
-            raise CudaUnavailable(f"ONNX Runtime cannot load {CUDA}")
+            raise ReleaseError(f"ONNX Runtime cannot load {CUDA}", remedy=INSTALL_REMEDY)
         session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
         self._model = content
         return session
@@ -95,7 +108,7 @@ class Runtime:
             outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
             if self.session is not self._cpu_session:
                 self.session = self._cpu_session
-                self._gpu_failure = _explain_gpu_failure(failure)
+                self.gpu_failure = _explain_gpu_failure(failure)
                 self._model = b""
                 self.on_fallback(self.description)
             return outputs
@@ -137,30 +150,11 @@ def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool)
         return onnxruntime.InferenceSession(model, options, providers=providers)
 
 
-def _has_gpu() -> bool:
-    """True if NVIDIA's driver has a GPU, and ONNX Runtime was built for CUDA.
-
-    Raises:
-        RuntimeError: the driver is installed, but fails to initialise.
-    """
-    if CUDA not in onnxruntime.get_available_providers():
-        return False
-    count = ctypes.c_int()
-    try:
-        driver = ctypes.CDLL("libcuda.so.1")
-        status = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))  # both return 0 on success
-    except (OSError, AttributeError):
-        return False
-    if status not in (0, NO_DEVICE):
-        raise RuntimeError(f"NVIDIA's driver fails with CUDA error {status}")
-    return count.value > 0
-
-
 def _load_cuda_libraries() -> None:
     """Load the CUDA libraries, from Python packages or else from the system.
 
     Raises:
-        CudaUnavailable: cuDNN is missing, or a library is damaged.
+        ReleaseError: cuDNN is missing, or a library is damaged.
     """
     onnxruntime.set_default_logger_severity(FATAL)
     try:
@@ -168,12 +162,11 @@ def _load_cuda_libraries() -> None:
             onnxruntime.preload_dlls()
         ctypes.CDLL(CUDNN)  # the provider opens without cuDNN, and would fail only at the first image
     except OSError as error:
-        raise CudaUnavailable(str(error)) from error
+        raise ReleaseError(_first_line(error), remedy=INSTALL_REMEDY) from error
 
 
 def _explain_gpu_failure(error: Exception) -> str:
-    remedy = INSTALL_REMEDY if isinstance(error, CudaUnavailable) else DEVICE_REMEDY
-    return f"{_first_line(error)}; {remedy}"
+    return str(error) if isinstance(error, ReleaseError) else f"{_first_line(error)}; {DEVICE_REMEDY}"
 
 
 def _first_line(error: Exception) -> str:

@@ -17,8 +17,7 @@ from datavector.errors import Interrupted
 from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import translate_device_errors
 from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, FLOAT16_BYTES
-from datavector.training.inference import inference_batch_size
-from datavector.training.precision import autocast, training_dtype
+from datavector.training.inference import forward_in_batches, inference_batch_size
 from datavector.training.trainer import RESUME_REMEDY, TrainingRun
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import translate_disk_full
@@ -44,8 +43,7 @@ def with_cached_activations(
         if path != cache_path:
             path.unlink()
     images = torch.cat([run.images, run.val_images])
-    dtype = training_dtype(device, run.base, run.settings.precision)
-    activations = cache_activations(run.base, images, cache_path, device, dtype=dtype, on_step=on_step, stop=stop)
+    activations = cache_activations(run.base, images, cache_path, device, on_step=on_step, stop=stop)
     num_train_images = len(run.images)
     return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
 
@@ -58,16 +56,14 @@ def cache_activations(
     cache_path: Path,
     device: torch.device,
     *,
-    dtype: torch.dtype = torch.float32,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
 ) -> torch.Tensor:
-    """Run the frozen blocks on the images and write their activations to a file.
+    """Run the frozen blocks on the images, in float32 as releases do, and write their activations to a file.
 
     Args:
         images: uint8 `(num_images, 3, size, size)`.
         cache_path: Output file. If an interrupted call left a part of it, only the rest is computed.
-        dtype: Type of the matrix products.
         on_step: Called with the completed and the total number of batches.
 
     Returns:
@@ -80,6 +76,9 @@ def cache_activations(
     batch_size = inference_batch_size(device)
     num_images = len(images)
 
+    def embed(batch: torch.Tensor) -> torch.Tensor:
+        return model.embed(preprocess(batch.to(device), base.input)).to("cpu", torch.float16)
+
     with deterministic_kernels(model, device), translate_disk_full(cache_path), cache_path.open("ab") as output:
         num_cached = min(_count_intact_images(cache_path, shape), num_images)
         if num_cached < num_images:
@@ -88,11 +87,8 @@ def cache_activations(
         for start in range(num_cached, num_images, batch_size):
             if stop and stop.is_set():
                 raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
-            batch = images[start : start + batch_size]
-            with autocast(device, dtype):
-                tokens = model.embed(preprocess(batch.to(device), base.input))
-            # Under autocast, attention returns transposed strides.
-            output.write(tokens.to("cpu", torch.float16).contiguous().numpy().data)
+            for tokens in forward_in_batches(embed, images[start : start + batch_size], batch_size):
+                output.write(tokens.contiguous().numpy().data)
             on_step(start // batch_size + 1, count_batches(num_images, device))
     return _memory_map(cache_path, num_images, shape)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import platform
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,12 +15,21 @@ M_MMAP_THRESHOLD = -3
 MMAP_THRESHOLD_BYTES = 32 << 20
 TRIM_THRESHOLD_BYTES = 2 * MMAP_THRESHOLD_BYTES
 NEVER_TRIM = -1
+MALLOC_VARIABLES = ("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "MALLOC_TOP_PAD_", "MALLOC_MMAP_MAX_")
 
 
 @contextmanager
 def reuse_freed_memory() -> Iterator[None]:
-    """Keep freed memory in the heap until the block ends. This spares a step of DINOv2-small 35,000 page faults."""
-    if platform.libc_ver()[0] != "glibc":
+    """Keep freed memory in the heap until the block ends. This spares a step of DINOv2-small 35,000 page faults.
+
+    A user's own malloc settings are left alone: `mallopt` has no getter, so they could not be restored.
+    """
+    has_user_settings = any(name in os.environ for name in MALLOC_VARIABLES)
+    if (
+        platform.libc_ver()[0] != "glibc"
+        or has_user_settings
+        or "glibc.malloc." in os.environ.get("GLIBC_TUNABLES", "")
+    ):
         yield
         return
     libc = ctypes.CDLL(None)

@@ -14,7 +14,7 @@ from torchvision.models import VisionTransformer
 
 @contextmanager
 def deterministic_kernels(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Make CUDA kernels deterministic within the block, and keep float32 convolutions from rounding to TF32.
+    """Make CUDA kernels deterministic within the block, and keep float32 products from rounding to TF32.
 
     Fused attention is deterministic only in strict mode, where non-deterministic operators raise. Vision transformers
     use no such operator. Some other architectures do, so they run with `warn_only=True`.
@@ -29,6 +29,7 @@ def deterministic_kernels(model: nn.Module, device: torch.device) -> Iterator[No
         with (
             _override(torch.backends.cudnn, "benchmark", False),
             _override(torch.backends.cudnn.conv, "fp32_precision", "ieee"),  # type: ignore[attr-defined]
+            _override(torch.backends.cuda.matmul, "fp32_precision", "ieee"),
             _override(torch.utils.deterministic, "fill_uninitialized_memory", False),  # Spares a kernel per tensor.
         ):
             yield

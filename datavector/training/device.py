@@ -18,6 +18,7 @@ from torch import nn
 
 from datavector.errors import DataVectorError, GpuBusy, UsageError
 from datavector.training.settings import DeviceName, TrainSettings
+from datavector.utils import nvidia_driver
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +26,8 @@ CPU = torch.device("cpu")
 GPU_REQUIREMENTS = (
     "an NVIDIA GPU from 2018 or later (Turing) and driver 580 or newer, or an image built with TORCH_BACKEND=cu126"
 )
+DRIVER_REMEDY = f"check the driver with `nvidia-smi`, and use {GPU_REQUIREMENTS}"
+IDLE_MEMORY_SHARE = 0.8  # With more of its memory free, no other program is using a GPU.
 MIN_BATCH_SIZE_PER_GPU = 16  # With fewer images per step, the GPUs would mostly wait for each other.
 # Regular expressions for errors of torch and its backends, each with the type, message and remedy that replace it.
 DEVICE_ERRORS = {
@@ -83,10 +86,10 @@ def choose_device(setting: DeviceName) -> torch.device:
             _warn_about_fallback(problem)
         return gpu or CPU
     if problem:
-        raise UsageError(f"training.device is {setting}, but {problem}", remedy=f"use {GPU_REQUIREMENTS}")
+        raise UsageError(f"training.device is {setting}, but {problem}", remedy=DRIVER_REMEDY)
     if gpu is None or gpu.type != setting:
         missing = "GPU"
-        remedy = "give the container a GPU (docker run --gpus all; with Helm gpu.count)"
+        remedy = "give the container a GPU (docker run --gpus all; with Helm gpu.count and gpu.runtimeClassName)"
         if setting == "mps":
             missing = "Apple GPU"
             remedy = "use a Mac with Apple silicon"
@@ -100,24 +103,29 @@ def choose_device(setting: DeviceName) -> torch.device:
 @cache
 def _warn_about_fallback(problem: str) -> None:
     """Cached, so that a process warns once."""
-    logger.warning("computing on the CPU, as %s; use %s", problem, GPU_REQUIREMENTS)
+    logger.warning("computing on the CPU, as %s; %s", problem, DRIVER_REMEDY)
 
 
 @cache
 def find_gpu_problem() -> str:
     """Explain why torch cannot use this machine's NVIDIA GPU. Return "" if it can, or if there is none.
 
-    The result is cached because torch reports an outdated driver only once per process, as a warning.
+    The result is cached because torch reports a driver's error only once per process, as a warning.
     """
     with warnings.catch_warnings(record=True) as caught_warnings:
         warnings.simplefilter("always")
         if torch.cuda.is_available():
             return _find_missing_kernels()
     for warning in caught_warnings:
-        match = re.search(r"[^.:]*driver[^.]*too old[^.]*", str(warning.message))
-        if match:
-            return match[0].strip().replace("The ", "the ", 1)
-    return ""
+        _, is_driver_error, text = str(warning.message).partition("CUDA initialization: ")
+        if is_driver_error:
+            cause = text.partition(" (Triggered internally")[0].rpartition("? ")[2].partition(". Please")[0]
+            return cause.replace("The ", "the ", 1) if cause.startswith("The ") else f"CUDA fails to start ({cause})"
+    try:
+        has_gpu = nvidia_driver.has_gpu()
+    except RuntimeError as error:
+        return str(error)
+    return f"this build of PyTorch ({torch.__version__}) cannot use CUDA" if has_gpu else ""
 
 
 def _find_missing_kernels() -> str:
@@ -193,3 +201,16 @@ def release_gpu_memory() -> None:
     if gpu is not None and not find_gpu_problem() and torch.accelerator.is_available():
         gc.collect()  # The tensors of a failed attempt are in reference cycles.
         torch.get_device_module(gpu).empty_cache()
+
+
+def are_gpus_idle(settings: TrainSettings) -> bool:
+    """Return whether no other program fills the GPUs that training uses. Call `release_gpu_memory` first."""
+    device = choose_device(settings.device)
+    if device.type == "mps":  # Its memory limit is per process.
+        return True
+    indices = find_matching_gpus(device)[: count_processes(settings, device)]
+    try:
+        memory = [torch.accelerator.get_memory_info(index) for index in indices]
+    except RuntimeError:  # A full or exclusive GPU refuses even this.
+        return False
+    return all(free > IDLE_MEMORY_SHARE * total for free, total in memory)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -13,6 +15,7 @@ from torch import nn
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import batchnorm_modules, build_model, preprocess
 from datavector.case_pooling import CaseSizes, pool_logits
+from datavector.errors import GpuBusy
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import evaluate_logits
 from datavector.training.determinism import deterministic_kernels
@@ -21,10 +24,31 @@ from datavector.training.precision import autocast
 
 MAX_BATCHNORM_BATCH_SIZE = 64
 
+Output = TypeVar("Output")
+
 
 def inference_batch_size(device: torch.device) -> int:
     """Return the number of images per forward pass. On CPUs, 16 is twice as fast as 64."""
     return 16 if device.type == "cpu" else 64
+
+
+def forward_in_batches(
+    forward: Callable[[torch.Tensor], Output], images: torch.Tensor, batch_size: int
+) -> Iterator[Output]:
+    """Yield `forward` of each batch. Batches that exceed the GPU's memory are halved, down to a single image."""
+    start = 0
+    while start < len(images):
+        batch = images[start : start + batch_size]
+        try:
+            with translate_device_errors():
+                output = forward(batch)
+        except GpuBusy:
+            if len(batch) == 1:
+                raise
+            batch_size = len(batch) // 2
+        else:
+            start += len(batch)
+            yield output
 
 
 @dataclass(frozen=True, eq=False)
@@ -76,15 +100,18 @@ def run_inference(
     feature_batches = [torch.empty((0, base.features))]
 
     def record_features(_head: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        feature_batches.append(inputs[0].float().cpu())
+        feature_batches[len(logit_batches) :] = [inputs[0].float().cpu()]  # replaces those of a failed batch
+
+    def forward(batch: torch.Tensor) -> torch.Tensor:
+        logits: torch.Tensor = model(preprocess(batch.to(device), base.input))
+        return logits.float().cpu()
 
     with torch.inference_mode(), deterministic_kernels(model, device), autocast(device, dtype), ExitStack() as stack:
         if base.head:
             hook = model.get_submodule(base.head).register_forward_pre_hook(record_features)
             stack.callback(hook.remove)
-        for start in range(0, len(images), batch_size):
-            inputs = preprocess(images[start : start + batch_size].to(device), base.input)
-            logit_batches.append(model(inputs).float().cpu())
+        for logits in forward_in_batches(forward, images, batch_size):
+            logit_batches.append(logits)
     image_logits = torch.cat(logit_batches)
     pooled_logits = pool_logits(image_logits.numpy(), case_sizes, is_multilabel=base.classes.is_multilabel)
     return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)

@@ -9,6 +9,7 @@ import torch
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.errors import UsageError
 from datavector.training.settings import Precision
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -20,6 +21,8 @@ def training_dtype(device: torch.device, base: BaseModel, precision: Precision =
     A CPU with bfloat16 instructions uses them only for full fine-tuning of DINOv2, so that other base models keep their
     vectors. Apple's GPUs gain little from half precision.
     """
+    if precision == "float16" and device.type == "mps":  # Its fused AdamW would apply overflowed gradients.
+        raise UsageError("Apple's GPUs cannot train in float16", remedy="set training.precision to auto or bfloat16")
     if precision != "auto":
         return DTYPES[precision]
     if device.type == "cuda":  # GPUs before Ampere only emulate bfloat16, which is slow.

@@ -263,6 +263,13 @@ def test_gpu_is_requested_for_agent_but_not_for_preflight_pod(helm: Path):
     assert environment(preflight)[f"{PREFIX}TRAINING__DEVICE"] == "cpu"
 
 
+def test_pods_that_request_a_gpu_do_not_fall_back_to_the_cpu(helm: Path):
+    objects = render(helm, "agent", {**AGENTS["three values"], "gpu": {"count": 1}})
+    assert environment(agent_pod(objects))[f"{PREFIX}TRAINING__DEVICE"] == "cuda"
+    server = find(render(helm, "aggregator", AGGREGATORS["serving on a gpu"]), "Deployment", "north-serving")
+    assert environment(server["spec"]["template"])["DATAVECTOR_REQUIRE_GPU"] == "1"
+
+
 def test_pods_without_gpu_request_hide_nvidia_devices(helm: Path):
     for name in ("three values", "scheduled cronjob"):
         assert environment(agent_pod(render(helm, "agent", AGENTS[name])))["NVIDIA_VISIBLE_DEVICES"] == "void"

@@ -26,7 +26,7 @@ from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
-from datavector.errors import Interrupted
+from datavector.errors import DataVectorError, Interrupted
 from datavector.head.private_statistics import ClippingFrame
 from datavector.release.export import write_graph
 from datavector.training.trainer import CHECKPOINT_FILE
@@ -39,6 +39,7 @@ from tests.integration.conftest import CLASSES, draw_images
 pytestmark = pytest.mark.slow
 
 FOREVER = 10**6
+FAILURES_PER_INFERENCE = 7  # with batches of 64, 32, ... 1 images
 
 
 @dataclass
@@ -83,6 +84,8 @@ def receiver(start_receiver, base):
 
 @pytest.fixture
 def hospital(receiver, connect, base, hardware, tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (1, 100))  # another program fills the GPU
+
     def make(name: str, **visits: object) -> Hospital:
         draw_images(tmp_path / name, seed=ord(name[0]), images=24)
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
@@ -116,14 +119,14 @@ def north(gpu, hospital, receiver):
     return north
 
 
-def fill_gpu_after_first_epoch(gpu, monkeypatch, attempts: int) -> list[int]:
-    """Let that many attempts run out of memory. Return a list that collects the numbers of finished epochs."""
+def fill_gpu_after_first_epoch(gpu, monkeypatch) -> list[int]:
+    """Let all later work run out of memory. Return a list that collects the numbers of finished epochs."""
     epochs = []
 
     def record(message, *arguments):
         if message.startswith("epoch "):
             epochs.append(arguments[0])
-            gpu.failures = attempts if len(epochs) == 1 else 0
+            gpu.failures = FOREVER if len(epochs) == 1 else 0
 
     monkeypatch.setattr(finetune.logger, "info", record)
     return epochs
@@ -137,7 +140,13 @@ def gpu_warnings(caplog) -> list[str]:
 
 def test_training_retries_with_backoff_while_gpu_is_out_of_memory(gpu, hospital, monkeypatch, caplog):
     north = hospital("north")
-    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=6)
+    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch)
+
+    def wait(seconds):
+        north.pauses.append(seconds)
+        gpu.failures = FOREVER if len(north.pauses) < 6 else 0
+
+    monkeypatch.setattr(north.agent.stop, "wait", wait)
     north.contribute()
     assert north.pauses == [1, 5, 15, 60, 60, 60]
     assert epochs == [1, 2]
@@ -145,9 +154,18 @@ def test_training_retries_with_backoff_while_gpu_is_out_of_memory(gpu, hospital,
     assert gpu_warnings(caplog)[0].startswith("training waits for the GPU, and tries again in 1 s: the GPU is out of")
 
 
+def test_training_that_is_too_large_for_an_idle_gpu_fails(gpu, hospital, monkeypatch):
+    north = hospital("north")
+    fill_gpu_after_first_epoch(gpu, monkeypatch)
+    monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (95, 100))
+    with pytest.raises(DataVectorError, match=r"otherwise idle.*batch_size.*--device cpu"):
+        north.contribute()
+    assert north.pauses == [1]
+
+
 def test_stop_signal_interrupts_wait_for_gpu(gpu, hospital, monkeypatch):
     north = hospital("north")
-    fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=FOREVER)
+    fill_gpu_after_first_epoch(gpu, monkeypatch)
     monkeypatch.setattr(north.agent.stop, "wait", lambda _: north.agent.stop.set() or True)
     with pytest.raises(Interrupted, match="waiting for the GPU"):
         north.contribute()
@@ -155,7 +173,7 @@ def test_stop_signal_interrupts_wait_for_gpu(gpu, hospital, monkeypatch):
 
 
 def test_retraining_keeps_checkpoint_until_gpu_is_free(gpu, north, monkeypatch, caplog):
-    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch, attempts=FOREVER)
+    epochs = fill_gpu_after_first_epoch(gpu, monkeypatch)
     north.poll()
     assert north.pauses == list(PAUSES_SECONDS)
     assert "will be retried: the GPU is out of memory" in gpu_warnings(caplog)[-1]
@@ -176,7 +194,7 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
     assert "could not be evaluated: the GPU is out of memory" in gpu_warnings(caplog)[-1]
     assert not north.sent(EntryKind.VISIT)
 
-    gpu.failures = 1
+    gpu.failures = FAILURES_PER_INFERENCE
     gpu.dtypes.clear()
     north.poll(trains=False)
     (report,) = north.sent(EntryKind.VISIT)
@@ -190,7 +208,7 @@ def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, recei
     GuestStore(receiver.store.root).save_clipping(receiver.release().spec.body, ClippingFrame(np.zeros(2), 5.0))
     monkeypatch.setattr(private_visits, "FINAL_BACKBONE_AGE", timedelta(days=-1))
     guest = hospital("west", guarantee=0.7)
-    gpu.failures = 2
+    gpu.failures = 2 * FAILURES_PER_INFERENCE
     guest.poll(trains=False)
     assert guest.pauses == [1, 5]
     (report,) = guest.sent(EntryKind.VISIT)
@@ -225,6 +243,6 @@ def test_dataset_check_times_gpu_and_keeps_verdict_when_out_of_memory(gpu, hardw
     timed = run_check(settings.data, training, base=base.path)
     assert "a few steps were measured" in timed.costs
     assert gpu.dtypes[hardware.dtype]
-    gpu.failures = 1
+    gpu.failures = FOREVER
     untimed = run_check(settings.data, training, base=base.path)
     assert (untimed.verdict, untimed.costs) == (timed.verdict, "")

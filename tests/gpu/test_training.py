@@ -131,6 +131,7 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
             torch.are_deterministic_algorithms_enabled(),
             torch.backends.cudnn.benchmark,
             torch.backends.cudnn.conv.fp32_precision,
+            torch.backends.cuda.matmul.fp32_precision,
         )
 
     def random_states():
@@ -142,7 +143,7 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
     states_before = random_states()
     during_steps = []
     fine_tune(make_base(tmp_path), on_step=lambda *_: during_steps.append(settings()))
-    assert device.type != "cuda" or during_steps[-1] == (True, False, "ieee")
+    assert device.type != "cuda" or during_steps[-1] == (True, False, "ieee", "ieee")
     assert settings() == settings_before
     torch.testing.assert_close(random_states(), states_before)
 

@@ -130,6 +130,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- range $group := list "data" "training" "visits" }}
 {{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" }}
+{{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
   value: {{ include "agent.setting" $value | quote }}

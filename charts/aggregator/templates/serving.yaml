@@ -77,6 +77,9 @@ spec:
             {{- end }}
           env:
             - {name: HOME, value: /tmp}
+            {{- if .gpu.enabled }}
+            - {name: DATAVECTOR_REQUIRE_GPU, value: "1"}
+            {{- end }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -270,3 +270,10 @@ def test_mismatch_error_names_the_architecture_from_the_config(hub, tmp_path, co
     write_json(hub, "config.json", config)
     with pytest.raises(BaseModelError, match=advice):
         create_base(tmp_path / "base", architecture="squeezenet1_1", classes="ab", weights="lab/model")
+
+
+def test_token_without_the_gated_scope_is_not_called_a_bad_connection(hub, monkeypatch):
+    (hub.folder / "pytorch_model.bin").write_bytes(b"weights")
+    monkeypatch.setenv("HF_TOKEN", "without-gated-scope")
+    with pytest.raises(BaseModelError, match=r"\(Please enable access to gated repositories\).*HF_TOKEN"):
+        find_weights("dinov2_small", "lab/model")

@@ -83,7 +83,9 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
             return super().run(*arguments)
 
     monkeypatch.setattr(ctypes, "CDLL", load_driver)
-    monkeypatch.setattr(onnxruntime, "get_available_providers", lambda: [CUDA, CPU])
+    monkeypatch.setattr(
+        onnxruntime, "get_available_providers", lambda: [CPU] if gpu.fails_at == "package" else [CUDA, CPU]
+    )
     monkeypatch.setattr(onnxruntime, "preload_dlls", preload)
     monkeypatch.setattr(onnxruntime, "InferenceSession", Session)
     return gpu
@@ -105,6 +107,7 @@ def run_predict(release: Path, image: Path) -> tuple[dict[str, Any], str]:
 @pytest.mark.parametrize(
     ("stage", "cause", "remedy"),
     [
+        ("package", "has no CUDA", "onnxruntime-gpu"),
         ("driver", "803", "nvidia-smi"),
         ("libraries", "file too short", "pip install '.[gpu]'"),
         ("cuDNN", "libcudnn.so.9", "pip install '.[gpu]'"),
@@ -123,6 +126,15 @@ def test_predict_falls_back_to_the_cpu_and_logs_cause_and_remedy(
     assert CPU in log
     assert cause in log.partition(CPU)[2]
     assert remedy in log.partition(cause)[2]
+
+
+@pytest.mark.parametrize("stage", ["no driver", "package", "session"])
+def test_required_gpu_that_is_unusable_is_an_error(gpu: Gpu, tiny_release: Path, monkeypatch, stage: str):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    assert CUDA in Model.open(tiny_release, None).runtime.description
+    gpu.fails_at = stage
+    with pytest.raises(ReleaseError, match="a GPU is required"):
+        Model.open(tiny_release, None)
 
 
 def test_gpu_session_disables_tf32(gpu: Gpu, tiny_release: Path):

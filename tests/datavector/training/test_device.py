@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import warnings
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -14,9 +15,11 @@ from agent.training import preflight
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import DataVectorError, UsageError
 from datavector.training import device
+from datavector.training.cpu_allocator import reuse_freed_memory
 from datavector.training.device import choose_device, find_matching_gpus, translate_device_errors
 from datavector.training.precision import training_dtype
 from datavector.training.settings import TrainSettings
+from datavector.utils import nvidia_driver
 
 OLD_DRIVER_WARNING = (
     "CUDA initialization: The NVIDIA driver on your system is too old (found version 12080). Please update your GPU "
@@ -106,6 +109,8 @@ def test_mps_is_selected_and_trains_in_one_process_in_float32(monkeypatch: pytes
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: mps)
     assert choose_device("auto") == choose_device("mps") == mps
     assert training_dtype(mps, base) is torch.float32
+    with pytest.raises(UsageError, match="cannot train in float16"):
+        training_dtype(mps, base, "float16")
     assert device.count_processes(TrainSettings(processes=4), mps) == 1
     with pytest.raises(UsageError, match="is cuda, but no GPU is visible"):
         choose_device("cuda")
@@ -141,3 +146,38 @@ def test_gpu_without_native_bfloat16_trains_in_float16(
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(major=compute_capability))
     monkeypatch.setattr(torch.cuda, "_check_bf16_tensor_supported", lambda _: True)
     assert training_dtype(torch.device("cuda"), base) is precision
+
+
+@pytest.mark.parametrize(
+    "cause", ["Error 804: forward compatibility was attempted", "CUDA driver initialization failed"]
+)
+def test_any_driver_error_is_reported(monkeypatch, cause):
+    text = f"CUDA initialization: {cause} (Triggered internally at CUDAFunctions.cpp:119.)"
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: warnings.warn(text, stacklevel=1))
+    assert cause in check_device()
+    with pytest.raises(UsageError, match=cause):
+        choose_device("cuda")
+
+
+def test_gpu_beside_a_cpu_build_of_torch_is_reported(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(nvidia_driver, "has_gpu", lambda: True)
+    assert "cannot use CUDA" in check_device()
+
+
+def test_gpu_without_its_driver_library_is_reported(monkeypatch, tmp_path):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(nvidia_driver, "DRIVER_LIBRARY", "libmissing.so")
+    monkeypatch.setattr(nvidia_driver, "CONTROL_DEVICE", tmp_path)
+    assert "LD_LIBRARY_PATH" in check_device()
+
+
+@pytest.mark.parametrize(
+    "setting", [("MALLOC_TRIM_THRESHOLD_", "0"), ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=1")]
+)
+def test_users_malloc_settings_are_left_alone(monkeypatch, setting):
+    libraries = []
+    monkeypatch.setenv(*setting)
+    monkeypatch.setattr(ctypes, "CDLL", libraries.append)
+    with reuse_freed_memory():
+        assert not libraries

@@ -47,3 +47,16 @@ def test_recomputed_batchnorm_statistics_equal_one_full_batch_forward_pass(base,
     assert not network.training
     changed = {name for name in before if not np.array_equal(before[name], actual[name])}
     assert changed == {name for name in before if "running" in name}
+
+
+def test_batches_that_exceed_the_memory_are_halved(base, train_set):
+    network = build_model(base)
+    expected = run_inference(network, base, train_set.images)
+
+    def limit_memory(_network, _inputs, logits):
+        if len(logits) > 3:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    network.register_forward_hook(limit_memory)
+    outputs = run_inference(network, base, train_set.images)
+    torch.testing.assert_close(vars(outputs), vars(expected), atol=1e-4, rtol=1e-4)
