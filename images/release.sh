@@ -1,7 +1,7 @@
 #!/bin/sh
 # Publishes a version whose parts name each other, and signs them. .github/workflows/release.yaml does so for every tag.
 #
-#   image NAME [OPTION...]    builds datavector-NAME for this kind of machine, and pushes it; the options are buildah's
+#   image NAME [OPTION...]    builds datavector-NAME for this kind of machine, starts and pushes it; the options are buildah's
 #   join NAME MACHINE...      makes one image of those, and attaches a list of what is inside each
 #   charts                    packages the charts with the images' digests, and pushes them
 #   wheel                     builds the wheel, and signs the sums of all files in dist/
@@ -35,6 +35,9 @@ case $1 in
       *-gpu) set -- --target gpu "$@" ;;
     esac
     buildah build --file "Dockerfile.${name%-[cg]pu}" --tag "$image" --build-arg REVISION="$(git rev-parse HEAD)" "$@" .
+    container=$(buildah from --pull=never "$image")  # an image that does not start is not pushed
+    trap 'buildah rm "$container"; rm -r "$work"' EXIT
+    buildah run --isolation chroot "$container" -- datavector --version | grep -F "$version"
     buildah push "$image"
     ;;
   join)

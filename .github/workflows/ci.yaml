@@ -47,6 +47,8 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
           printf 'TORCH_BACKEND=\nREQUIRE_GPU_TESTS=1\n' >> "$GITHUB_ENV"  # the emulated GPU needs torch's CUDA build
+      - if: matrix.target == 'test-all' || matrix.target == 'test-oldest'  # CUDA's packages take 5.5 GB
+        run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc
       - run: make ${{ matrix.target }}
 
   e2e:
@@ -62,6 +64,7 @@ jobs:
             node: kindest/node:v1.34.0@sha256:7416a61b42b1662ca6ca89f02028ac133a309a2a30ba309614e8ec94d976dc5a
     name: e2e (Kubernetes ${{ matrix.kubernetes }})
     env:
+      KUBERNETES_VERSION: ${{ matrix.kubernetes }}  # of the API server that most tests use
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
       - uses: actions/checkout@v4

@@ -19,7 +19,7 @@ jobs:
         name: [aggregator, agent, agent-cpu]
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
         include:
-          - {name: aggregator-gpu, runner: ubuntu-24.04}  # ONNX Runtime has CUDA only on x86-64
+          - {name: aggregator-gpu, runner: ubuntu-24.04}  # onnxruntime-gpu is installed only on x86-64
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     permissions:

@@ -14,7 +14,7 @@ from datavector.errors import DataVectorError
 from datavector.utils.console import print_line
 
 GITHUB = "https://github.com/{owner}/{name}.git"
-FILES_PER_FETCH = 200  # an interruption loses at most one fetch
+FILES_PER_FETCH = 1000  # GitHub throttles by the number of requests; an interruption loses one fetch
 FETCH_SETTINGS = (
     "remote.origin.promisor=true",
     "protocol.version=2",  # lets a client ask for single objects

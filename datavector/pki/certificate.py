@@ -186,11 +186,20 @@ def load_chain_and_key(certificate: Path, key: Path) -> tuple[list[x509.Certific
 
 
 def expiry_timestamp(certificate: Path) -> float:
-    """Return the expiry of a certificate file in Unix time, or NaN if the file is unreadable."""
+    """Return in Unix time when a certificate, its chain, or its issuer in the `ca.crt` beside it expires first.
+
+    The result is NaN if a file is unreadable.
+    """
+    ca = certificate.with_name("ca.crt")
     try:
-        return load_certificates(certificate)[0].not_valid_after_utc.timestamp()
+        chain = load_certificates(certificate)
+        authorities = load_certificates(ca) if ca.exists() else []
     except CertificateError:
         return math.nan
+    expiries = [link.not_valid_after_utc for link in chain]
+    if issuer_expiries := [issuer.not_valid_after_utc for issuer in authorities if issuer.subject == chain[-1].issuer]:
+        expiries.append(max(issuer_expiries))  # a renewed CA keeps its name
+    return min(expiries).timestamp()
 
 
 def _require_usable(

@@ -1,4 +1,4 @@
-"""Deal one data set to several hospitals with unequal class mixes: the usual non-IID split (arXiv 1909.06335)."""
+"""Deal one data set to several hospitals with unequal class mixes: the usual non-IID split (arXiv 2102.02079)."""
 
 from __future__ import annotations
 

@@ -207,7 +207,7 @@ def test_agent_warns_of_expiring_certificate_and_resumes_after_renewal(
         monkeypatch.setattr(north.stop, "wait", lambda _: next(waits)() and False)
         await_certificate(north)
         poll_aggregator(north, "")
-        assert "ends" not in capsys.readouterr().out
+        assert "expire" not in capsys.readouterr().out
 
 
 def test_disabled_visits_are_logged_and_upload_no_evaluation(aggregator, poll_args, capsys):

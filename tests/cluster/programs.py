@@ -12,10 +12,11 @@ from pathlib import Path
 
 from datavector.utils.fs import locked
 
+KUBERNETES_VERSION = os.environ.get("KUBERNETES_VERSION", "1.34.3")
 PACKAGES = (
-    "kubernetes-server=1.34.3",
-    "kubernetes-node=1.34.3",
-    "kubernetes-client=1.34.3",
+    f"kubernetes-server={KUBERNETES_VERSION}",
+    f"kubernetes-node={KUBERNETES_VERSION}",
+    f"kubernetes-client={KUBERNETES_VERSION}",
     "etcd=3.4.16",
     "coredns=1.8.4",
     "kubernetes-helm=3.19.0",

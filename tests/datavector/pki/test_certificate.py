@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -10,10 +11,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import CertificateError, UsageError
-from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_reader
+from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_reader, issue_releases
 from datavector.pki.certificate import (
     Identity,
     days_until,
+    expiry_timestamp,
     load_certificates,
     load_key,
     parse_certificate,
@@ -144,3 +146,10 @@ def test_missing_or_invalid_pem_file_is_rejected(ca_folder, tmp_path, part):
 def test_certificate_without_uri_san_is_rejected(ca_folder):
     with pytest.raises(CertificateError, match="URI SAN"):
         parse_certificate((ca_folder / "ca.crt").read_bytes())
+
+
+def test_signing_certificate_expires_with_its_ca(tmp_path, monkeypatch):
+    monkeypatch.setattr("datavector.pki.authority.CA_VALIDITY_DAYS", 10)
+    init_authority(tmp_path)
+    days = (expiry_timestamp(issue_releases(tmp_path, days=100)) - time.time()) / 86_400
+    assert round(days) == 10
