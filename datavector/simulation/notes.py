@@ -8,13 +8,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from datavector.artifacts.reference_images import load_reference
-from datavector.data.checks.pixels import (
-    MIN_DUPLICATE_CORRELATION,
-    MIN_SIMILAR_CORRELATION,
-    compute_signatures,
-    concatenate_signatures,
-    find_nearest_neighbours,
-)
+from datavector.data.checks.pixels import compute_signatures, concatenate_signatures
+from datavector.data.checks.similarity import MIN_DUPLICATE_CORRELATION, MIN_SIMILAR_CORRELATION
 from datavector.simulation.deal import patient_id
 from datavector.simulation.federation import Federation
 from datavector.utils.console import format_list
@@ -56,7 +51,7 @@ def _notes_on_copies(federation: Federation) -> Iterator[str]:
     if is_copy.any():
         yield f"{is_copy.sum()} of the {len(test)} test images have the same pixels as a training image"
     training = np.arange(len(test), len(signatures.digests))
-    _, correlations = find_nearest_neighbours(signatures, np.flatnonzero(~is_copy), training)
+    _, correlations = signatures.similarity.nearest(np.flatnonzero(~is_copy), training)
     # In cases, normal slices of different patients look alike.
     threshold = MIN_DUPLICATE_CORRELATION if federation.base.classes.is_case_level else MIN_SIMILAR_CORRELATION
     near_copies = np.count_nonzero(correlations >= threshold)

@@ -14,6 +14,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remark_type import Remark, severity_for
+from datavector.data.checks.similarity import MIN_SIMILAR_CORRELATION, SimilarityIndex
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
@@ -22,23 +23,15 @@ from datavector.utils.console import ProgressCallback, format_count
 
 HISTOGRAM_BINS = 32
 THUMBNAIL_SIZE = 32  # pixels; images are compared as greyscale thumbnails
-# Images whose edges correlate at least this much are near-duplicates. Among 4,773 skin lesions, no two images of
-# different people reach it; among 2,870 brain slices, 334 do, all of them neighbouring slices. Noisy views of one image
-# reach 0.87 or more.
-MIN_SIMILAR_CORRELATION = 0.9
-# Images that correlate at least this much are one image saved twice. JPEG copies of lesions and slices reach 0.99.
-# Among the 2,870 slices, 59 reach this threshold, nearly all of them copies.
-MIN_DUPLICATE_CORRELATION = 0.98
-SKETCH_LENGTH = 128  # dimensions of a sketch, which is a random projection of an image's edges
-SKETCH_ERROR = 0.05  # three standard deviations of a correlation estimated from sketches
 # An image also counts as constant if it is at least this bright and varies by at most this many grey levels, like the
 # empty glass of a microscope slide. The smoothest of 7,643 lesions and brain slices spans 24 levels. Darker images may
 # show something within a few levels, so they must be exactly constant.
 MIN_GLASS_LEVEL = 180
 MAX_GLASS_RANGE = 6
+MAX_FRAME_LEVEL = 40  # pixels up to this grey level may belong to a black frame or its edge
+MIN_CONTENT_SHARE = 0.25  # an image with fewer bright pixels is dark, and all but pure black is its content
 MAX_WHITE_FRACTION = 0.5  # an image with a larger fraction of white pixels is reported
 MAX_QUERY_IMAGES = 20_000  # larger sets are subsampled for the near-duplicate search
-COMPARISON_BATCH_SIZE = 256  # images
 
 
 @dataclass(frozen=True)
@@ -55,7 +48,7 @@ class ImageSignatures:
     thumbnails: NDArray[np.uint8]
     histograms: NDArray[np.float32]
 
-    @property
+    @cached_property
     def is_constant(self) -> NDArray[np.bool_]:
         """Whether each image is a single colour, ignoring black margins and the noise of a slide's empty glass."""
         thumbnails = self.thumbnails.reshape(-1, THUMBNAIL_SIZE * THUMBNAIL_SIZE)
@@ -66,21 +59,23 @@ class ImageSignatures:
         is_flat: NDArray[np.bool_] = (spread == 0) | (
             (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
         )
-        return is_flat
+        return is_flat | _is_blank_field(self.thumbnails)
 
     @cached_property
-    def sketches(self) -> NDArray[np.float32]:
-        """Random projections of the images' edges, shape (images, SKETCH_LENGTH), for fast comparison.
+    def similarity(self) -> SimilarityIndex:
+        return SimilarityIndex(self.thumbnails, self.digests)
 
-        Random projections approximately preserve correlations (Johnson-Lindenstrauss lemma).
-        """
-        rng = np.random.default_rng(0)
-        projection = rng.normal(size=(2 * THUMBNAIL_SIZE * (THUMBNAIL_SIZE - 1), SKETCH_LENGTH)).astype(np.float32)
-        blocks = (
-            self.thumbnails[start : start + COMPARISON_BATCH_SIZE]
-            for start in range(0, len(self.thumbnails), COMPARISON_BATCH_SIZE)
-        )
-        return np.concatenate([_l2_normalize(_edges(block) @ projection) for block in blocks])
+
+def _is_blank_field(thumbnails: NDArray[np.uint8]) -> NDArray[np.bool_]:
+    """Whether each image is one colour within a black frame, such as a round field, apart from the frame's edge."""
+    is_inside = thumbnails > MAX_FRAME_LEVEL
+    is_inside = is_inside[:, :-2] & is_inside[:, 1:-1] & is_inside[:, 2:]
+    is_inside = is_inside[:, :, :-2] & is_inside[:, :, 1:-1] & is_inside[:, :, 2:]
+    centre = thumbnails[:, THUMBNAIL_SIZE // 2, THUMBNAIL_SIZE // 2, None, None]
+    has_centre_colour = (thumbnails[:, 1:-1, 1:-1] == centre).all(axis=(1, 2), where=is_inside)
+    share = is_inside.mean(axis=(1, 2))
+    has_hole = np.diff(is_inside, axis=2, prepend=False, append=False).sum(axis=2).max(axis=1) > 2
+    return np.asarray(has_centre_colour & ~has_hole & (share > 0.5) & (share < 1))
 
 
 def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = lambda *_: None) -> ImageSignatures:
@@ -94,10 +89,17 @@ def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = l
         grey = Image.fromarray(pixels).convert("L")
         histograms[index] = np.reshape(grey.histogram(), (HISTOGRAM_BINS, -1)).sum(axis=1) / (grey.width * grey.height)
         thumbnails[index] = np.asarray(
-            grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=grey.getbbox())
+            grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=_content_box(grey))
         )
         progress(index + 1, len(images))
     return ImageSignatures(digests, thumbnails, histograms)
+
+
+def _content_box(grey: Image.Image) -> tuple[int, int, int, int] | None:
+    """Return the box within the black margins. A JPEG's ringing in them must not move it, or copies would not align."""
+    pixels = np.asarray(grey)
+    is_content = pixels > pixels.max() // 5
+    return Image.fromarray(is_content).getbbox() if is_content.mean() > MIN_CONTENT_SHARE else grey.getbbox()
 
 
 def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
@@ -167,9 +169,7 @@ def check_pixels(
     )
     if classes.is_case_level:  # normal slices of different patients look alike
         return remarks
-    remarks += (
-        [] if classes.is_multilabel else _check_similar_with_other_label(records, signatures, non_constant, allowed)
-    )
+    remarks += [] if classes.is_multilabel else _check_similar_with_other_label(records, signatures, non_constant)
     return [*remarks, *_check_near_duplicates(records, signatures, non_constant)]
 
 
@@ -277,39 +277,24 @@ def _check_duplicates(
 
 
 def _check_similar_with_other_label(
-    records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
+    records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp]
 ) -> list[Remark]:
-    """Find near-duplicates with different labels.
-
-    They are a fault if one image was saved twice with two labels, and either both copies belong to one patient, or
-    more than the fraction `allowed` of all images is affected.
-    """
+    """Find near-duplicates with different labels. Similarity is a guess, so it never refuses a dataset."""
     labels = np.array([records[index].label for index in non_constant])
-    similar_pairs = list[tuple[float, ImageRecord, ImageRecord]]()
+    similar_pairs = list[tuple[ImageRecord, ImageRecord]]()
     for label in np.unique(labels):
         queries = _subsample(non_constant[labels == label])
         # `labels > label` compares each pair of classes only once.
-        neighbours, correlations = find_nearest_neighbours(signatures, queries, non_constant[labels > label])
+        neighbours, correlations = signatures.similarity.nearest(queries, non_constant[labels > label])
         matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
-        similar_pairs += [
-            (correlations[match], records[queries[match]], records[neighbours[match]]) for match in matches
-        ]
+        similar_pairs += [(records[queries[match]], records[neighbours[match]]) for match in matches]
     if not similar_pairs:
         return []
-    duplicate_pairs = [pair for correlation, *pair in similar_pairs if correlation >= MIN_DUPLICATE_CORRELATION]
-    is_same_patient = any(first.group and first.group == second.group for first, second in duplicate_pairs)
-    severity = severity_for(
-        len({record for pair in duplicate_pairs for record in pair}), len(records), 0 if is_same_patient else allowed
-    )
     text = (
         f"{format_count(len(similar_pairs), 'image looks', 'images look')} nearly like one with another label. If "
         "both show the same, only one label can be true: correct or remove it."
     )
-    return [
-        Remark(
-            severity, "two labels, nearly the same", text, tuple((first, second) for _, first, second in similar_pairs)
-        )
-    ]
+    return [Remark("warning", "two labels, nearly the same", text, tuple(similar_pairs))]
 
 
 def _subsample(indices: NDArray[np.intp]) -> NDArray[np.intp]:
@@ -331,7 +316,7 @@ def _check_near_duplicates(
         queries = non_constant[held_out]
         candidates = non_constant[~held_out]
     queries = _subsample(queries)
-    neighbours, correlations = find_nearest_neighbours(signatures, queries, candidates)
+    neighbours, correlations = signatures.similarity.nearest(queries, candidates)
     matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
     if not len(matches):
         return []
@@ -350,53 +335,6 @@ def _check_near_duplicates(
     pairs = {tuple(sorted((queries[index], neighbours[index]))): None for index in matches}
     examples = tuple((records[first], records[second]) for first, second in pairs)
     return [Remark("warning", "nearly the same", text, examples)]
-
-
-def find_nearest_neighbours(
-    signatures: ImageSignatures, queries: NDArray[np.intp], candidates: NDArray[np.intp]
-) -> tuple[NDArray[np.intp], NDArray[np.float32]]:
-    """Find each query image's most similar candidate, and their correlation.
-
-    Images are compared by the edges of their thumbnails, which brightness, contrast and compression hardly change.
-    Sketches find the nearest neighbour; only the correlation with that one is computed exactly.
-
-    Args:
-        queries: image indices.
-        candidates: the indices to search. An image never matches itself or its exact duplicates.
-    Returns:
-        Indices and correlations, each of shape (queries,). The correlation is -1 if no candidate comes close to
-        MIN_SIMILAR_CORRELATION.
-    """
-    neighbours = np.zeros(len(queries), np.intp)
-    correlations = np.full(len(queries), -1, np.float32)
-    if not len(candidates):
-        return neighbours, correlations
-    candidate_sketches = signatures.sketches[candidates].T
-    for start in range(0, len(queries), COMPARISON_BATCH_SIZE):
-        block = queries[start : start + COMPARISON_BATCH_SIZE]
-        estimates = signatures.sketches[block] @ candidate_sketches
-        estimates[signatures.digests[block][:, None] == signatures.digests[candidates]] = -1
-        best = estimates.argmax(axis=1)
-        promising = np.flatnonzero(estimates.max(axis=1) >= MIN_SIMILAR_CORRELATION - SKETCH_ERROR)
-        neighbours[start : start + COMPARISON_BATCH_SIZE] = candidates[best]
-        correlations[start + promising] = (
-            _edges(signatures.thumbnails[block[promising]]) * _edges(signatures.thumbnails[candidates[best[promising]]])
-        ).sum(axis=1)
-    return neighbours, correlations
-
-
-def _edges(thumbnails: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return L2-normalized differences of adjacent pixels: shape (images, 2 x size x (size - 1))."""
-    grey = thumbnails.astype(np.float32)
-    differences = (
-        np.diff(grey, axis=axis).reshape(len(grey), THUMBNAIL_SIZE * (THUMBNAIL_SIZE - 1)) for axis in (1, 2)
-    )
-    return _l2_normalize(np.concatenate(list(differences), axis=1))
-
-
-def _l2_normalize(rows: NDArray[np.float32]) -> NDArray[np.float32]:
-    scaled: NDArray[np.float32] = rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), np.float32(1e-6))
-    return scaled
 
 
 def _is_held_out(record: ImageRecord) -> bool:
