@@ -79,6 +79,7 @@ def check_images(
     ] = None,
     names: Annotated[bool, typer.Option("--names", help="Print file names, which may contain patient names.")] = False,
     device: DeviceOption = None,
+    assignments: SetOption = None,
 ) -> None:
     """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
     # "several" is the older name of "multilabel". `pictures` is the maximum number of images that share one label.
@@ -93,7 +94,8 @@ def check_images(
     overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank, "training.device": device}
     from agent.settings import PLACEHOLDER_CONNECTION
 
-    settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
+    given = {name: value for name, value in overrides.items() if value}
+    settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_assignments(assignments))
     data_settings = settings.require_data()
     from datavector.data import require_manifest_size
 
@@ -116,6 +118,7 @@ def check_images(
         page=page,
         table=table,
         state=StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None,
+        min_patients=settings.visits.smallest_class,
         **preprocessing,
     )
     if result.verdict == "not fit":

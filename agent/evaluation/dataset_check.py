@@ -54,6 +54,7 @@ def run_check(
     page: Path | None = None,
     table: Path | None = None,
     state: StateFolder | None = None,
+    min_patients: int = 1,
     **preprocessing: Unpack[InputOptions],
 ) -> CheckResult:
     """Check the images, print the results, and optionally write the HTML and CSV reports.
@@ -66,6 +67,7 @@ def run_check(
         page: the HTML report to write.
         table: the CSV report to write.
         state: the agent's folder, whose training history keeps patients out of the test split.
+        min_patients: the setting `visits.smallest_class`.
         preprocessing: pixel value type, window and percentiles.
     """
     if table:
@@ -86,13 +88,16 @@ def run_check(
         input_spec,
         split=partial(split_for_training, data=data, seed=training.seed, recipe=recipe, state=state),
         max_unusable=data.max_corrupt,
+        min_patients=min_patients,
     )
     print_results(result)
+    if result.summary and not effective_classes:
+        print(result.summary.classes.describe())
     if result.summary and result.decode_report and result.verdict != "not fit":
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         try:
             result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
-            condition = "" if readable.can_train(min_patients=1) else "with enough images of each class, "
+            condition = "" if readable.can_train(min_patients) else "with enough images of each class, "
             print(f"{condition}training here takes {result.costs}")
         except GpuBusy as error:  # says nothing about the images
             print(f"the time of training is not estimated: {error}")

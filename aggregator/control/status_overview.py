@@ -169,6 +169,9 @@ def _hospital_rows(
             contributions[name].append(f"{policy}: {_describe_contribution(version, name, unit)}")
         for name in sorted({guest.hospital for guest in version.spec.guests}):
             contributions[name].append(f"{policy}: feature statistics as a guest")
+        evaluators = version.status.evaluation.hospitals if version.status.evaluation else {}
+        for name in evaluators.keys() - set(version.hospitals):
+            contributions[name].append(f"{policy}: evaluation only")
     return [
         Hospital(name, "; ".join(contributions[name]), "; ".join(_hospital_notes(uploads[name], served.values())))
         for name in sorted({*uploads, *contributions})

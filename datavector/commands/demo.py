@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, PixelValues, app
+from datavector.errors import DataVectorError
 
 
 def _warn_about_controls(requested: bool) -> None:
@@ -69,4 +70,9 @@ def demo(
     from datavector.demo.story import run_demo  # torch takes seconds to import
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes
-    run_demo(options, user_images)
+    try:
+        run_demo(options, user_images)
+    except (DataVectorError, OSError):
+        if any(output.glob("*")):
+            typer.echo(f"The demo does not resume: remove {output} before you run it again.", err=True)
+        raise

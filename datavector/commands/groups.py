@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -86,6 +87,13 @@ ImagesPerCaseOption = Annotated[
         min=1, help="Maximum images per case, such as the slices of a study with one label; 1 for image-level labels."
     ),
 ]
+ModelArgOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=VALUE",
+        help="Argument of a timm model that the weights' config.json lacks, such as reg_tokens=4; may be repeated.",
+    ),
+]
 UncertainOption = Annotated[
     Literal["", "unknown", "yes", "no"], typer.Option(help="Multi-label only: what -1 means in the manifest.")
 ]
@@ -117,6 +125,18 @@ def parse_assignments(assignments: list[str] | None, flag: str = "--set") -> dic
             raise UsageError(f"{flag} {assignment} gives no value", remedy=f"write {flag} NAME=VALUE")
         values[name] = value
     return values
+
+
+def parse_model_args(assignments: list[str] | None) -> dict[str, Any]:
+    return {name: _parse_literal(text) for name, text in parse_assignments(assignments, "--model-arg").items()}
+
+
+def _parse_literal(text: str) -> object:
+    """Parse a number or a boolean. Anything else is a string."""
+    try:
+        return json.loads(text.lower())
+    except ValueError:
+        return text
 
 
 TLS_FLAGS = {"--certificate": "tls.certificate", "--key": "tls.key", "--ca": "tls.ca"}

@@ -16,6 +16,7 @@ from datavector.commands.groups import (
     DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
+    ModelArgOption,
     OutputOption,
     PercentilesOption,
     PixelValues,
@@ -26,6 +27,7 @@ from datavector.commands.groups import (
     app,
     base_app,
     parse_assignments,
+    parse_model_args,
     resolve_signature_ca,
 )
 from datavector.errors import DataError, ReleaseError, UsageError
@@ -58,13 +60,7 @@ def base_create(
             "architecture's published weights; random weights for torchvision's."
         ),
     ] = None,
-    model_arg: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME=VALUE",
-            help="Argument of a timm model that the weights' config.json lacks, such as reg_tokens=4; may be repeated.",
-        ),
-    ] = None,
+    model_arg: ModelArgOption = None,
     licence: Annotated[str, typer.Option(help="Licence of the weights. Default: from their model card.")] = "",
     name: Annotated[str | None, typer.Option(help="Name that policies refer to. Default: the architecture.")] = None,
     size: Annotated[int | None, typer.Option(help="Side of the network's square input, in pixels.")] = None,
@@ -138,7 +134,7 @@ def base_create(
         name=name,
         size=size,
         blocks=blocks,
-        model_args={key: _parse_literal(text) for key, text in parse_assignments(model_arg, "--model-arg").items()},
+        model_args=parse_model_args(model_arg),
         manifest_options=ManifestOptions(
             classes=Classes(is_multilabel=labels != "one", pictures=pictures),
             uncertain=uncertain,
@@ -171,14 +167,6 @@ def base_create(
         typer.echo(f"warning: {base.origin.licence_warning}", err=True)
     typer.echo(describe_head_disclosure(base), err=True)
     typer.echo(base.digest)
-
-
-def _parse_literal(text: str) -> object:
-    """Parse a number or a boolean. Anything else is a string."""
-    try:
-        return json.loads(text.lower())
-    except ValueError:
-        return text
 
 
 @base_app.command("graph")

@@ -10,15 +10,19 @@ import typer
 
 from datavector.commands.groups import (
     ANYWHERE_PANEL,
+    BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
+    ModelArgOption,
     PercentilesOption,
     PixelValues,
     SetOption,
+    UncertainOption,
     WindowOption,
     app,
     parse_assignments,
+    parse_model_args,
 )
 
 IMAGES = "Images"
@@ -90,6 +94,7 @@ def simulate(
     base: Annotated[Path | None, _option(BASE_MODEL, "An existing base model, instead of the options below.")] = None,
     architecture: Annotated[str | None, _option(BASE_MODEL, "Network. Default: dinov2_small.")] = None,
     weights: Annotated[str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or hub page.")] = None,
+    model_arg: ModelArgOption = None,
     size: Annotated[int | None, _option(BASE_MODEL, "Side of the square input, in pixels.")] = None,
     blocks: Annotated[int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)] = None,
     mirror: Annotated[
@@ -103,6 +108,8 @@ def simulate(
     percentiles: PercentilesOption = None,
     labels: LabelsOption = "one",
     pictures: ImagesPerCaseOption = 1,
+    uncertain: UncertainOption = "",
+    blank: BlankOption = "",
 ) -> None:
     """Try federated learning on your images, in one process: print the merged model beside its baselines."""
     from datavector.simulation.api import simulate as run_simulation
@@ -110,6 +117,7 @@ def simulate(
     network: dict[str, Any] = {
         "architecture": architecture,
         "weights": weights,
+        "model_args": parse_model_args(model_arg) or None,
         "size": size,
         "blocks": blocks,
         "mirror": mirror,
@@ -118,6 +126,7 @@ def simulate(
         "window": window,
         "percentiles": percentiles,
     }
+    shortcuts = {"training.device": device, "data.uncertain": uncertain, "data.blank": blank}
     result = run_simulation(
         data,
         test=test,
@@ -137,7 +146,7 @@ def simulate(
         epochs=epochs,
         seed=seed,
         config=config,
-        settings=({"training.device": device} if device else {}) | parse_assignments(settings),
+        settings={name: value for name, value in shortcuts.items() if value} | parse_assignments(settings),
         base=base,
         labels="one" if labels == "one" else "multilabel",
         pictures=pictures,

@@ -120,9 +120,9 @@ class ImageDataset:
         """Raise DataError if a label is not one of `classes`."""
         require_known_labels(self.records, self.classes)
 
-    def summary(self) -> DataSummary:
+    def summary(self, min_patients: int = 1) -> DataSummary:
         """Count the records and run the checks that need no decoding."""
-        return summarise(self.records, self.classes, self.source)
+        return summarise(self.records, self.classes, self.source, min_patients)
 
     def with_splits(
         self,

@@ -272,15 +272,16 @@ def _choose_test_set(
 
     A class for which this gives fewer than MIN_TEST_PATIENTS_PER_CLASS patients contributes none.
     """
-    training_patients = {_patient_key(record) for record in candidates if was_trained_on(record)}
+    keys = patient_keys(candidates)
+    training_patients = {key for record, key in zip(candidates, keys, strict=True) if was_trained_on(record)}
     sort_key = cache(partial(_shuffle_key, 0))
     chosen = set[str]()
-    for patients in _patients_by_class(candidates):
+    for patients in _patients_by_class(candidates, keys):
         count = math.floor(fraction * len(patients) + 0.5)
         eligible = sorted(patients - training_patients, key=lambda name: sort_key(f"test\0{name}"))[:count]
         if len(eligible) >= MIN_TEST_PATIENTS_PER_CLASS:
             chosen.update(eligible)
-    return {record for record in candidates if _patient_key(record) in chosen}
+    return {record for record, key in zip(candidates, keys, strict=True) if key in chosen}
 
 
 def sufficient_test_fraction(records: Sequence[ImageRecord], max_fraction: float) -> float:
@@ -288,25 +289,34 @@ def sufficient_test_fraction(records: Sequence[ImageRecord], max_fraction: float
 
     All classes get the same fraction, or accuracy and predictive values would be those of another class mix.
     """
-    class_sizes = [len(patients) for patients in _patients_by_class(records)]
+    keys = patient_keys(records)
+    class_sizes = [len(patients) for patients in _patients_by_class(records, keys)]
     testable_sizes = [size for size in class_sizes if max_fraction * size + 0.5 >= MIN_TEST_PATIENTS_PER_CLASS]
     if not testable_sizes:
         return max_fraction
-    for_total = SUFFICIENT_TEST_PATIENTS / len({*map(_patient_key, records)})
+    for_total = SUFFICIENT_TEST_PATIENTS / len(set(keys))
     return min(max_fraction, max(for_total, SUFFICIENT_TEST_PATIENTS_PER_CLASS / min(testable_sizes)))
 
 
-def _patients_by_class(records: Iterable[ImageRecord]) -> Iterable[set[str]]:
+def _patients_by_class(records: Iterable[ImageRecord], keys: Iterable[str]) -> Iterable[set[str]]:
     patients: defaultdict[str, set[str]] = defaultdict(set)
-    for record in records:
+    for record, key in zip(records, keys, strict=True):
         for label in record.labels:
-            patients[label].add(_patient_key(record))
+            patients[label].add(key)
     return patients.values()
 
 
-def _patient_key(record: ImageRecord) -> str:
-    """Return the patient ID, else the study, else the file name (last, as it may repeat in every study)."""
-    return record.group or record.study or record.path.name
+def patient_keys(records: Sequence[ImageRecord], *, min_path_parts: int = 1) -> list[str]:
+    """Return each record's patient ID, else its study, else the shortest end of its path that no other file has."""
+    ambiguous = {record.path for record in records if not (record.group or record.study)}
+    ends: dict[Path, str] = {}
+    length = min_path_parts
+    while ambiguous:
+        ends |= {path: "/".join(path.parts[-length:]) for path in ambiguous}
+        counts = Counter(ends[path] for path in ambiguous)
+        ambiguous = {path for path in ambiguous if counts[ends[path]] > 1}
+        length += 1
+    return [record.group or record.study or ends[record.path] for record in records]
 
 
 def _choose_validation_set(

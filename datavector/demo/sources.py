@@ -10,10 +10,12 @@ import numpy as np
 
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageRecord, ManifestOptions
+from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
 from datavector.errors import UsageError
+from datavector.labels import Classes
 from datavector.simulation.partition import hospital_names, notes_on_names
 from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
@@ -81,6 +83,8 @@ def divide_manifest(
         max_images: limits each hospital's training images, and its held-out images. `seed` draws the sample.
     """
     rows = read_manifest(path, ManifestOptions())
+    spellings = Spellings.most_frequent(record.label for record, _ in rows)
+    rows = [(spellings.respell(record), row) for record, row in rows]
     records_by_value = by_column(rows, column)
     reference = [record for record in records_by_value.get(aggregator_value, ()) if record.split != "test"]
     if aggregator_value and not reference:
@@ -115,7 +119,11 @@ def divide_manifest(
         held_out = [record for record in records_by_value[value] if record.split == "test"]
         hospitals[names[value]] = [*records, *_sample(held_out, max_images, seed)]
     classes = tuple(sorted({record.label for record, _ in rows}))
-    notes = [*_notes_on_left_out(single_class_hospitals, surplus_hospitals), *notes_on_names(names)]
+    notes = [
+        Classes(classes).describe(),
+        *_notes_on_left_out(single_class_hospitals, surplus_hospitals),
+        *notes_on_names(names),
+    ]
     return DemoImages(classes, reference, hospitals, test, notes)
 
 

@@ -34,7 +34,7 @@ from datavector.labels import (
 from datavector.release import FINDING_THRESHOLD
 from datavector.utils.console import format_count
 from datavector.utils.fs import read_text, reject_newer_format, write_json
-from datavector.utils.names import normalize_name
+from datavector.utils.names import normalize_label
 
 FORMAT = "datavector-frequencies/1"
 MAX_PATIENTS = 10**9  # per class
@@ -141,9 +141,9 @@ class Prevalence:
 
     def _matched_to(self, classes: Classes, path: Path) -> Prevalence:
         """Return a copy with the model's own spelling of each class. Raise UsageError if the classes do not match."""
-        spellings = {normalize_name(label, r"\s"): label for label in classes}
+        spellings = {normalize_label(label): label for label in classes}
         labels = [
-            label if label in classes else spellings.get(normalize_name(label, r"\s"), label) for label in self.patients
+            label if label in classes else spellings.get(normalize_label(label), label) for label in self.patients
         ]
         if unknown := sorted({*labels} - {*classes}):
             fault = f"name {unknown[0]!r}, which is no class of the model"

@@ -14,7 +14,7 @@ from datavector.release.population import counted_noun, separation_warning
 from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import normalize_name
+from datavector.utils.names import normalize_label
 
 MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
@@ -42,8 +42,8 @@ def headline(release: ReleaseInfo) -> Headline:
     if not untrained:
         return summary
     text = f"{describe_untrained(untrained)}. {summary.text}"
-    critical = normalize_name(release.get("about", {}).get("critical", ""))
-    if label := next((label for label in untrained if normalize_name(label) == critical), None):
+    critical = normalize_label(release.get("about", {}).get("critical", ""))
+    if label := next((label for label in untrained if normalize_label(label) == critical), None):
         return Headline("bad", f"The model cannot detect {label}", text)
     return Headline("bad" if summary.kind == "bad" else "warn", summary.title, text)
 
@@ -58,7 +58,7 @@ def _evaluation_headline(release: ReleaseInfo) -> Headline:
     by_class = outcomes(release)
     # Use the model's spelling of the critical class, which the operator typed by hand.
     critical = next(
-        (label for label in release["classes"] if normalize_name(label) == normalize_name(critical)), critical
+        (label for label in release["classes"] if normalize_label(label) == normalize_label(critical)), critical
     )
     present = [outcome for outcome in by_class if outcome.patients]
     if not present:

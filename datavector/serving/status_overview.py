@@ -65,7 +65,7 @@ class Hospital:
 
     name: str
     taught: str = ""
-    note: str = "has sent nothing yet"
+    note: str = "has sent no vector yet"
     seen: str | None = None
 
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
@@ -116,6 +117,7 @@ def simulate(
     with _output_folder(folder):
         work = folder / "work"
         inputs = {
+            "DataVector version": version("datavector").split(".")[:2],  # a minor version may change the method
             "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": pictures},
             "pretrained weights": workspace.weights_digests(network.get("weights")),
             "settings": agent.model_dump(

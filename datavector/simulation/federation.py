@@ -236,7 +236,9 @@ class Federation:
         if not aggregator.releases:
             raise NoModel(
                 "; ".join((*notes, "fewer than two vectors are left to merge")),
-                remedy="check the hospitals' images with `datavector check`",
+                remedy="leave out --epochs, which turns off the minimum of steps that small hospitals need"
+                if self.settings.training.epochs
+                else "check the hospitals' images with `datavector check`",
             )
         provisional = aggregator.releases[-1]
         provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]

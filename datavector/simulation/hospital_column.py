@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from datavector.data import ImageRecord
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MISSING_VALUES, fold_case, normalize_name
+from datavector.utils.names import MISSING_VALUES, fold_case, normalize_label
 
 HOSPITAL_COLUMN = "hospital"
-WHOLE_NUMBER = re.compile(r"0*(\d+)(?:[.,]0+)?")  # as spreadsheets and pandas rewrite it
 
 
 def hospital_cell(record: ImageRecord) -> str:
@@ -21,10 +19,7 @@ def hospital_cell(record: ImageRecord) -> str:
 
 def hospital_key(value: str) -> str:
     """Return what all spellings of a hospital have in common; "" for an empty cell, such as NA."""
-    if fold_case(value) in MISSING_VALUES:
-        return ""
-    number = WHOLE_NUMBER.fullmatch(value)
-    return number[1] if number else normalize_name(value)
+    return "" if fold_case(value) in MISSING_VALUES else normalize_label(value)
 
 
 def group_by_hospital(records: Iterable[ImageRecord]) -> tuple[dict[str, list[ImageRecord]], list[str]]:

@@ -14,15 +14,14 @@ from pathlib import Path
 from agent.settings import AgentSettings
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
-from datavector.data.index.loader import WHITESPACE
-from datavector.data.records import MIN_TEST_PATIENTS_PER_CLASS, OTHER_LABELS_KEY
+from datavector.data.index.label_spelling import Spellings
+from datavector.data.records import MIN_TEST_PATIENTS_PER_CLASS, OTHER_LABELS_KEY, count_classes, patient_keys
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.simulation.deal import deal_patients, patient_id
 from datavector.simulation.hospital_column import HOSPITAL_COLUMN, group_by_hospital, hospital_cell, hospital_key
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.log import printable
-from datavector.utils.names import normalize_name
 
 DEFAULT_SKEW = 0.5
 TEST_SHARE = 0.2  # of the patients of each class, if there are no test images and `data.test` is 0
@@ -107,8 +106,9 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
             remedy=f"remove it there, and give --hospital-column {options.columns[HOSPITAL_COLUMN]!r}",
         )
     by_hospital, column_notes = _read_by_hospital(sources, options)
-    test = [] if sources.test is None else _read_test_set(sources.test, sources.hospital_column, options)
-    reference = [] if sources.aggregator is None else [*_read(sources.aggregator, options)]
+    test = [] if sources.test is None else _read_shared(sources.test, sources.hospital_column, options)
+    test = [record for record in test if record.split == "test"] or test
+    reference = [] if sources.aggregator is None else _read_shared(sources.aggregator, sources.hospital_column, options)
     if not options.classes:  # otherwise the labels are spelled like the classes already
         _unify_spellings([*by_hospital.values(), test, reference])
     if not test:
@@ -127,6 +127,8 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
     training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
     _require_disjoint(training, test)
     classes = options.classes or ImageDataset(training, options.classes).observed_classes
+    if not options.classes:
+        print_line(classes.describe())
     with prefix_data_errors("test set"):
         ImageDataset(test, classes).require_known_labels()
     notes = [*_notes_on_patients(hospitals, training, test), *column_notes, *notes_on_names(names)]
@@ -152,13 +154,12 @@ def _read(source: Path, options: ManifestOptions) -> ImageDataset:
     return images
 
 
-def _read_test_set(source: Path, hospital_column: str | None, options: ManifestOptions) -> list[ImageRecord]:
-    """Read the images that a source marks as test images, or all of them if it marks none."""
+def _read_shared(source: Path, hospital_column: str | None, options: ManifestOptions) -> list[ImageRecord]:
+    """Read the test set or the aggregator's images, with their hospital column if they have one."""
     try:
-        records = [*_read(source, replace(options, subgroup_columns=(hospital_column or HOSPITAL_COLUMN,)))]
+        return [*_read(source, replace(options, subgroup_columns=(hospital_column or HOSPITAL_COLUMN,)))]
     except UsageError:  # it need not name hospitals; any other error comes again
-        records = [replace(record, subgroups={}) for record in _read(source, options)]
-    return [record for record in records if record.split == "test"] or records
+        return [replace(record, subgroups={}) for record in _read(source, options)]
 
 
 def _read_by_hospital(sources: Sources, options: ManifestOptions) -> tuple[dict[str, list[ImageRecord]], list[str]]:
@@ -186,12 +187,10 @@ def _read_by_hospital(sources: Sources, options: ManifestOptions) -> tuple[dict[
 
 
 def _unify_spellings(sources: Sequence[list[ImageRecord]]) -> None:
-    """Give labels that differ only in capitalisation or white space their most frequent spelling, in place."""
-    counts = Counter(label for records in sources for record in records for label in record.labels)
-    most_frequent = {normalize_name(label, WHITESPACE): label for label, _ in reversed(counts.most_common())}
-    spellings = {label: most_frequent[normalize_name(label, WHITESPACE)] for label in counts}
+    """Give each label its most frequent spelling, in place."""
+    spellings = Spellings.most_frequent(label for records in sources for record in records for label in record.labels)
     for records in sources:
-        records[:] = [replace(record, labels=tuple(spellings[label] for label in record.labels)) for record in records]
+        records[:] = map(spellings.respell, records)
 
 
 def _source_names(paths: Sequence[Path]) -> list[str]:
@@ -209,14 +208,16 @@ def _hold_out_patients(
     """Mark a share of each class's patients as "test"."""
     # Without a patient ID the study or file stands for the patient. Hospitals and folders may number their files alike.
     pooled = [
-        replace(record, group=record.group or f"{name}/{record.study or '/'.join(record.path.parts[-2:])}")
+        replace(record, group=record.group or f"{name}/{key}")
         for name, records in by_hospital.items()
-        for record in records
+        for record, key in zip(records, patient_keys(records, min_path_parts=2), strict=True)
     ]
     divided = ImageDataset(pooled, classes).with_splits(validation=0, seed=0, test=share)
     held_out = {record.image_refs for record in divided.subset("test")}
-    if not held_out:
-        patients = Counter(label for label, _ in {(record.label, record.group) for record in pooled})
+    if not classes.have_contrast(count_classes(divided.subset("test"))):
+        patients = Counter(
+            label for label, _ in {(label, record.group) for record in pooled for label in record.labels}
+        )
         class_sizes = [f"{label!r} has {format_count(count, 'patient')}" for label, count in sorted(patients.items())]
         raise DataError(
             f"{format_count(len(pooled), classes.unit)} are too few to hold out test patients: "

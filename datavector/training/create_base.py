@@ -15,6 +15,7 @@ import torch
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
 from datavector.backbones.factory import NetworkOptions, build_model, create_base
 from datavector.data import ManifestOptions, is_no_finding_label
+from datavector.data.index.label_spelling import require_legible
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.release.export import OPSET, write_graph
@@ -27,7 +28,7 @@ from datavector.training.warm_start import (
     warm_start_settings,
 )
 from datavector.utils.console import format_count, print_line, progress
-from datavector.utils.fs import read_text
+from datavector.utils.fs import read_text_and_guess
 
 
 def create_and_warm_start(
@@ -133,6 +134,10 @@ def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOp
         classes = multilabel_classes(classes, pictures=classes.pictures)
     if images is not None:
         dataset = read_labelled_images(images, replace(options, classes=classes))
+        for note in dataset.notes:
+            print_line(f"{images}: {note}")
+        if not classes:
+            print_line(dataset.observed_classes.describe())
         return classes or dataset.observed_classes
     if not classes:
         raise UsageError("no classes are given", remedy="give --images with labelled images, or --classes with a file")
@@ -143,9 +148,12 @@ def read_classes(file: Path) -> tuple[str, ...]:
     """Read a text file with one class name per line."""
     remedy = "give a text file with one class per line"
     try:
-        classes = tuple(line.strip() for line in read_text(file).splitlines() if line.strip())
+        text, is_guessed = read_text_and_guess(file)
     except (OSError, ValueError) as error:
         raise UsageError(f"{file} cannot be read ({error})", remedy=remedy) from error
+    classes = tuple(line.strip() for line in text.splitlines() if line.strip())
+    if is_guessed:
+        require_legible(classes, file)
     if not classes:
         raise UsageError(f"{file} names no class", remedy=remedy)
     return classes

@@ -59,7 +59,7 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
     if len(dataset) < MIN_REFERENCE_IMAGES:
         raise DataError(
             f"{source} has {len(dataset)} images",
-            remedy=f"give {MIN_REFERENCE_IMAGES} or more, or leave --images out: the base model is then the pretrained "
+            remedy=f"give {MIN_REFERENCE_IMAGES} or more, or none: the base model is then the pretrained "
             "backbone, and only the hospitals train it",
         )
     dataset.summary().raise_for_faults()

@@ -228,7 +228,12 @@ def sha256_file(path: Path) -> str:
 
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """Read text as Notepad, PowerShell or a spreadsheet may save it: UTF-8, UTF-16 with a BOM, or Windows-1252.
+    """Read text as Notepad, PowerShell or a spreadsheet may save it; see `read_text_and_guess`."""
+    return read_text_and_guess(path, max_bytes=max_bytes)[0]
+
+
+def read_text_and_guess(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> tuple[str, bool]:
+    """Read UTF-8, or UTF-16 with a BOM, or else guess Windows-1252. Return the text, and whether it is that guess.
 
     Raises:
         ValueError: the file is larger than `max_bytes`, or binary.
@@ -238,13 +243,13 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
         raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {max_bytes / 1e6:,.0f} MB")
     content = path.read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16")
+        return content.decode("utf-16"), False
     if b"\0" in content:
         raise ValueError("it is not a text file")
     try:
-        return content.decode("utf-8-sig")
+        return content.decode("utf-8-sig"), False
     except UnicodeDecodeError:
-        return content.decode("cp1252", errors="replace")
+        return content.decode("cp1252", errors="replace"), True
 
 
 def write_json(path: Path, value: Any, *, mode: int = 0o644) -> None:

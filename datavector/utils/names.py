@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher
+from functools import lru_cache
 from pathlib import Path
 from unicodedata import normalize
 
@@ -39,13 +40,30 @@ def fold_case(name: str) -> str:
     return name.lower() if name.isascii() else normalize("NFC", normalize("NFC", name).casefold())
 
 
-def normalize_name(name: str, separators: str = r"\s_-") -> str:
-    """Fold case and Unicode, and collapse each run of separators into one space.
+def normalize_name(name: str) -> str:
+    """Fold case and Unicode, and collapse each run of spaces, underscores and hyphens into one space."""
+    return re.sub(r"[\s_-]+", " ", fold_case(name)).strip()
 
-    Args:
-        separators: body of a regex character class. Omit the hyphen for labels, where it can matter: `HER2-`.
+
+@lru_cache(maxsize=1 << 12)
+def normalize_label(label: str) -> str:
+    """Return what all spellings of a label have in common. Every comparison of labels uses this.
+
+    Letter case, spaces, underscores, hyphens within words, and a number's format are ignored: `1,0` and `01` are `1`.
+    Other punctuation counts, as in `HER2-`.
     """
-    return re.sub(f"[{separators}]+", " ", fold_case(name)).strip()
+    text = re.sub(r"[\s_]+(?:-+[\s_]+(?=\w))?|(?<=\w)-(?=\w)", " ", fold_case(normalize("NFKC", label))).strip()
+    number = re.fullmatch(r"(-?)([0-9]{1,30})(?:[.,]([0-9]+))?", text)
+    if not number:
+        return text
+    sign, whole, decimals = number.groups("")
+    return f"{sign}{int(whole)}.{decimals.rstrip('0')}".removesuffix(".")
+
+
+def without_zero_decimals(cell: str) -> str:
+    """Undo what pandas and spreadsheets do to a whole number: `7.0` and `7,00` become `7`. `7.000` may be 7000."""
+    number = re.fullmatch(r"(-?[0-9]+)[.,]00?", cell)
+    return number[1] if number else cell
 
 
 def normalize_patient_id(patient_id: str) -> str:

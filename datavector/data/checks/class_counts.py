@@ -87,13 +87,17 @@ class DataSummary:
 
 
 def summarise(
-    records: Sequence[ImageRecord], classes: Classes = UNNAMED_CLASSES, source: Path | None = None
+    records: Sequence[ImageRecord],
+    classes: Classes = UNNAMED_CLASSES,
+    source: Path | None = None,
+    min_patients: int = 1,
 ) -> DataSummary:
     """Count the samples, and run the checks that need no decoding.
 
     Args:
         classes: the base model's classes; empty if unknown.
         source: the image folder or manifest. If given, its files are checked too.
+        min_patients: the setting `visits.smallest_class`.
     """
     effective_classes = classes or collect_classes(records, classes)
     records_by_split: dict[str, list[ImageRecord]] = {split: [] for split in ("train", "val", "test")}
@@ -114,8 +118,12 @@ def summarise(
     else:
         warnings = _check_class_counts(counts, effective_classes)
     faults = _collect_faults(records, effective_classes)
-    if not (faults or can_train(records, effective_classes)):
-        text = f"This hospital cannot train, as {describe_training_minimum(effective_classes)}. It can evaluate models."
+    suppressed = trainable_classes(records, 1) - trainable_classes(records, min_patients) if min_patients > 1 else set()
+    text = f"Fewer than {min_patients} training patients (visits.smallest_class) of {{names}}: too few to train on."
+    warnings += _warnings("", ("few patients", [name for name in effective_classes if name in suppressed], text))
+    if not (faults or can_train(records, effective_classes, min_patients)):
+        minimum = describe_training_minimum(effective_classes, min_patients)
+        text = f"This hospital cannot train, as {minimum}. It can evaluate models."
         warnings.append(Remark("warning", "nothing to teach", text))
     remarks = (
         *(Remark.from_error(fault, "classes") for fault in faults),
@@ -148,10 +156,7 @@ def trainable_classes(records: Iterable[ImageRecord], min_patients: int) -> set[
 
 def can_train(records: Iterable[ImageRecord], classes: Classes, min_patients: int = 1) -> bool:
     """Return whether two of the `trainable_classes` compete, as any two do, or else a finding and its absence."""
-    trainable = trainable_classes(records, min_patients)
-    if classes.is_multilabel:
-        return any(NEGATIVE_PREFIX + finding in trainable for finding in trainable)
-    return len(trainable) >= 2
+    return classes.have_contrast(trainable_classes(records, min_patients))
 
 
 def describe_training_minimum(classes: Classes, min_patients: int = 1) -> str:

@@ -18,7 +18,7 @@ from datavector.data.checks.similarity import MIN_SIMILAR_CORRELATION, Similarit
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
-from datavector.labels import NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
+from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import ProgressCallback, format_count
 
 HISTOGRAM_BINS = 32
@@ -242,8 +242,7 @@ def _each_label_first(copies: tuple[ImageRecord, ...]) -> tuple[ImageRecord, ...
 
 def _labels_conflict(copies: Sequence[ImageRecord], classes: Classes) -> bool:
     """Return whether duplicates have mutually exclusive labels."""
-    labels = {label for record in copies for label in record.labels}
-    return any(NEGATIVE_PREFIX + label in labels for label in labels) if classes.is_multilabel else len(labels) > 1
+    return classes.have_contrast({label for record in copies for label in record.labels})
 
 
 def _check_duplicates(

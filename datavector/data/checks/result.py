@@ -75,6 +75,7 @@ def check_dataset(
     *,
     split: Callable[[ImageDataset], ImageDataset],
     max_unusable: float,
+    min_patients: int = 1,
 ) -> CheckResult:
     """Index and decode all images, and run every check.
 
@@ -84,6 +85,7 @@ def check_dataset(
         input: the input specification with which images are decoded.
         split: assigns the splits as the agent will.
         max_unusable: the fraction of images that may be unusable.
+        min_patients: the fewest patients of a class on which the agent trains.
     """
     try:
         dataset = ImageDataset.read(source, options)
@@ -102,7 +104,7 @@ def check_dataset(
             decode_report,
             cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.image_refs)),
         )
-    summary = split_dataset.summary()
+    summary = split_dataset.summary(min_patients)
     if classes.is_case_level:
         note_kind = "cases"
     elif source.is_dir():

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from unicodedata import normalize
@@ -19,6 +19,7 @@ from datavector.data.index.dicom_headers import (
 )
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import read_folder
+from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import read_manifest
 from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
@@ -39,7 +40,6 @@ from datavector.utils.names import normalize_name
 logger = logging.getLogger(__name__)
 
 DEFAULT_OPTIONS = ManifestOptions()  # standard column names, no label mapping
-WHITESPACE = r"\s"  # only whitespace is ignored in labels, because punctuation may be meaningful
 
 
 def read_records(
@@ -48,7 +48,7 @@ def read_records(
     """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
 
     A folder that contains a `manifest.csv` is read through that manifest. A label that differs from a class only in
-    capitalization or whitespace becomes that class; without known classes, such variants become the most frequent one.
+    its spelling becomes that class; without known classes, such variants become the most frequent one.
     DICOM files are grouped by the patient in their header, unless the manifest names the patient.
 
     Args:
@@ -103,9 +103,9 @@ def _series_filter(options: ManifestOptions, columns: Set[str]) -> str:
 def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:
     """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
     counts = Counter(record.label for record in records)
-    mapping_keys = _group_by_spelling(options.labels)
-    mapped_labels = {label: options.labels.get(_match_spelling(label, mapping_keys), label) for label in counts}
-    used_keys = {_match_spelling(label, mapping_keys) for label in counts}
+    mapping_keys = Spellings(options.labels)
+    mapped_labels = {label: options.labels.get(mapping_keys.match(label), label) for label in counts}
+    used_keys = {mapping_keys.match(label) for label in counts}
     if (
         unused_keys := {label for label, name in options.labels.items() if not name and label != OTHER_LABELS_KEY}
         - used_keys
@@ -113,16 +113,14 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
         logger.warning(
             "data.labels leaves out %s, and no image has that label", format_list(sorted(map(repr, unused_keys)))
         )
-    # The most frequent spelling of a label comes last, and so replaces the others.
-    common_spellings = {
-        normalize_name(mapped_labels[label], WHITESPACE): mapped_labels[label]
-        for label, _ in reversed(counts.most_common())
-    }
-    class_spellings = _group_by_spelling(options.classes or common_spellings.values())
-    class_by_label = {label: _match_spelling(name, class_spellings) for label, name in mapped_labels.items()}
+    if options.classes:
+        class_spellings = Spellings(options.classes)
+    else:
+        class_spellings = Spellings.most_frequent(mapped_labels[label] for label in counts.elements())
+    class_by_label = {label: class_spellings.match(name) for label, name in mapped_labels.items()}
     if OTHER_LABELS_KEY in options.labels and options.classes:
         for label, name in class_by_label.items():
-            if name not in options.classes and _match_spelling(label, mapping_keys) not in options.labels:
+            if name not in options.classes and mapping_keys.match(label) not in options.labels:
                 class_by_label[label] = options.labels[OTHER_LABELS_KEY]
     return [
         record
@@ -131,20 +129,6 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
         for record in records
         if class_by_label[record.label]
     ]
-
-
-def _group_by_spelling(names: Iterable[str]) -> Mapping[str, Sequence[str]]:
-    """Group names that are equal when capitalization and whitespace are ignored."""
-    spellings: defaultdict[str, list[str]] = defaultdict(list)
-    for name in names:
-        spellings[normalize_name(name, WHITESPACE)].append(name)
-    return spellings
-
-
-def _match_spelling(label: str, spellings: Mapping[str, Sequence[str]]) -> str:
-    """Return the only name that equals `label` apart from capitalization and whitespace, or else `label` itself."""
-    matches = spellings.get(normalize_name(label, WHITESPACE), ())
-    return matches[0] if len(matches) == 1 else label
 
 
 def _normalize_patient(record: ImageRecord) -> ImageRecord:

@@ -34,6 +34,7 @@ from unicodedata import normalize
 
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
+from datavector.data.index.label_spelling import require_legible
 from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths
 from datavector.data.index.multilabel import (
     MARKS,
@@ -53,7 +54,7 @@ from datavector.data.index.multilabel import (
 from datavector.data.index.patient_ids import find_patient_ids
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
-from datavector.data.index.subgroups import Subgroups, make_subgroup_reader
+from datavector.data.index.subgroups import Subgroups, label_column_candidates, make_subgroup_reader
 from datavector.data.input_errors import (
     CONFLICTING_IMAGE_ROWS,
     CONFLICTING_STUDY_ROWS,
@@ -77,7 +78,13 @@ from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import MISSING_VALUES, fold_case, normalize_name, normalize_patient_id
+from datavector.utils.names import (
+    MISSING_VALUES,
+    normalize_label,
+    normalize_name,
+    normalize_patient_id,
+    without_zero_decimals,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -127,6 +134,8 @@ MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files,
 SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)
 LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
 PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
+NUMBERED_PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\d\w*(?=[/\\])", re.IGNORECASE)
+MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patients_2024` and `patient_images`
 
 RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
 """Records, each with its manifest row."""
@@ -195,7 +204,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
             names, targets, [_cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
-    patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns, options)
+    patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
     studies = [_cell_text(row, columns["case"]) for _, row in numbered_rows]
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems: defaultdict[Problem, list[int]] = defaultdict(list)
@@ -268,12 +277,11 @@ def _patient_ids(
     names: Sequence[str],
     targets: Sequence[RowTarget | Problem],
     columns: Mapping[str, str],
-    options: ManifestOptions,
 ) -> list[str]:
     """Return each row's patient: from its column, else from its path, else the name of its folder or study.
 
-    The path is used only for multi-label data. The folder or study name is not used if the DICOM headers identify the
-    patients of all such rows: `datavector.data.index.loader` then fills them in.
+    Neither path nor name is used if the DICOM headers identify the patients of all such rows:
+    `datavector.data.index.loader` then fills them in.
     """
     patients = [_cell_text(row, columns["group"]) for row in rows]
     if columns["lesion"]:
@@ -284,21 +292,26 @@ def _patient_ids(
         patients = [
             patient or patient_by_lesion.get(lesion, lesion) for lesion, patient in zip(lesions, patients, strict=True)
         ]
-    if options.classes.is_multilabel:
-        patients = [
-            patient or "".join(PATIENT_FOLDER.findall(name)[:1]) for patient, name in zip(patients, names, strict=True)
-        ]
+    folders = _patient_folders(names)
     targets_without_patient = {
         index: target
         for index, target in enumerate(targets)
-        if isinstance(target, RowTarget) and target.is_group and not patients[index]
+        if isinstance(target, RowTarget) and (folders[index] or target.is_group) and not patients[index]
     }
     files = {path for target in targets_without_patient.values() for path, _ in target.image_refs}
     if files - find_patient_ids(read_headers(files)).keys():
         patients = [
-            names[index] if index in targets_without_patient else patient for index, patient in enumerate(patients)
+            (folders[index] or names[index]) if index in targets_without_patient else patient
+            for index, patient in enumerate(patients)
         ]
     return patients
+
+
+def _patient_folders(names: Sequence[str]) -> list[str]:
+    """Return the folder in each path that names a patient, or ""."""
+    numbered = ["".join(NUMBERED_PATIENT_FOLDER.findall(name)[:1]) for name in names]
+    named = ["".join(PATIENT_FOLDER.findall(name)[-1:]) for name in names]
+    return numbered if all(numbered) or len(set(named)) < MIN_NAMED_PATIENT_FOLDERS else named
 
 
 def _row_records(
@@ -313,11 +326,10 @@ def _row_records(
         return INVALID_SPLIT
     if frame and target.is_group:
         return FRAME_WITHOUT_FILE
-    # A positive integer, which a spreadsheet may have written as 3.0.
-    if frame and not re.fullmatch(r"0*[1-9][0-9]{0,8}(\.0)?", frame):
+    if frame and not re.fullmatch(r"0*[1-9][0-9]{0,8}", frame):
         return INVALID_FRAME
     split = SPLIT_ALIASES[split.lower()] if split else ""
-    selected_frame = int(float(frame or 0))
+    selected_frame = int(frame or 0)
     return [
         ImageRecord(file, (), split, patient, number or selected_frame, subgroups) for file, number in target.image_refs
     ]
@@ -348,7 +360,7 @@ def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequenc
 def _cell_text(row: Row, column: str) -> str:
     """Return a cell's text; "" if the column does not exist, or the cell holds a missing-value word such as "n/a"."""
     value = row.get(column, "")
-    return "" if value.lower() in MISSING_VALUES else value
+    return "" if value.lower() in MISSING_VALUES else without_zero_decimals(value)
 
 
 def _find_rounded_ids(identifiers: Iterable[str]) -> Set[str]:
@@ -389,13 +401,16 @@ def _find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote
     sheets = read_sheets(path)
     for sheet in sheets:
         notes = list[str]()
+        location = f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}"
+        if sheet.is_encoding_guessed:
+            location += " (not UTF-8, so read as Windows-1252)"
         try:
-            manifest = _parse_sheet(
-                f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}", sheet, options, notes.append
-            )
+            manifest = _parse_sheet(location, sheet, options, notes.append)
         except _NotAManifest as error:
             errors.append(error)
             continue
+        if sheet.is_encoding_guessed:
+            _check_guessed_encoding(path, manifest, options, notes.append)
         if sheet.name:
             similar_sheets = list[str]()
             with suppress(UnreadableData):  # a sheet that is not needed may be damaged, or too large
@@ -408,6 +423,18 @@ def _find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote
             add_note(note)
         return manifest
     raise UnreadableData(errors[0].message, remedy=errors[0].remedy)
+
+
+def _check_guessed_encoding(path: Path, manifest: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> None:
+    """Refuse garbled labels that would become classes, and warn of other unknown labels that depend on the encoding."""
+    column = manifest.columns["label"]
+    labels = {row[column] for _, row in manifest.rows} if column else {*manifest.label_format.columns}
+    known = {*map(normalize_label, (*options.classes, *options.labels))}
+    doubtful = [label for label in labels if not label.isascii() and normalize_label(label) not in known]
+    if not options.classes:
+        require_legible(doubtful, path)
+    if doubtful:
+        add_note(WarningNote("The table is read as Windows-1252. If its labels look garbled, save it as CSV UTF-8."))
 
 
 def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
@@ -445,8 +472,8 @@ def _filter_rows(
                 continue
             raise _missing_column_error(location, column, header, options)
         name = header_names[normalize_name(column)]
-        accepted = {fold_case(part.strip()) for part in value.split(LABEL_SEPARATOR)}
-        matching = [(row_number, row) for row_number, row in numbered_rows if fold_case(row[name]) in accepted]
+        accepted = {normalize_label(part) for part in value.split(LABEL_SEPARATOR)}
+        matching = [(row_number, row) for row_number, row in numbered_rows if normalize_label(row[name]) in accepted]
         if numbered_rows and not matching:
             raise DataError(
                 f"{location} has no row whose {column!r} is {value!r}",
@@ -588,21 +615,21 @@ def _one_hot_columns(
 
     These are the columns named after classes, or else those that contain only 0/1 marks.
     """
-    unused_columns = [name for name in header if name and name not in columns.values()]
-    class_names = {normalize_name(name) for name in (*options.classes, *options.labels)} - {""}
-    classes = [name for name in unused_columns if normalize_name(name) in class_names]
+    unused_columns = label_column_candidates(header, columns, options)
+    class_names = {normalize_label(name) for name in (*options.classes, *options.labels)} - {""}
+    classes = [name for name in unused_columns if normalize_label(name) in class_names]
     if len(classes) < 2:
         classes = [
             name
             for name in unused_columns
-            if {row[name].lower() for _, row in numbered_rows} - {""} <= ONE_HOT_VALUES.keys()
+            if {normalize_label(row[name]) for _, row in numbered_rows} - {""} <= ONE_HOT_VALUES.keys()
         ]
         classes = [name for name in classes if any(row[name] for _, row in numbered_rows)]
     if len(classes) < 2:
         findings = [
             name
             for name in unused_columns
-            if is_finding_column([row[name].lower() for _, row in numbered_rows if row[name]])
+            if is_finding_column([normalize_label(row[name]) for _, row in numbered_rows if row[name]])
         ]
         if len(findings) > 1:
             raise UnreadableData(
@@ -653,19 +680,19 @@ class SingleLabelFormat(LabelFormat):
 
     def __init__(self, column: str, classes: Sequence[str], options: ManifestOptions) -> None:
         self._column = column
-        self._classes = classes
+        self.columns = classes
         self._options = options
 
     def values(self, row: Row) -> CellTexts:
-        if self._classes:
-            return tuple([ONE_HOT_VALUES.get(row[name].lower(), row[name]) for name in self._classes])
+        if self.columns:
+            return tuple([ONE_HOT_VALUES.get(normalize_label(row[name]), row[name]) for name in self.columns])
         singleton = re.fullmatch(r"""\[\s*['"]([^'"]*)['"]\s*\]""", row[self._column])  # ['N'], as pandas writes a list
         return (singleton[1] if singleton else row[self._column],)
 
     def interpret(self, values: CellTexts) -> Annotation:
         label = values[0]
-        if self._classes:
-            marks = dict(zip(self._classes, values, strict=True))
+        if self.columns:
+            marks = dict(zip(self.columns, values, strict=True))
             if invalid_column := next((name for name, mark in marks.items() if mark not in ("0", "1")), None):
                 return Annotation({}, problem=invalid_mark_problem(invalid_column, marks[invalid_column], "0 nor 1"))
             marked = [name for name, mark in marks.items() if mark == "1"]

@@ -22,12 +22,20 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+from datavector.data.index.subgroups import label_column_candidates
 from datavector.data.input_errors import NORMAL_WITH_FINDING, Problem, invalid_mark_problem
 from datavector.data.records import MAX_LABELS_IN_MESSAGE, OTHER_LABELS_KEY, CellMeaning, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import NEGATIVE_PREFIX
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MISSING_VALUES, fold_case, may_show_label, normalize_name, resembles
+from datavector.utils.names import (
+    MISSING_VALUES,
+    fold_case,
+    may_show_label,
+    normalize_label,
+    resembles,
+    without_zero_decimals,
+)
 
 NO_FINDING = "No Finding"  # the conventional label of an image without findings
 NO_FINDING_ALIASES = ("no finding", "no findings")
@@ -36,10 +44,8 @@ SUPPORT_DEVICES = "support devices"  # CheXpert and MIMIC-CXR allow this label t
 UNKNOWN_LABEL = "unknown"  # a value in `ManifestOptions.labels`: all findings of the image are unknown
 
 ABSENT, BLANK, UNCERTAIN, PRESENT = range(4)  # if two columns map to one finding, the higher mark wins
-MARKS = {
-    "": BLANK, "0": ABSENT, "0.0": ABSENT, "0,0": ABSENT, "false": ABSENT, "1": PRESENT, "1.0": PRESENT, "1,0": PRESENT,
-    "true": PRESENT, "-1": UNCERTAIN, "-1.0": UNCERTAIN, "-1,0": UNCERTAIN,
-}  # fmt: skip
+MARKS = {"": BLANK, "0": ABSENT, "false": ABSENT, "1": PRESENT, "true": PRESENT, "-1": UNCERTAIN}
+ANSWER_WORDS = ("yes", "no", "y", "n", "present", "absent", "positive", "negative", "uncertain")  # no findings
 
 CONJUNCTION = re.compile("[,+&]")  # splits only between known findings, since a name may be `opacity, other`
 MIN_MARK_FRACTION = 0.9  # a column is a finding if this fraction of its non-empty cells are marks
@@ -56,7 +62,7 @@ AddNote = Callable[[str], None]
 
 def is_no_finding_label(name: str) -> bool:
     """Return whether a label means that an image shows no finding."""
-    return normalize_name(name) in (*NO_FINDING_ALIASES, *NORMAL_ALIASES)
+    return normalize_label(name) in (*NO_FINDING_ALIASES, *NORMAL_ALIASES)
 
 
 class Annotation(NamedTuple):
@@ -79,6 +85,7 @@ class LabelFormat:
     """The way in which a manifest encodes labels.
 
     Attributes:
+        columns: the columns that each stand for a class or finding.
         findings: the findings that the manifest annotates, by the model's names.
         ignored: the manifest's findings that the base model lacks.
         unused_mappings: the keys of `ManifestOptions.labels` that do not occur in the manifest.
@@ -90,6 +97,7 @@ class LabelFormat:
         implies_absence: whether an image with only `ignored` findings counts as free of the model's findings.
     """
 
+    columns: Sequence[str] = ()
     findings: Sequence[str] = ()
     ignored: Sequence[str] = ()
     unused_mappings: Sequence[str] = ()
@@ -117,14 +125,15 @@ class ColumnPerFinding(LabelFormat):
     def __init__(self, names: Mapping[str, str], ignored: Iterable[str], options: ManifestOptions) -> None:
         self.findings = tuple(dict.fromkeys(name for name in names.values() if name != NO_FINDING))
         self.ignored = tuple(ignored)
+        self.columns = tuple(names)
         self._names = names
         self._options = options
         self._devices = {
-            finding for manifest_name, finding in names.items() if normalize_name(manifest_name) == SUPPORT_DEVICES
+            finding for manifest_name, finding in names.items() if normalize_label(manifest_name) == SUPPORT_DEVICES
         }
 
     def values(self, row: Row) -> CellTexts:
-        return tuple([row[name].lower() for name in self._names])
+        return tuple([normalize_label(row[name]) for name in self._names])
 
     def interpret(self, values: CellTexts) -> Annotation:
         marks: dict[str, int] = {}
@@ -164,10 +173,10 @@ class FindingList(LabelFormat):
         self._options = options
         cells = {cell: _split_cell(cell) for cell in dict.fromkeys(row[column] for _, row in numbered_rows)}
         known_names = {
-            normalize_name(name) for name in (*options.findings, *options.labels, *NO_FINDING_ALIASES, *NORMAL_ALIASES)
+            normalize_label(name) for name in (*options.findings, *options.labels, *NO_FINDING_ALIASES, *NORMAL_ALIASES)
         } - {""}
         known_names |= {
-            normalize_name(part) for parts in cells.values() for part in parts if not CONJUNCTION.search(part)
+            normalize_label(part) for parts in cells.values() for part in parts if not CONJUNCTION.search(part)
         }
         self._cells = {
             cell: tuple([name for part in parts for name in _split_conjunction(part, known_names)])
@@ -187,11 +196,13 @@ class FindingList(LabelFormat):
             for name, target in self.names.items()
             if fold_case(target).startswith(NEGATIVE_PREFIX) and target != NO_FINDING
         }
-        spellings = {normalize_name(target): target for name, target in self.names.items() if name not in self._negated}
+        spellings = {
+            normalize_label(target): target for name, target in self.names.items() if name not in self._negated
+        }
         for name in self._negated:
             finding = self.names[name][len(NEGATIVE_PREFIX) :]
             finding = map_finding_names([finding], options)[finding]
-            self.names[name] = spellings.get(normalize_name(finding), finding)
+            self.names[name] = spellings.get(normalize_label(finding), finding)
         listed_findings = dict.fromkeys(
             name for name in self.names.values() if name not in ("", NO_FINDING, UNKNOWN_LABEL)
         )
@@ -236,41 +247,46 @@ class FindingList(LabelFormat):
 
 def _split_cell(cell: str) -> CellTexts:
     """Split a cell into the findings that it lists."""
-    # A cell that starts with [ is a Python list, as pandas writes it. U+FF0C below is the full-width comma.
+    # A cell that starts with [ is a Python list, as pandas writes it. The escapes are Chinese commas and semicolon.
     quoted = re.findall(r"""'([^']*)'|"([^"]*)\"""", cell) if cell.startswith("[") else [(cell, "")]
     names = [
         name
         for single_quoted, double_quoted in quoted
-        for name in re.split(r"[|;\uff0c\r\n]", single_quoted or double_quoted)
+        for name in re.split(r"[|;\uff0c\u3001\uff1b\r\n]", single_quoted or double_quoted)
     ]
     return tuple(filter(None, map(str.strip, names)))
 
 
 def _padded_words(name: str) -> str:
     """Return a name's words joined and surrounded by spaces, so that `in` matches whole words only."""
-    return " ".join(["", *re.findall(r"\w+", normalize_name(name)), ""])
+    return " ".join(["", *re.findall(r"\w+", normalize_label(name)), ""])
 
 
 def _split_conjunction(part: str, known_names: Set[str]) -> Sequence[str]:
     """Split a name at "," "+" and "&" if all pieces are known findings, and the whole name is not."""
     pieces = list(filter(None, map(str.strip, CONJUNCTION.split(part))))
     return (
-        pieces if normalize_name(part) not in known_names and {*map(normalize_name, pieces)} <= known_names else [part]
+        pieces
+        if normalize_label(part) not in known_names and {*map(normalize_label, pieces)} <= known_names
+        else [part]
     )
 
 
 def map_finding_names(names: Iterable[str], options: ManifestOptions) -> dict[str, str]:
     """Map the manifest's names to the model's findings: "" for a skipped name, NO_FINDING for a normal image."""
     mapped = {
-        normalize_name(manifest_name): target
+        normalize_label(manifest_name): target
         for manifest_name, target in options.labels.items()
         if manifest_name != OTHER_LABELS_KEY
     }
-    canonical = {normalize_name(name): name for name in options.findings} | dict.fromkeys(
+    canonical = {normalize_label(name): name for name in options.findings} | dict.fromkeys(
         (*NO_FINDING_ALIASES, *NORMAL_ALIASES), NO_FINDING
     )
-    labels = {name: mapped.get(normalize_name(name), name) for name in names}
-    return {name: canonical.setdefault(normalize_name(label), label) if label else "" for name, label in labels.items()}
+    labels = {name: mapped.get(normalize_label(name), name) for name in names}
+    return {
+        name: canonical.setdefault(normalize_label(label), without_zero_decimals(label)) if label else ""
+        for name, label in labels.items()
+    }
 
 
 def detect_label_format(
@@ -287,12 +303,13 @@ def detect_label_format(
     Raises:
         DataError: the manifest has both formats, or none of the base model's findings.
     """
-    unused_columns = [name for name in header if name and name not in columns.values()]
+    unused_columns = label_column_candidates(header, columns, options)
     _require_valid_mapping(options)
     names = map_finding_names(unused_columns, options)
     model_findings = {*options.findings, NO_FINDING}
     finding_list = FindingList(columns["label"], numbered_rows, options) if columns["label"] else None
     if finding_list:
+        _require_finding_names(location, columns["label"], finding_list, options)
         finding_columns = [name for name in unused_columns if names[name] in {*model_findings, *finding_list.findings}]
         if finding_columns and not any(options.columns.get(name) for name in ("label", "labels")):
             raise DataError(
@@ -305,7 +322,7 @@ def detect_label_format(
         marked = [
             name
             for name in unused_columns
-            if is_finding_column([row[name].lower() for _, row in numbered_rows if row[name]])
+            if is_finding_column([normalize_label(row[name]) for _, row in numbered_rows if row[name]])
         ]
         chosen = [name for name in unused_columns if names[name] in model_findings] if options.findings else marked
         chosen = [name for name in dict.fromkeys(chosen) if names[name]]
@@ -317,23 +334,35 @@ def detect_label_format(
             options,
         )
     _require_findings(location, label_format, options)
-    manifest_names = {normalize_name(name) for name in (*unused_columns, *(finding_list.names if finding_list else ()))}
+    manifest_names = {
+        normalize_label(name) for name in (*unused_columns, *(finding_list.names if finding_list else ()))
+    }
     label_format.unused_mappings = tuple(
         name
         for name in options.labels
-        if name not in ("", OTHER_LABELS_KEY) and normalize_name(name) not in manifest_names
+        if name not in ("", OTHER_LABELS_KEY) and normalize_label(name) not in manifest_names
     )
     return label_format
 
 
+def _require_finding_names(location: str, column: str, finding_list: FindingList, options: ManifestOptions) -> None:
+    """Raise DataError if the column that should list findings holds marks, as in a table in long format."""
+    names = {*finding_list.names.values()} - {""}
+    if names and names.isdisjoint(options.findings) and {*map(normalize_label, names)} <= {*MARKS, *ANSWER_WORDS}:
+        raise DataError(
+            f"{location}: the column {column!r} holds {format_list(sorted(names))}, which are no names of findings",
+            remedy="give each finding a column of its name; pivot a table that has a row per image and finding",
+        )
+
+
 def _require_valid_mapping(options: ManifestOptions) -> None:
     """Raise UsageError if `ManifestOptions.labels` maps to a finding that the base model lacks."""
-    valid_targets = {*map(normalize_name, options.findings), *NO_FINDING_ALIASES, *NORMAL_ALIASES, UNKNOWN_LABEL, ""}
+    valid_targets = {*map(normalize_label, options.findings), *NO_FINDING_ALIASES, *NORMAL_ALIASES, UNKNOWN_LABEL, ""}
     for manifest_name, finding in options.labels.items():
         if (
             options.findings
-            and normalize_name(finding).removeprefix(NEGATIVE_PREFIX) not in valid_targets
-            and normalize_name(finding) not in valid_targets
+            and normalize_label(finding).removeprefix(NEGATIVE_PREFIX) not in valid_targets
+            and normalize_label(finding) not in valid_targets
         ):
             raise UsageError(
                 f"data.labels has {manifest_name!r} = {finding!r}, and the model has no such finding",
@@ -514,7 +543,8 @@ class LabelCollector:
         if missing and extra and options.findings:
             pairs = product(extra, missing)
             name, finding = max(
-                pairs, key=lambda pair: SequenceMatcher(None, normalize_name(pair[0]), normalize_name(pair[1])).ratio()
+                pairs,
+                key=lambda pair: SequenceMatcher(None, normalize_label(pair[0]), normalize_label(pair[1])).ratio(),
             )
             add_note(f"If two names mean one finding, map them under [data.labels], as in {name!r} = {finding!r}.")
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from datavector.data.records import MAX_LABELS_IN_MESSAGE
 from datavector.errors import UnreadableData
-from datavector.utils.fs import read_text
+from datavector.utils.fs import read_text_and_guess
 
 MAX_MANIFEST_BYTES = 128_000_000
 MAX_ROWS = 1_000_000
@@ -53,12 +53,14 @@ class Sheet(NamedTuple):
         name: "" if there is only one sheet.
         hidden_rows: the numbers of the rows hidden by a filter or by hand.
         hidden_columns: the zero-based indices of the hidden columns.
+        is_encoding_guessed: the file is not Unicode, and was read as Windows-1252.
     """
 
     name: str
     rows: CellRows
     hidden_rows: Set[int] = frozenset()
     hidden_columns: Set[int] = frozenset()
+    is_encoding_guessed: bool = False
 
 
 def require_manifest_size(path: Path) -> None:
@@ -83,7 +85,8 @@ def read_sheets(path: Path) -> Iterator[Sheet]:
         if magic in (ZIP_MAGIC, OLE_MAGIC):
             yield from _read_workbook(path)
         else:
-            yield Sheet("", _non_empty_rows(_parse_csv(read_text(path, max_bytes=MAX_MANIFEST_BYTES))))
+            text, is_guessed = read_text_and_guess(path, max_bytes=MAX_MANIFEST_BYTES)
+            yield Sheet("", _non_empty_rows(_parse_csv(text)), is_encoding_guessed=is_guessed)
     except (OSError, ValueError, csv.Error, zipfile.BadZipFile) as error:
         raise UnreadableData(
             f"{path} cannot be read ({error})", remedy="save it as CSV in UTF-8, with the columns that are needed"

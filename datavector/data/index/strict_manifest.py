@@ -21,6 +21,7 @@ from datavector.data.index.case_grouping import group_into_cases, require_series
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.spreadsheet import require_manifest_size
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
@@ -33,7 +34,7 @@ from datavector.data.records import (
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MISSING_VALUES
+from datavector.utils.names import MISSING_VALUES, without_zero_decimals
 
 REQUIRED_COLUMNS = ("file", "label", "patient")
 OPTIONAL_COLUMNS = ("split", "frame", "study")
@@ -157,10 +158,9 @@ def _row_records(cells: Mapping[str, str], path: Path, options: ManifestOptions)
             raise ValueError("it names a folder")
         candidates = list_candidate_files(path, options.classes)
         files = [*list_usable_images(candidates, read_headers(candidates), options.classes)]
+    patient = without_zero_decimals(cells["patient"])
     study = (cells["study"] or str(path)) if options.classes.is_case_level else ""
-    return [
-        ImageRecord(file, labels, "train", cells["patient"], int(cells["frame"] or 0), study=study) for file in files
-    ]
+    return [ImageRecord(file, labels, "train", patient, int(cells["frame"] or 0), study=study) for file in files]
 
 
 def _parse_labels(text: str, options: ManifestOptions) -> tuple[str, ...]:
@@ -168,9 +168,10 @@ def _parse_labels(text: str, options: ManifestOptions) -> tuple[str, ...]:
     classes = options.classes
     mapping = options.labels
     parts = text.split(LABEL_SEPARATOR) if classes.is_multilabel else [text]
+    spellings = Spellings({*classes, *mapping})
     mapped = [
-        mapping.get(part, part if part in classes else mapping.get(OTHER_LABELS_KEY, part))
-        for part in map(str.strip, parts)
+        mapping.get(label, label if label in classes else mapping.get(OTHER_LABELS_KEY, label))
+        for label in (spellings.match(part.strip()) for part in parts)
     ]
     labels = tuple(dict.fromkeys(label for label in mapped if label))
     if any(label not in classes for label in labels):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
+from itertools import chain
 
+from datavector.data.records import ManifestOptions
 from datavector.errors import UsageError
 from datavector.utils.names import fold_case, normalize_name
 
@@ -14,6 +16,7 @@ SUBGROUP_COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {
     "age": ("age", "patient age", "age approx", "patientage"),
     "device": ("device", "scanner", "camera", "manufacturer"),
 }
+OTHER_ATTRIBUTE_COLUMNS = ("hospital", "hospital id", "site", "site id", "center", "centre", "clinic", "fold")
 SEX_ALIASES = {
     "female": ("f", "female", "woman", "w", "weiblich", "femme", "femenino"),
     "male": ("m", "male", "man", "männlich", "maennlich", "homme", "masculino"),
@@ -69,6 +72,17 @@ def make_subgroup_reader(
         return {attribute: _normalize_value(attribute, value)[:max_length] for attribute, value in cells}
 
     return lambda row: parse_values(tuple([row[column] for column in columns.values()]))
+
+
+def label_column_candidates(header: Sequence[str], columns: Mapping[str, str], options: ManifestOptions) -> list[str]:
+    """Return the columns that may stand for a class or finding. A hospital or a sex does not, even if it is 0 or 1.
+
+    Args:
+        columns: maps each standard column to its name in the header.
+    """
+    attributes = chain(OTHER_ATTRIBUTE_COLUMNS, options.subgroup_columns, *SUBGROUP_COLUMN_ALIASES.values())
+    excluded = {*map(normalize_name, attributes)} - {*map(normalize_name, (*options.classes, *options.labels))}
+    return [name for name in header if name and name not in columns.values() and normalize_name(name) not in excluded]
 
 
 def _normalize_value(attribute: str, text: str) -> str:

@@ -132,7 +132,7 @@ def test_page_shows_served_version_waiting_reason_and_hospitals(web_server: Serv
         "mri Performance Nothing is served. Next No model yet: the site waits for hospitals 1 of 2 hospitals." in text
     )
     assert "north 2030-03-17 17:46 unknown lesions: 100 images, 1 training" in text
-    assert "idle 2030-03-17 17:46 unknown nothing has sent nothing yet" in text
+    assert "idle 2030-03-17 17:46 unknown nothing has sent no vector yet" in text
     assert "south unknown unknown nothing 1 training withdrawn" in text
     assert "The aggregator was last active at 2030-03-17 17:46 UTC." in text
     assert "lesions-1 served Ready 2030-01-01 00:00" in text

@@ -123,6 +123,14 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
         simulate(rows="alone", epochs=2)
 
 
+def test_folder_of_another_minor_version_is_not_resumed(simulate, monkeypatch):
+    monkeypatch.setattr("datavector.simulation.api.version", lambda _: "0.14.0")
+    simulate(rows="base")
+    monkeypatch.setattr("datavector.simulation.api.version", lambda _: "0.15.0")
+    with pytest.raises(UsageError, match="differs in: DataVector version"):
+        simulate(rows="base")
+
+
 def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generations(simulate, images, tmp_path):
     shutil.copytree(images / "test", tmp_path / "copies")
     draw_images(tmp_path / "tiny", seed=9, images=4)
