@@ -29,7 +29,6 @@ THUMBNAIL_SIZE = 32  # pixels; images are compared as greyscale thumbnails
 MIN_GLASS_LEVEL = 180
 MAX_GLASS_RANGE = 6
 MAX_FRAME_LEVEL = 40  # pixels up to this grey level may belong to a black frame or its edge
-MIN_CONTENT_SHARE = 0.25  # an image with fewer bright pixels is dark, and all but pure black is its content
 MAX_WHITE_FRACTION = 0.5  # an image with a larger fraction of white pixels is reported
 MAX_QUERY_IMAGES = 20_000  # larger sets are subsampled for the near-duplicate search
 
@@ -40,30 +39,29 @@ class ImageSignatures:
 
     Attributes:
         digests: uint64, shape (images,): a hash of the pixels.
-        thumbnails: uint8, shape (images, THUMBNAIL_SIZE, THUMBNAIL_SIZE): greyscale, without black margins.
+        thumbnails: uint8, shape (images, THUMBNAIL_SIZE, THUMBNAIL_SIZE): greyscale.
         histograms: float32, shape (images, HISTOGRAM_BINS): the fraction of pixels per grey-level bin, black first.
+        is_constant: shape (images,): whether the image is a single colour.
     """
 
     digests: NDArray[np.uint64]
     thumbnails: NDArray[np.uint8]
     histograms: NDArray[np.float32]
-
-    @cached_property
-    def is_constant(self) -> NDArray[np.bool_]:
-        """Whether each image is a single colour, ignoring black margins and the noise of a slide's empty glass."""
-        thumbnails = self.thumbnails.reshape(-1, THUMBNAIL_SIZE * THUMBNAIL_SIZE)
-        lowest = thumbnails.min(axis=1)
-        spread = np.ptp(thumbnails, axis=1)
-        # Bin 0 is skipped, because it holds the black margins.
-        has_dark_pixels = self.histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
-        is_flat: NDArray[np.bool_] = (spread == 0) | (
-            (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
-        )
-        return is_flat | _is_blank_field(self.thumbnails)
+    is_constant: NDArray[np.bool_]
 
     @cached_property
     def similarity(self) -> SimilarityIndex:
         return SimilarityIndex(self.thumbnails, self.digests)
+
+
+def _is_constant(cropped: NDArray[np.uint8], histograms: NDArray[np.float32]) -> NDArray[np.bool_]:
+    """Whether each thumbnail without its black margins is one colour, apart from the noise of a slide's empty glass."""
+    lowest = cropped.min(axis=(1, 2))
+    spread = np.ptp(cropped, axis=(1, 2))
+    # Bin 0 is skipped, because it holds the black margins.
+    has_dark_pixels = histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
+    is_glass = (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
+    return np.asarray((spread == 0) | is_glass | _is_blank_field(cropped))
 
 
 def _is_blank_field(thumbnails: NDArray[np.uint8]) -> NDArray[np.bool_]:
@@ -82,24 +80,17 @@ def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = l
     """Compute the signatures of network inputs: uint8, shape (images, 3, size, size)."""
     digests = np.zeros(len(images), np.uint64)
     thumbnails = np.zeros((len(images), THUMBNAIL_SIZE, THUMBNAIL_SIZE), np.uint8)
+    cropped = np.zeros_like(thumbnails)
     histograms = np.zeros((len(images), HISTOGRAM_BINS), np.float32)
     for index, image in enumerate(images):
         pixels = np.ascontiguousarray(image.transpose(1, 2, 0))
         digests[index] = int.from_bytes(hashlib.blake2b(pixels.data, digest_size=8).digest(), "big")
         grey = Image.fromarray(pixels).convert("L")
         histograms[index] = np.reshape(grey.histogram(), (HISTOGRAM_BINS, -1)).sum(axis=1) / (grey.width * grey.height)
-        thumbnails[index] = np.asarray(
-            grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=_content_box(grey))
-        )
+        for target, box in ((thumbnails, None), (cropped, grey.getbbox())):
+            target[index] = np.asarray(grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=box))
         progress(index + 1, len(images))
-    return ImageSignatures(digests, thumbnails, histograms)
-
-
-def _content_box(grey: Image.Image) -> tuple[int, int, int, int] | None:
-    """Return the box within the black margins. A JPEG's ringing in them must not move it, or copies would not align."""
-    pixels = np.asarray(grey)
-    is_content = pixels > pixels.max() // 5
-    return Image.fromarray(is_content).getbbox() if is_content.mean() > MIN_CONTENT_SHARE else grey.getbbox()
+    return ImageSignatures(digests, thumbnails, histograms, _is_constant(cropped, histograms))
 
 
 def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
@@ -107,6 +98,7 @@ def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
         np.concatenate([part.digests for part in parts]),
         np.concatenate([part.thumbnails for part in parts]),
         np.concatenate([part.histograms for part in parts]),
+        np.concatenate([part.is_constant for part in parts]),
     )
 
 

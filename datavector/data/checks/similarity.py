@@ -13,7 +13,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-MIN_SIMILAR_CORRELATION = 0.65  # near-duplicates, such as neighbouring slices
+MIN_SIMILAR_CORRELATION = 0.7  # near-duplicates, such as neighbouring slices
 MIN_DUPLICATE_CORRELATION = 0.85  # one image, saved twice
 SKETCH_LENGTH = 128  # dimensions of a sketch, which is a random projection of an image's edges
 SKETCH_ERROR = 0.1  # two standard deviations of a correlation estimated from sketches
