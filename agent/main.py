@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.downloads.releases import fetched_releases, log_revoked
+from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.evaluation.splits import is_evaluation_only
 from agent.evaluation.training_history import TrainingHistory
 from agent.identity import Identity, record_hospital
@@ -325,6 +325,7 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
 
 def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
     """Create the object that evaluates releases. For a guest, also record its privacy budget in the ledger."""
+    from agent.evaluation.local_heads import LocalHeads
     from agent.training.evaluation_visit import Visitor
     from agent.training.private_visit import GuestVisitor
     from datavector.training.device import choose_device
@@ -359,6 +360,7 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
         device=device,
         about=read_about(settings.about).stated() if settings.about else {},
         feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
+        local_heads=LocalHeads(agent.state, inputs.base) if inputs.base.head and vector_info.sha256 else None,
     )
 
 
@@ -385,6 +387,7 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
         agent.revoked = set(poll.revoked)
         agent.metrics.revoked_releases.set(len(agent.revoked))
         log_revoked(poll.revoked, fetched)
+        delete_local_heads(agent.state, poll.revoked, fetched)
     ledger = agent.client.ledger
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):

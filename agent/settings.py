@@ -293,6 +293,11 @@ class AgentSettings(SectionWithAliases):
         description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
         "small classes as 0. These numbers can be computed from any prediction. false: write none, and remove them.",
     )
+    export_local_head: bool = Field(
+        default=False,
+        description="Let `release fetch` write the model with this hospital's local head beside the release. It "
+        "reveals who was a patient.",
+    )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
     log_level: LogLevel = "info"

@@ -14,7 +14,8 @@ again/<hash>/           one folder per retraining that the aggregator requests: 
 visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
-evaluation.html         local report on the newest release
+evaluation.*            local report on the newest release, as HTML, JSON and CSV
+local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
 .datavector-agent       marks the folder as an agent's
@@ -59,11 +60,16 @@ class StateFolder:
         self.frequencies = root / "frequencies.json"
         self.releases = root / "releases.json"
         self.page = root / "evaluation.html"
+        self.local_heads = root / "local-heads"
         self.lock = root / "lock"
 
     def base(self, digest: str) -> Path:
         """The folder of a base model."""
         return self.root / "bases" / digest.removeprefix("sha256:")
+
+    def local_head(self, version: str) -> Path:
+        """The file of a release's local head. The aggregator chooses the version, but not the folder."""
+        return self.local_heads / f"{Path(version).name}.npz"
 
     def require_exists(self) -> None:
         """Raise UsageError if the folder is missing."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
@@ -37,6 +38,7 @@ def withdraw(
         print_line("nothing was withdrawn")
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
+    shutil.rmtree(state.local_heads, ignore_errors=True)
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:

@@ -35,7 +35,12 @@ from datavector.errors import (
     TryAgain,
     UsageError,
 )
-from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, DESCRIPTION_FILE
+from datavector.release import (
+    CONFIRMATION_FILE,
+    CURRENT_LINK,
+    DESCRIPTION_FILE,
+    local_model_path,
+)
 from datavector.release.checksums import compare_checksums
 from datavector.release.lineage import read_description
 from datavector.release.prevalence import Prevalence
@@ -73,9 +78,11 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     output = output.resolve()
     _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
-        if fetched := _folders_by_version([output]):
+        if fetched := folders_by_version([output]):
             with suppress(NotFound):  # raised by old aggregators, whose BeginVisit reports no revocations
-                log_revoked(agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked, fetched)
+                revoked = agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked
+                log_revoked(revoked, fetched)
+                delete_local_heads(agent.state, revoked, fetched)
         version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
     state = StateFolder(settings.state)
@@ -86,14 +93,15 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
         )
     _export_frequencies(settings, output)
+    _export_local_head(agent, output, version)
 
 
 def fetched_releases(state: StateFolder) -> dict[str, Path]:
     """Map the version of each fetched release that is still on disk to its folder."""
-    return _folders_by_version(map(Path, _registered_folders(state)))
+    return folders_by_version(map(Path, _registered_folders(state)))
 
 
-def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
+def folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
     """Map versions to those of `folders` that contain a release."""
     by_version = {}
     for folder in folders:
@@ -124,6 +132,14 @@ def log_revoked(revoked: Iterable[str], folders: Mapping[str, Path]) -> None:
     """Log a critical STOP USING line for each revoked version. `folders` maps versions to their local folders."""
     for version in revoked:
         logger.critical("STOP USING %s: %s %s; fetch a newer release", folders[version], version, REVOKED)
+
+
+def delete_local_heads(state: StateFolder, revoked: Iterable[str], folders: Mapping[str, Path]) -> None:
+    """Delete the local heads of revoked versions, and their exports beside `folders`, wherever that is permitted."""
+    for version in revoked:
+        for path in (state.local_head(version), local_model_path(folders[version])):
+            with suppress(OSError):
+                path.unlink()
 
 
 def verify_and_log(release: Path, ca: Path | None) -> None:
@@ -189,7 +205,6 @@ def watch_releases(
                 break
             except (CertificateError, Denied):
                 raise
-                raise
             except DataVectorError as error:
                 failing_since = failing_since or datetime.now(UTC)
                 message = f"retrying every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
@@ -208,6 +223,8 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     _remove_revoked(agent, agent.client, current, triton)
     _export_frequencies(agent.settings, current)
     installed = _linked_version(current)
+    if installed:
+        _export_local_head(agent, output / installed, installed)
     release = None
     with suppress(NotReady):  # no release yet, or the aggregator is being restored: the installed one stays valid
         release = _describe(agent, [installed] if installed else [], newest=newest)
@@ -255,6 +272,26 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
                 "%s: this hospital's class counts, which predictions reveal; export_frequencies=false omits them",
                 target,
             )
+
+
+def _export_local_head(agent: Agent, release: Path, version: str) -> None:
+    """Write the model with the local head beside a release, or remove it, as the setting `export_local_head` says."""
+    source = agent.state.local_head(version)
+    target = local_model_path(release)
+    if not agent.settings.export_local_head:
+        target.unlink(missing_ok=True)
+    elif not source.is_file():
+        target.unlink(missing_ok=True)
+        message = f"{version} has no local head until an agent that has trained evaluates it in {agent.state.root}"
+        agent.status.update("local head", message, logging.WARNING)
+    elif not target.is_file():
+        from datavector.release.local_head import LocalHead  # imports onnx
+
+        try:
+            LocalHead.read(source).export(release)
+            logger.info("%s: has the local head, which reveals who was a patient; keep it in this hospital", target)
+        except DataVectorError as error:  # must not keep a newer release away
+            agent.status.update("local head", f"the local head is not exported: {error}", logging.WARNING)
 
 
 def _record_confirmation(agent: Agent, output: Path) -> None:
@@ -306,6 +343,7 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
         if triton:
             triton.revoked = revoked
         if installed in revoked:
+            delete_local_heads(agent.state, [installed], {installed: current})
             current.unlink()
             shutil.rmtree(current.with_name(installed), ignore_errors=True)  # the next poll deletes any remains
             logger.warning("%s is removed: %s %s", current, installed, REVOKED)
@@ -325,6 +363,7 @@ def _delete_releases_except(output: Path, *versions: str) -> None:
     protected = {MODELS, "lost+found", *versions, *partial_names}
     for path in output.iterdir():
         if path.is_dir() and not path.is_symlink() and path.name not in protected:
+            local_model_path(path).unlink(missing_ok=True)
             shutil.rmtree(path)
 
 
@@ -368,6 +407,7 @@ def _download(agent: Agent, release: DescribeReleaseReply, output: Path, verify:
             path.unlink()
     verify(staging)
     shutil.rmtree(old, ignore_errors=True)
+    local_model_path(output).unlink(missing_ok=True)
     if output.exists():
         output.rename(old)
     staging.rename(output)

@@ -15,8 +15,10 @@ import torch
 from numpy.typing import NDArray
 from rich.table import Table
 
+from agent.downloads.releases import folders_by_version
+from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, run_baselines
-from agent.evaluation.prevalence_adjusted import RELEASE
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.evaluation.splits import assign_splits
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.evaluation.training_history import TrainingHistory
@@ -29,7 +31,12 @@ from datavector.data.decode import decode
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_percent_interval
-from datavector.release import DESCRIPTION_FILE, IMAGE_WEIGHTS, OOD_SCORE
+from datavector.release import (
+    DESCRIPTION_FILE,
+    IMAGE_WEIGHTS,
+    LOCAL_PROBABILITIES,
+    OOD_SCORE,
+)
 from datavector.release.lineage import read_description, results_by_class
 from datavector.release.predict import Model
 from datavector.release.prevalence import Prevalence
@@ -53,10 +60,11 @@ def evaluate(
     """
     data = settings.require_data()
     device = choose_device(settings.training.device)
-    model = Model.open(release, ca, use_gpu=settings.training.device != "cpu")
+    state = StateFolder(settings.state)
+    local_head = state.local_head(next(iter(folders_by_version([release])), ""))
+    model = Model.open(release, ca, use_gpu=settings.training.device != "cpu", local_head=local_head)
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
-    state = StateFolder(settings.state)
     base = _find_base_model(state, model)
     selected, caveats = _select_images(dataset, settings, base, use_all=use_all)
     if by and not any(record.subgroups for record in selected.records):
@@ -74,7 +82,7 @@ def evaluate(
         model.version,
         classes,
         images,
-        {RELEASE: logits},
+        logits,
         Prevalence.count(dataset.records, classes, "this hospital"),
         " ".join(caveats),
         points=_operating_points(release, model),
@@ -85,6 +93,8 @@ def evaluate(
         comparison = _add_baselines(comparison, base, state, device)
     _print_comparison(comparison)
     comparison.write(page)
+    write_tables(comparison, page)
+    print("{} and {}: the figures".format(*table_paths(page)))
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
     return comparison
 
@@ -130,11 +140,11 @@ def _select_images(
 
 def _run_release(
     model: Model, images: DecodedImages
-) -> tuple[FloatArray, NDArray[np.bool_] | None, NDArray[np.int64] | None]:
+) -> tuple[dict[str, FloatArray], NDArray[np.bool_] | None, NDArray[np.int64] | None]:
     """Run the release's ONNX model as its clients do.
 
     Returns:
-        The logits, up to an additive constant; the out-of-distribution flags, if the release has a detector; and for
+        The logits by model name; the out-of-distribution flags, if the release has a detector; and for
         case-level models the index of the most influential image, shape (cases, classes).
     """
     outputs = []
@@ -150,14 +160,22 @@ def _run_release(
                 output = model.run(decode(record.path, model.input, record.frame)[None])
             outputs.append(output)
             on_progress(number, len(images))
-    probabilities = np.array([output["probabilities"][0] for output in outputs], dtype=np.float32)
-    if model.is_multilabel:  # each label ("finding") becomes two classes: absent, present
-        probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(probabilities), -1)
-    logits: FloatArray = np.log(np.maximum(probabilities, np.float32(1e-30)))  # the floor avoids log(0)
+    logits = {
+        name: _to_logits(np.array([output[key][0] for output in outputs]), is_multilabel=model.is_multilabel)
+        for name, key in ((RELEASE, "probabilities"), (LOCAL_HEAD, LOCAL_PROBABILITIES))
+        if key in model.outputs
+    }
     is_ood = np.array([model.is_ood(output) for output in outputs]) if OOD_SCORE in model.outputs else None
     # For a multi-label model, the absent and the present class of a finding have the same key image.
     key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images
+
+
+def _to_logits(probabilities: FloatArray, *, is_multilabel: bool) -> FloatArray:
+    """Return logits, up to an additive constant. Each finding becomes two classes: absent, present."""
+    if is_multilabel:
+        probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(probabilities), -1)
+    return np.asarray(np.log(np.maximum(probabilities, np.float32(1e-30))))  # the floor avoids log(0)
 
 
 def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoints]:
@@ -211,8 +229,9 @@ def _print_comparison(comparison: Comparison) -> None:
     for row in comparison.adjusted.rows():
         table.add_row(*map(str, row))
     console.print(table)
-    for title, _, text in comparison.verdicts():
-        console.print(f"{title}\n{text}", markup=False, highlight=False)
+    verdict = comparison.verdict()
+    for sentence in (*comparison.adjusted.sentences(), f"\n{verdict.title}", verdict.text):
+        console.print(sentence, markup=False, highlight=False)
 
 
 def _format_auroc(estimate: Sequence[float] | None) -> str:

@@ -21,11 +21,13 @@ from numpy.typing import NDArray
 from agent.evaluation.prevalence_adjusted import (
     BASE,
     LOCAL,
+    LOCAL_HEAD,
     RELEASE,
     AdjustedAccuracy,
     Gain,
     box_style,
-    describe_gain,
+    describe_winner,
+    format_points,
     most_probable,
     paired_difference,
 )
@@ -46,7 +48,7 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
-from datavector.labels import Classes, Labels, count_images, keep_classes, known_labels
+from datavector.labels import Classes, Labels, keep_classes, known_labels
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.evaluation import evaluate_reference_set
 from datavector.release.prevalence import Prevalence
@@ -83,6 +85,14 @@ class ClassResult(NamedTuple):
     false_positives: int
     expected: float
     aurocs: Sequence[Estimate | None]
+
+
+class Verdict(NamedTuple):
+    """The box at the top of the page. `style` is its CSS class."""
+
+    style: str
+    title: str
+    text: str
 
 
 class ErrorExample(NamedTuple):
@@ -162,8 +172,8 @@ class Comparison:
 
     @property
     def compared_models(self) -> list[str]:
-        """The names of the release and, if there is one, of the local model."""
-        return [name for name in (RELEASE, LOCAL) if name in self.logits]
+        """The names of the release and, if they exist, of its local head and the local model."""
+        return [name for name in (RELEASE, LOCAL_HEAD, LOCAL) if name in self.logits]
 
     @property
     def class_nouns(self) -> tuple[str, str]:
@@ -323,35 +333,23 @@ class Comparison:
         included = is_present[patients.labels]
         return paired_difference(differences[included], patients.labels[included], softmax_size)
 
-    def verdicts(self) -> list[tuple[str, str, str]]:
-        """Return the page's two summary boxes, each as (title, CSS class, text)."""
-        accuracy_answer = self.adjusted.describe(self.noun)
-        abstentions = self._count(RELEASE, min_patients=0).ood_patients
-        abstained = 0 if abstentions is None else count_images(abstentions, self.classes.softmax_size)
-        if abstained:
-            accuracy_answer += f" The release makes no prediction for {format_count(abstained, f'other {self.noun}')}."
-        worst_class = next(iter(self.class_sentences()), "")
-        balanced_answer = f"{worst_class} {self.describe_gain()}".strip()
-        balanced_style = box_style(self.gain())
-        if balanced_style == "good":  # a model that beats another may still miss many patients
-            balanced_style = "plain"
-        kind, _ = self.class_nouns
-        return [
-            ("Accuracy, adjusted to this hospital's prevalence", box_style(self.adjusted.gain()), accuracy_answer),
-            (f"Balanced accuracy, in which every {kind} counts equally", balanced_style, balanced_answer),
-        ]
-
-    def describe_gain(self) -> str:
-        """Describe the gain in balanced accuracy over the local model; "" without a local model."""
+    def verdict(self) -> Verdict:
+        """Answer whether the release beats the local model in balanced accuracy, and name its weakest class."""
+        weakest = next(iter(self.class_sentences()), "")
         gain = self.gain()
         if gain is None:
-            return ""
-        text = f"{describe_gain(gain, 'balanced accuracy')}."
+            return Verdict(
+                "plain", "There is no own model to compare the release with", f"Lowest sensitivity: {weakest}"
+            )
+        text = f"The release has {format_points(gain, 'balanced accuracy')}."
         if untrained := self.untrained_classes():
             remaining = format_count(len(self.classes.output_names) - len(untrained), *self.class_nouns)
             text += f" Your own model was not trained on {format_list(untrained)}, or on too few patients, and so"
             text += f" both are compared on the other {remaining}."
-        return text
+        if box_style(self.adjusted.gain()) == "bad":
+            text += " With both adjusted to your prevalence, your own model is correct more often."
+        style = box_style(gain).replace("good", "plain")  # a model that beats another may still miss many patients
+        return Verdict(style, describe_winner(gain), f"{text} Lowest sensitivity: {weakest}")
 
     def error_examples(self) -> list[ErrorExample]:
         """List the release's most confident errors. A case is represented by its most influential image."""
@@ -395,7 +393,7 @@ class Comparison:
 
     def _count(self, name: str, *, min_patients: int = 1) -> EvaluationResults:
         """Compute a model's patient-level confusion matrix and score histograms. Only the release abstains."""
-        is_ood = self.is_ood if name == RELEASE else None
+        is_ood = self.is_ood if name in (RELEASE, LOCAL_HEAD) else None
         logits = self._model_logits(name)
         return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=is_ood)
 

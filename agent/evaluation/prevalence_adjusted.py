@@ -19,6 +19,7 @@ from datavector.release.prevalence import Prevalence
 
 # The models' names in reports.
 RELEASE = "the release"
+LOCAL_HEAD = "the release with your local head"
 LOCAL = "your own model"
 BASE = "the base model"
 
@@ -85,27 +86,23 @@ class AdjustedAccuracy:
         """Return each model's name and its numbers of correct predictions, unadjusted and adjusted."""
         return [(name, *mask[:, self.is_compared].sum(axis=1).tolist()) for name, mask in self.is_correct.items()]
 
-    def gain(self) -> Gain | None:
-        """Compute the release's gain in prevalence-adjusted accuracy; None without a local model."""
-        if LOCAL not in self.is_correct:
+    def gain(self, model: str = RELEASE, baseline: str = LOCAL) -> Gain | None:
+        """Compute a model's gain in prevalence-adjusted accuracy over another; None if one is missing."""
+        if not {model, baseline} <= self.is_correct.keys():
             return None
         if not self.is_compared.any():
             return 0.0, 1.0  # no difference, with the widest possible margin
-        release = self.is_correct[RELEASE][1, self.is_compared]
-        local = self.is_correct[LOCAL][1, self.is_compared]
+        differences = self.is_correct[model][1].astype(float) - self.is_correct[baseline][1]
         findings = self.labels[self.is_compared] // self.classes.softmax_size  # all 0 for a single-label model
-        return paired_difference(release.astype(float) - local, findings, 1)
+        return paired_difference(differences[self.is_compared], findings, 1)
 
-    def describe(self, noun: str) -> str:
-        """Describe the prevalence-adjusted accuracy of the release and the local model. `noun` is what is counted."""
-        correct = {name: adjusted for name, _, adjusted in self.rows()}
-        unit = "predictions about findings" if self.classes.is_multilabel else f"{noun}s"
-        result = f"is correct for {correct[RELEASE]} of {self.is_compared.sum()} {unit}"
-        gain = self.gain()
-        if gain is None:
-            return f"The release {result}."
-        comparison = describe_gain(gain, "accuracy")
-        return f"{comparison}. The release {result}, and your own model for {correct[LOCAL]}."
+    def gains(self) -> dict[tuple[str, str], Gain]:
+        """Return the gains of the release and its local head, by (model, baseline)."""
+        pairs = ((RELEASE, LOCAL), (LOCAL_HEAD, LOCAL), (LOCAL_HEAD, RELEASE))
+        return {pair: gain for pair in pairs if (gain := self.gain(*pair))}
+
+    def sentences(self) -> list[str]:
+        return [f"{describe_gain(gain, 'adjusted accuracy', *pair)}." for pair, gain in self.gains().items()]
 
 
 def most_probable(
@@ -149,12 +146,24 @@ def box_style(gain: Gain | None) -> str:
     return "warn"
 
 
-def describe_gain(gain: Gain, metric: str) -> str:
-    """Compare the release with the local model in a sentence without a full stop."""
+def interval(gain: Gain) -> tuple[float, float, float]:
+    """Return a gain with the ends of its confidence interval."""
     difference, margin = gain
-    low = 100 * max(difference - margin, -1)
-    high = 100 * min(difference + margin, 1)
-    points = f"({100 * difference:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f})"
+    return difference, max(difference - margin, -1), min(difference + margin, 1)
+
+
+def describe_winner(gain: Gain, model: str = RELEASE, baseline: str = LOCAL) -> str:
+    """Say which of two models is better, in a sentence without a full stop."""
+    difference, margin = gain
     if abs(difference) <= margin:
-        return f"These results do not show whether the release or your own model is better {points}"
-    return f"The release is {'better' if difference > 0 else 'WORSE'} than your own model {points}"
+        return f"These results do not show whether {model} or {baseline} is better"
+    return f"{model.capitalize()} is {'better' if difference > 0 else 'WORSE'} than {baseline}"
+
+
+def format_points(gain: Gain, metric: str) -> str:
+    difference, low, high = (100 * value for value in interval(gain))
+    return f"{difference:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f}"
+
+
+def describe_gain(gain: Gain, metric: str, model: str = RELEASE, baseline: str = LOCAL) -> str:
+    return f"{describe_winner(gain, model, baseline)} ({format_points(gain, metric)})"

@@ -16,6 +16,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import compress
 from pathlib import Path
 from typing import ClassVar
@@ -24,8 +25,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from agent.evaluation.comparison_tables import write_tables
+from agent.evaluation.local_heads import LocalHeads
 from agent.evaluation.model_comparison import Comparison, run_baselines
-from agent.evaluation.prevalence_adjusted import RELEASE
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.settings import VisitSettings
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
@@ -88,6 +91,7 @@ class Visitor:
             training patients.
         about: the hospital's description of its dataset, by model card field.
         feature_dtype: of the forward passes for the feature statistics. Evaluation results always use float32.
+        local_heads: None if the model has no linear head, or the hospital does not train.
     """
 
     IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
@@ -106,6 +110,7 @@ class Visitor:
     has_complete_history: bool = True
     about: Mapping[str, str] = field(default_factory=dict)
     feature_dtype: torch.dtype = torch.float32
+    local_heads: LocalHeads | None = None
 
     def skip_reason(self, poll: PollReply) -> str:
         """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
@@ -154,6 +159,17 @@ class Visitor:
         finally:
             if not poll.retrains_from_release:
                 weights_file.unlink()
+        load_training = cache(lambda: self.load_images("train"))
+
+        @cache
+        def training_outputs() -> ModelOutputs:
+            return run_inference(
+                network, self.base, load_training().images, device=self.device, dtype=self.feature_dtype
+            )
+
+        local_head = None
+        if self.local_heads:
+            local_head = self.local_heads.fit(poll.version, network, load_training(), training_outputs)
         report = VisitReport(version=poll.version)
         held_out_images = self.load_images(self.held_out)
         if len(held_out_images):
@@ -168,13 +184,12 @@ class Visitor:
             baselines = run_baselines(
                 self.base, self.vector, inputs, held_out_images.case_sizes, weights_file.parent, self.device
             )
+            if local_head:
+                logits = local_head.sample_logits(outputs.features.numpy(), held_out_images.case_sizes)
+                baselines = {LOCAL_HEAD: logits, **baselines}
             self._write_local_report(poll.version, held_out_images, outputs, baselines, is_ood)
         if len(projection) and self.vector:
-            training_images = self.load_images("train")
-            outputs = run_inference(
-                network, self.base, training_images.images, device=self.device, dtype=self.feature_dtype
-            )
-            statistics = self._feature_statistics(outputs, training_images, projection)
+            statistics = self._feature_statistics(training_outputs(), load_training(), projection)
             if statistics is not None:
                 report.sums.CopyFrom(to_statistics_message(statistics))  # `sums`: the feature statistics
         return report
@@ -194,7 +209,7 @@ class Visitor:
             key_images = find_decisive_images(
                 outputs.image_logits.numpy(), images.case_sizes, is_multilabel=classes.is_multilabel
             )
-        Comparison(
+        comparison = Comparison(
             version,
             classes,
             images,
@@ -204,7 +219,11 @@ class Visitor:
             training_counts=self.announced,
             is_ood=is_ood,
             key_images=key_images,
-        ).write(self.page)
+        )
+        comparison.write(self.page)
+        write_tables(comparison, self.page)
+        if comparison.verdict().style == "bad":
+            logger.warning("%s is worse than this hospital's own model: see %s", version, self.page)
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""

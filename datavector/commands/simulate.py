@@ -58,7 +58,7 @@ def simulate(
     rows: Annotated[
         str,
         typer.Option(help="Rows of the table; also fedavg. The quickest is alone,merged with --generations 0."),
-    ] = "base,alone,sum,first,merged,zero,random,pooled",
+    ] = "base,alone,sum,first,merged,zero,random,fed3r,pooled",
     method: Annotated[str, _option(FEDERATION, "Merge method. Default: the base model's.")] = "auto",
     generations: Annotated[
         int | None, _option(FEDERATION, "How often hospitals retrain from the merged model. Default: 1.", min=0)

@@ -130,6 +130,9 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
         )
     if (omitted := len(highest) - MAX_CLASSES) > 0:
         yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
+    if "local_probabilities" in prediction and (here := prediction.get("here")):
+        labels = here.get("label") or ", ".join(here["findings"]) or "no finding"
+        yield (Text(class_x, f"Adapted to this hospital's patients, the model predicts: {labels}.", size=15),)
     if prediction["unfamiliar"] is None:
         yield (Text(class_x, "This model cannot tell whether it knows such images.", YELLOW, 15),)
     yield (Text(class_x, f"The score for {highest[0][0]} rests most on {block.position}.", GREY, 15),)

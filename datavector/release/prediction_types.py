@@ -75,6 +75,7 @@ class Prediction(TypedDict):
         decided_by: by class, the image that contributes most; only of case-level models.
         pictures: all images that the model saw, in order; only of case-level models.
         left_out: notes on the files and images that the model did not see.
+        local_probabilities: the output of the hospital's local head, if it was exported. `here` then adjusts these.
         here: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
         thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
         confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
@@ -94,6 +95,7 @@ class Prediction(TypedDict):
     decided_by: NotRequired[dict[str, DecisiveImage]]
     pictures: NotRequired[list[ImagePrediction]]
     left_out: NotRequired[Sequence[Note]]
+    local_probabilities: NotRequired[dict[str, float]]
     here: NotRequired[AdjustedPrediction | None]
     thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
     confirmed: NotRequired[str | None]

@@ -31,7 +31,7 @@ from datavector.labels import (
     known_labels,
     multilabel_classes,
 )
-from datavector.release import FINDING_THRESHOLD
+from datavector.release import FINDING_THRESHOLD, LOCAL_PROBABILITIES
 from datavector.utils.console import format_count
 from datavector.utils.fs import read_text, reject_newer_format, write_json
 from datavector.utils.names import normalize_label
@@ -187,7 +187,7 @@ class Prevalence:
         if prediction["unfamiliar"]:  # out-of-distribution
             return {**prediction, "here": None}
         labels = list(prediction["probabilities"])
-        probabilities = np.array(list(prediction["probabilities"].values()))
+        probabilities = np.array(list(prediction.get(LOCAL_PROBABILITIES, prediction["probabilities"]).values()))
         classes = multilabel_classes(labels) if "findings" in prediction else Classes(labels)
         if classes.is_multilabel:
             negative, positive = self.weights(classes).reshape(-1, 2).T

@@ -17,7 +17,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from datavector.errors import DataVectorError, UsageError
-from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, DESCRIPTION_FILE, MODEL_FILE, SIGNATURE_FILE
+from datavector.release import (
+    CONFIRMATION_FILE,
+    CURRENT_LINK,
+    DESCRIPTION_FILE,
+    MODEL_FILE,
+    SIGNATURE_FILE,
+    local_model_path,
+)
 from datavector.release.predict import Model
 from datavector.release.prevalence import Prevalence
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
@@ -45,13 +52,16 @@ class ReleaseSnapshot(NamedTuple):
     folder: Path
     release_mtime_ns: int
     prevalence_mtime_ns: int
+    local_head_mtime_ns: int
 
     @classmethod
     def read(cls, folder: Path, frequencies: Path, *, signed: bool) -> ReleaseSnapshot:
         names = (SIGNATURE_FILE, DESCRIPTION_FILE) if signed else (DESCRIPTION_FILE,)
         last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
-        prevalence_mtime_ns = frequencies.stat().st_mtime_ns if frequencies.is_file() else 0
-        return cls(folder, last_written.stat().st_mtime_ns, prevalence_mtime_ns)
+        optional = (
+            path.stat().st_mtime_ns if path.is_file() else 0 for path in (frequencies, local_model_path(folder))
+        )
+        return cls(folder, last_written.stat().st_mtime_ns, *optional)
 
 
 class ReleaseWatcher:

@@ -75,8 +75,8 @@ def simulate(
         hospitals: deal the patients to this many hospitals.
         skew: the Dirichlet concentration for that deal, by default 0.5; smaller is more unequal.
         aggregator_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
-        rows: of the table, from base, alone, sum, first, merged, zero, random, fedavg and pooled; by default all but
-            fedavg.
+        rows: of the table, from base, alone, sum, first, merged, zero, random, fed3r, fedavg and pooled; by default
+            all but fedavg.
         rounds, fedavg_learning_rate: of FedAvg, by default 10 and the other rows' rate. Either adds the row fedavg.
         method, generations, policy: the MergePolicy's method, `generations.most` and name.
         schedule: each hospital's training time and joining time, such as "north=10m,south=2h@7d". It adds a `timeline`.

@@ -1,4 +1,4 @@
-"""Controls that a simulation compares the merged model with: a plain sum, and zero and random vectors."""
+"""Controls that a simulation compares the merged model with: a plain sum, zero and random vectors, and Fed3R."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from agent.training.evaluation_visit import compute_disclosable_statistics
 from agent.training.finetune import without_suppressed_labels
 from aggregator.pipeline.head_refit import BIAS_RETENTION
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, is_batchnorm_statistic
-from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.head.linear import LinearHead, one_vs_rest_classes
 from datavector.head.ridge import is_solvable
 from datavector.labels import mask_rare_classes
 from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.batchnorm import pool_batchnorm_statistics
-from datavector.simulation.federation import Federation
+from datavector.simulation.federation import Federation, NoModel
 from datavector.training.head_init import RIDGE_PENALTY, Probe, solve_initial_head
 
 
@@ -56,6 +56,26 @@ def random_vectors(federation: Federation) -> dict[str, Path]:
                 weights[tensor] = values + noise * (np.linalg.norm(trained.read(tensor)) / np.linalg.norm(noise))
         write_vector(path, base, weights)
     return paths
+
+
+def fed3r(federation: Federation) -> Path:
+    """Write the base model with a ridge head on all hospitals' frozen features (Fed3R, arXiv 2406.01116).
+
+    One upload of feature statistics would give it, but in all dimensions, which reveals who was a patient.
+    """
+    base = federation.base
+    if not base.head:
+        raise NoModel("the model has no single linear head", remedy="leave the row out")
+    parts = [hospital.train for hospital in federation.hospitals.values()]
+    features = [federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, part).features.numpy() for part in parts]
+    labels = np.concatenate([part.labels.numpy() for part in parts])
+    case_sizes = [size for part in parts for size in part.case_sizes]
+    head = LinearHead.zeros(base).fit(np.concatenate(features), labels, case_sizes, penalty=RIDGE_PENALTY)
+    path = federation.folder / "fed3r.safetensors"
+    with base.open() as file:
+        weights = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors} | head.tensors(base)
+    write_tensors(path, base.trainable_layout, weights.values())
+    return path
 
 
 def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArray]:

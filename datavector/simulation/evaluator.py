@@ -20,7 +20,7 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.head.linear import LinearHead
 from datavector.simulation.deal import patient_id
 from datavector.simulation.hospital_column import HOSPITAL_COLUMN
-from datavector.simulation.metrics import bootstrap
+from datavector.simulation.metrics import Bootstrap, bootstrap
 from datavector.simulation.options import RowKind
 from datavector.simulation.results import HospitalGain, Row, SimulationResult
 from datavector.training.activation_cache import compute_shared_activations
@@ -65,19 +65,24 @@ class Evaluator:
 
     def hospital_gain(self, name: str, title: str, alone: FloatArray, merged: FloatArray) -> HospitalGain | None:
         """Compare the `test_logits` of a hospital's model and the merged one on its test patients, if it has any."""
-        indices = [
-            index for index, record in enumerate(self.test.records) if record.subgroups.get(HOSPITAL_COLUMN) == name
-        ]
+        indices = self.test_indices(name)
         if not indices:
             return None
-        labels = self.test.labels.numpy()[indices]
-        patients = [self.test_patients[index] for index in indices]
         return HospitalGain(
             hospital=title,
-            test_patients=len(set(patients)),
-            alone=Row(RowKind.ALONE, "alone", bootstrap(alone[indices], labels, patients)),
-            merged=Row(RowKind.MERGED, "merged", bootstrap(merged[indices], labels, patients)),
+            test_patients=len({self.test_patients[index] for index in indices}),
+            alone=Row(RowKind.ALONE, "alone", self.bootstrap_part(alone, indices)),
+            merged=Row(RowKind.MERGED, "merged", self.bootstrap_part(merged, indices)),
         )
+
+    def test_indices(self, hospital: str) -> list[int]:
+        """Return the positions of a hospital's own samples in the test set."""
+        records = enumerate(self.test.records)
+        return [index for index, record in records if record.subgroups.get(HOSPITAL_COLUMN) == hospital]
+
+    def bootstrap_part(self, logits: FloatArray, indices: list[int]) -> Bootstrap:
+        patients = [self.test_patients[index] for index in indices]
+        return bootstrap(logits[indices], self.test.labels.numpy()[indices], patients)
 
     def outputs(self, weights: Path, images: DecodedImages) -> ModelOutputs:
         """Compute a network's logits and features.

@@ -18,9 +18,17 @@ from datavector.simulation.fedavg import FedAvg
 from datavector.simulation.federation import Federation, Generation, NoModel
 from datavector.simulation.hospital import Hospital
 from datavector.simulation.options import FedAvgOptions, RowKind
+from datavector.simulation.own_patients import compare_adjusted, local_head_logits
 from datavector.simulation.pooled import PooledTraining
 from datavector.simulation.progress import TotalProgress
-from datavector.simulation.results import HospitalGain, Row, SimulationResult, Uploads, format_estimate
+from datavector.simulation.results import (
+    AdjustedComparison,
+    HospitalGain,
+    Row,
+    SimulationResult,
+    Uploads,
+    format_estimate,
+)
 from datavector.utils.console import ProgressCallback, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
@@ -29,6 +37,7 @@ PLAIN_SUM = "Plain sum (the paper)"
 FIRST_RELEASE = "First release"
 ZERO_VECTORS = "Control: zero vectors"
 RANDOM_VECTORS = "Control: random vectors"
+FED3R = "Frozen backbone (Fed3R)"
 POOLED_TRAINING = "Pooled training"
 
 # Costs are in forward passes of one image, and only serve to estimate the time left.
@@ -116,7 +125,12 @@ class Experiment:
         rows = sorted(map(self._row, finished), key=lambda row: [*RowKind].index(row.kind))
         curves = [point for step in steps for path in step.curves for point in load_curve(path)]
         gains = self._hospital_gains(finished)
-        return replace(self.federation.evaluator.result(rows, notes), hospitals=gains, curves=curves)
+        return replace(
+            self.federation.evaluator.result(rows, notes),
+            hospitals=gains,
+            curves=curves,
+            adjusted=self._adjusted(finished),
+        )
 
     def generation(self, number: int) -> Generation:
         """The releases of a generation of the default pipeline. One that has failed is not built again."""
@@ -164,6 +178,23 @@ class Experiment:
         ]
         return [gain for gain in gains if gain is not None]
 
+    def _adjusted(self, finished: Sequence[Step]) -> list[AdjustedComparison]:
+        merged = [step.result for step in finished if step.label == merged_name(self.federation.last_generation)]
+        if not (merged and self._local_heads_file.is_file()):
+            return []
+        alone = {step.hospital: np.load(step.result) for step in finished if step.hospital}
+        comparisons = compare_adjusted(self.federation, alone, np.load(merged[0]), np.load(self._local_heads_file))
+        return [comparison._replace(hospital=self._title(comparison.hospital)) for comparison in comparisons]
+
+    @property
+    def _local_heads_file(self) -> Path:
+        return self.federation.folder / "logits" / f"Local heads, generation {self.federation.last_generation}.npy"
+
+    def _fit_local_heads(self, _show: ProgressCallback) -> None:
+        logits = local_head_logits(self.federation, self.generation(self.federation.last_generation).weights)
+        with atomic_write(self._local_heads_file) as file:
+            np.save(file, logits)
+
     def _title(self, hospital: str) -> str:
         return self.titles.get(hospital, hospital)
 
@@ -188,6 +219,9 @@ class Experiment:
                 yield from (self._training(name, number) for name in federation.hospitals)
             step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), visit_cost)
             yield replace(step, uploads=partial(self._uploads, number))
+        has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
+        if {RowKind.ALONE, RowKind.MERGED} <= set(kinds) and federation.base.head and has_own_patients:
+            yield Step("Local heads", MERGE_COST, self._local_heads_file, self._fit_local_heads)
         if RowKind.SUM in kinds:
             step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))
             yield replace(step, uploads=partial(self._uploads, 0))
@@ -197,6 +231,8 @@ class Experiment:
         if RowKind.RANDOM in kinds:
             make = partial(self._control, RowKind.RANDOM, controls.random_vectors)
             yield self._evaluation(RowKind.RANDOM, RANDOM_VECTORS, make, visit_cost)
+        if RowKind.FED3R in kinds:
+            yield self._evaluation(RowKind.FED3R, FED3R, lambda: (controls.fed3r(federation), []))
         if RowKind.FEDAVG in kinds:
             yield from self._fedavg_steps()
         if RowKind.POOLED in kinds:

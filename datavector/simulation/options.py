@@ -32,6 +32,7 @@ class RowKind(StrEnum):
     MERGED = "merged"
     ZERO = "zero"
     RANDOM = "random"
+    FED3R = "fed3r"
     FEDAVG = "fedavg"
     POOLED = "pooled"
 

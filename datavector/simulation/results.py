@@ -19,7 +19,7 @@ from datavector.simulation.tables import Table, align_columns
 
 FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
-BASELINES = (RowKind.ZERO, RowKind.FEDAVG, RowKind.POOLED)  # the rows that are subtracted from the merged model
+BASELINES = (RowKind.ZERO, RowKind.FED3R, RowKind.FEDAVG, RowKind.POOLED)  # subtracted from the merged model
 
 
 class Uploads(NamedTuple):
@@ -72,6 +72,25 @@ class HospitalGain:
 
     def gain(self, metric: str = "accuracy") -> Estimate:
         return self.merged.difference(self.alone, metric)
+
+
+class AdjustedComparison(NamedTuple):
+    """Three models on a hospital's own test patients, all adjusted to the prevalence among its training patients."""
+
+    hospital: str
+    alone: Bootstrap
+    merged: Bootstrap
+    local_head: Bootstrap
+
+    def estimates(self) -> dict[str, dict[str, Estimate]]:
+        """The own model's metrics, and the paired differences."""
+        rows = {
+            "alone": self.alone,
+            "merged_minus_alone": self.merged - self.alone,
+            "local_head_minus_alone": self.local_head - self.alone,
+            "local_head_minus_merged": self.local_head - self.merged,
+        }
+        return {name: {metric: row.estimate(metric) for metric in METRICS} for name, row in rows.items()}
 
 
 class TimedRelease(NamedTuple):
@@ -163,6 +182,7 @@ class SimulationResult:
         unit: what `test_images` counts: "image" or "case".
         patient_ids: which of them have one. Each of the others counts as one of `test_patients`.
         timeline: None without a schedule.
+        adjusted: like `hospitals`, but with prevalence adjustment and local heads.
     """
 
     rows: Sequence[Row]
@@ -175,6 +195,7 @@ class SimulationResult:
     unit: str = "image"
     patient_ids: PatientIds = PatientIds.UNKNOWN
     timeline: Timeline | None = None
+    adjusted: Sequence[AdjustedComparison] = ()
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -207,7 +228,12 @@ class SimulationResult:
         return "".join([*(table.to_html() for table in self._tables()), *notes])
 
     def _tables(self) -> list[Table]:
-        comparisons = [self._best_hospital_table(), self._baseline_table(), self._hospital_table()]
+        comparisons = [
+            self._best_hospital_table(),
+            self._baseline_table(),
+            self._hospital_table(),
+            self._adjusted_table(),
+        ]
         comparisons += self.timeline.tables() if self.timeline else []
         return [self._model_table(), *(table for table in comparisons if table.lines)]
 
@@ -253,6 +279,16 @@ class SimulationResult:
         caption = f"Each hospital's own model and the last merged model, on its own test {samples}. In % and points:"
         return Table(caption, ["Hospital", samples.capitalize(), "Model", *METRIC_TITLES.values()], lines)
 
+    def _adjusted_table(self) -> Table:
+        lines = []
+        for comparison in self.adjusted:
+            estimates = comparison.estimates()
+            lines.append([comparison.hospital, "alone", *map(format_estimate, estimates.pop("alone").values())])
+            for name, differences in estimates.items():
+                lines.append(["", name.replace("_", " "), *map(format_difference, differences.values())])
+        caption = "The same, adjusted to each hospital's prevalence, and with its local head. In % and points:"
+        return Table(caption, ["Hospital", "Model", *METRIC_TITLES.values()], lines)
+
     def _merged_minus(self, row: Row) -> dict[str, Estimate]:
         """The paired differences by metric; empty without a merged model, or if the row is not among BASELINES."""
         if self.merged is None or row.kind not in BASELINES:
@@ -285,6 +321,11 @@ class SimulationResult:
         ]
         test = {"images": self.test_images, "patients": self.test_patients}
         content = {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
+        if self.adjusted:
+            content["adjusted"] = [
+                {"hospital": entry.hospital, **{name: _to_json(row) for name, row in entry.estimates().items()}}
+                for entry in self.adjusted
+            ]
         return content | {"timeline": self.timeline.to_dict()} if self.timeline else content
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import json
 import re
 import stat
 from dataclasses import replace
@@ -11,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 
+from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, RELEASE, box_style, describe_gain
 from datavector.backbones.factory import build_model, load_weights
@@ -43,16 +46,17 @@ def make_comparison(**logits: np.ndarray) -> Comparison:
 def test_gain_over_local_model_is_reported_with_margin_of_error():
     better = make_comparison(release=confident_logits(90), local=confident_logits(60))
     assert better.gain() == (pytest.approx(1 / 3, abs=0.01), pytest.approx(0.1, abs=0.03))
-    assert "The release is better than your own model (+33.3 points" in better.describe_gain()
+    assert better.verdict().title == "The release is better than your own model"
+    assert "+33.3 points" in better.verdict().text
     assert (
         "is WORSE than your own model"
-        in make_comparison(release=confident_logits(60), local=confident_logits(90)).describe_gain()
+        in make_comparison(release=confident_logits(60), local=confident_logits(90)).verdict().title
     )
     assert (
         "your own model is better (+1.1 points"
-        in make_comparison(release=confident_logits(90), local=confident_logits(89)).describe_gain()
+        in make_comparison(release=confident_logits(90), local=confident_logits(89)).verdict().title
     )
-    assert make_comparison(release=confident_logits(90)).describe_gain() == ""
+    assert make_comparison(release=confident_logits(90)).verdict().title.startswith("There is no own model")
 
 
 @pytest.mark.parametrize("gain", [(0.021, 0.098), (0.021, 0.111), (-0.09, 0.095), (0.0, 0.001), (0.05, 0.05)])
@@ -126,7 +130,7 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
     assert comparison.gain() == (0, pytest.approx(0.045, abs=0.01))
     assert (
         "not trained on bright, or on too few patients, and so both are compared on the other 2 classes"
-        in comparison.describe_gain()
+        in comparison.verdict().text
     )
     assert [(name, score["balancedAccuracy"], score["classes"]) for name, score in comparison.scores()] == [
         (RELEASE, 1, 3),
@@ -134,7 +138,7 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
         (LOCAL, 1, 2),
     ]
     assert [row.aurocs[1] is None for row in comparison.by_class()] == [False, False, True]
-    assert "is better than your own model (+66.7" in replace(comparison, training_counts=()).describe_gain(), (
+    assert "+66.7" in replace(comparison, training_counts=()).verdict().text, (
         "without training counts, all classes are compared"
     )
 
@@ -154,14 +158,14 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
         (LOCAL, 9, 36),
     ]
     assert comparison.adjusted.gain() == (pytest.approx(0.5), pytest.approx(0.104, abs=0.002))
-    (accuracy_box, balanced_box) = comparison.verdicts()
-    assert (accuracy_box[1], balanced_box[1]) == ("good", "warn")
-    assert accuracy_box[2].startswith(
-        "The release is better than your own model (+50.0 points of accuracy, from +39.5 to"
-    )
-    assert "correct for 81 of 90 images, and your own model for 36." in accuracy_box[2]
-    assert "Of 81 images with red, none was detected." in balanced_box[2], "the box also names the worst class"
-    assert "your own model is better (+0.0" in balanced_box[2], "unadjusted, both models always predict dark"
+    (adjusted,) = comparison.adjusted.sentences()
+    assert "is better than your own model (+50.0 points of adjusted accuracy, from +39.5 to" in adjusted
+    verdict = comparison.verdict()
+    assert verdict.style == "warn"
+    assert "Of 81 images with red, none was detected." in verdict.text, "the box also names the worst class"
+    assert "+0.0 points" in verdict.text, "unadjusted, both models always predict dark"
+    swapped = replace(comparison, logits={RELEASE: local_logits, LOCAL: logits})
+    assert "your own model is correct more often" in swapped.verdict().text
     assert [(row.true_positives, row.adjusted_true_positives) for row in comparison.by_class()] == [
         (9, 0),
         (0, 81),
@@ -169,11 +173,7 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
     ]
     with_ood = replace(comparison, is_ood=np.arange(90) < 10)
     assert with_ood.adjusted.rows() == [(RELEASE, 9, 71), (LOCAL, 9, 36)], "OOD images are excluded"
-    assert all("The release makes no prediction for 10 other images." in text for _, _, text in with_ood.verdicts()[:1])
-    release_only = replace(comparison, logits={RELEASE: logits})
-    assert release_only.verdicts()[0][1:] == (
-        "plain", "The release is correct for 81 of 90 images."
-    )  # fmt: skip
+    assert "10 got no prediction" in with_ood.verdict().text
 
 
 def test_page_shows_models_subgroups_and_misclassified_images(tmp_path: Path):
@@ -224,7 +224,7 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert without_nodules.adjusted.rows()[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
     assert without_nodules.by_class()[1].adjusted_true_positives == 10
     all_positive = replace(comparison, images=replace(images, labels=torch.ones_like(images.labels)))
-    assert "do not show whether" in all_positive.describe_gain(), "there are no negatives"
+    assert "do not show whether" in all_positive.verdict().title, "there are no negatives"
     assert all_positive.class_sentences()[0].startswith("Of 90 images with effusion, 45 were detected")
     all_positive.write(tmp_path / "page.html")
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
@@ -239,3 +239,16 @@ def test_baselines_run_local_and_base_model_and_leave_no_files(base, vector, tmp
     np.testing.assert_allclose(logits[LOCAL], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
     assert list(run_baselines(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]
+
+
+def test_json_and_csv_have_the_figures_of_the_page(tmp_path: Path):
+    comparison = make_comparison(release=confident_logits(90), local=confident_logits(60))
+    write_tables(comparison, tmp_path / "page.html")
+    json_path, csv_path = table_paths(tmp_path / "page.html")
+    figures = json.loads(json_path.read_bytes())["figures"]
+    values = {(row["model"], row["metric"], row["minus"]): row["value"] for row in figures}
+    assert values["own", "accuracy", ""] == pytest.approx(60 / 90, abs=1e-3)
+    assert values["release", "balanced_accuracy", "own"] == pytest.approx(1 / 3)
+    rows = csv.DictReader(csv_path.read_text(encoding="utf-8-sig").splitlines())
+    assert [float(row["value"]) for row in rows] == pytest.approx([row["value"] for row in figures], abs=1e-4)
+    assert {path.stat().st_mode & 0o777 for path in (json_path, csv_path)} == {0o600}

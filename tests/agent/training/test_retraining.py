@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
+import numpy as np
+import onnxruntime
 import pytest
 from PIL import Image
 
+from agent.downloads.releases import fetch_release
 from agent.evaluation.training_history import TrainingHistory
-from agent.main import poll_releases
+from agent.main import poll_aggregator, poll_releases
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
@@ -17,17 +21,24 @@ from agent.training.finetune import TrainingInputs, deliver, train_vector
 from agent.training.finetune import contribute as contribute_as_usual
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
+from datavector import load_release
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build_model
+from datavector.backbones.factory import build_model, load_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
+from datavector.evaluation.patient_counts import softmax
+from datavector.release import local_model_path
 from datavector.release.export import write_graph
+from datavector.release.local_head import LocalHead
+from datavector.release.prevalence import Prevalence
+from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
+from tests.integration.processes import until
 
 pytestmark = pytest.mark.slow
 
@@ -299,3 +310,44 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
     for start in ("small-1", "small-1+2", "small-4", ""):
         retrain(agent, None, RetrainingRequest.from_message(Network(version=start, generation=1)), VectorInfo())
     assert trained == ["small-1"]
+
+
+def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
+    receiver, contribute, base, tmp_path, monkeypatch
+):
+    north, inputs, info = contribute("north", again=False)
+    south, _, _ = contribute("south")
+    version = receiver.release().name
+    poll_releases(north, inputs, info, once=True)
+    assert "your local head" in north.state.page.read_text()
+    prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), base.digest)
+    prevalence.write(north.state.frequencies)
+    monkeypatch.setattr(
+        "agent.downloads.releases.open_agent", lambda settings, **_: nullcontext(replace(north, settings=settings))
+    )
+    release = tmp_path / "model"
+    images = inputs.images.decode(base.input)
+
+    def fetch_and_predict(**settings):
+        fetch_release(north.settings.model_copy(update=settings), release, lambda _: None)
+        return load_release(release).predict(images.records[0].path)[0]
+
+    plain = fetch_and_predict()
+    assert "local_probabilities" not in plain
+    local = fetch_and_predict(export_local_head=True)
+    assert local["probabilities"] == pytest.approx(plain["probabilities"])
+    network = build_model(base)
+    load_weights(network, base, receiver.store.weights(version))
+    weight, bias = map(LocalHead.read(north.state.local_head(version)).tensors.get, base.head_tensors)
+    expected = softmax(run_inference(network, base, images.images[:1]).features.numpy() @ weight.T + bias, 3)[0]
+    assert [*local["here"]["probabilities"].values()] == pytest.approx(expected, abs=1e-3)
+    assert [*plain["here"]["probabilities"].values()] != pytest.approx(expected, abs=1e-3)
+    session = onnxruntime.InferenceSession(local_model_path(release), providers=["CPUExecutionProvider"])
+    (output,) = session.run(["local_probabilities"], {"images": np.asarray(Image.open(images.records[0].path))[None]})
+    assert output[0] == pytest.approx(expected, abs=1e-3)
+    files = [local_model_path(release), north.state.local_head(version)]
+    assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
+
+    south.client.withdraw("")
+    until(lambda: poll_aggregator(north, base.name).revoked, "the revocation")
+    assert not any(file.exists() for file in files)

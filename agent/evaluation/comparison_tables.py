@@ -1,0 +1,111 @@
+"""A hospital's comparison of models as JSON and CSV, with one row per figure. No row names a patient or a file."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.evaluation.model_comparison import Comparison
+from agent.evaluation.prevalence_adjusted import BASE, LOCAL, LOCAL_HEAD, RELEASE, interval
+from datavector.evaluation.roc import wilson_estimate
+from datavector.utils.fs import atomic_write, write_json
+
+FORMAT = "datavector-evaluation/1"
+MODEL_KEYS = {RELEASE: "release", LOCAL_HEAD: "local_head", LOCAL: "own", BASE: "base"}
+ON_OWN_CLASSES = "release_on_own_classes"
+
+
+class Figure(NamedTuple):
+    """A share from 0 to 1, or a paired difference of two, with its 95% confidence interval.
+
+    Attributes:
+        label: the class or finding; "" for all.
+        samples: the denominator of a proportion, or the size of a subgroup.
+        minus: the model that is subtracted.
+    """
+
+    model: str
+    metric: str
+    value: float
+    low: float
+    high: float
+    label: str = ""
+    samples: int | None = None
+    minus: str = ""
+    threshold: str = ""
+    subgroup: str = ""
+
+
+def table_paths(page: Path) -> tuple[Path, Path]:
+    """Return the JSON and the CSV file beside an HTML page. Their names keep them from replacing a manifest."""
+    return page.with_suffix(".metrics.json"), page.with_suffix(".metrics.csv")
+
+
+def write_tables(comparison: Comparison, page: Path) -> None:
+    """Write both files, readable only by their owner, since small classes are not suppressed."""
+    json_path, csv_path = table_paths(page)
+    figures = [*_overall(comparison), *_by_class(comparison)]
+    content = {
+        "format": FORMAT,
+        "version": comparison.version,
+        "unit": comparison.noun,
+        "notes": [note for note in (comparison.note, comparison.patient_id_warning) if note],
+        "own_model_lacks": comparison.untrained_classes(),
+        "figures": [figure._asdict() for figure in figures],
+    }
+    write_json(json_path, content, mode=0o600)
+    text = io.StringIO()
+    csv.writer(text).writerows([Figure._fields, *(map(_format_cell, figure) for figure in figures)])
+    with atomic_write(csv_path, mode=0o600) as file:
+        file.write(text.getvalue().encode("utf-8-sig"))
+
+
+def _overall(comparison: Comparison) -> Iterator[Figure]:
+    for name, score in comparison.scores():
+        model = MODEL_KEYS.get(name, ON_OWN_CLASSES)
+        if (value := score["balancedAccuracy"]) is not None:
+            margin = score["balancedMargin"]
+            yield Figure(model, "balanced_accuracy", value, max(value - margin, 0), min(value + margin, 1))
+        if score["auroc"]:
+            yield Figure(model, "auroc", *score["auroc"])
+    total = int(comparison.adjusted.is_compared.sum())
+    for name, correct, adjusted in comparison.adjusted.rows():
+        yield from _proportion(name, "accuracy", correct, total)
+        yield from _proportion(name, "adjusted_accuracy", adjusted, total)
+    if gain := comparison.gain():
+        model = ON_OWN_CLASSES if comparison.untrained_classes() else MODEL_KEYS[RELEASE]
+        yield Figure(model, "balanced_accuracy", *interval(gain), minus=MODEL_KEYS[LOCAL])
+    for (name, baseline), gain in comparison.adjusted.gains().items():
+        yield Figure(MODEL_KEYS[name], "adjusted_accuracy", *interval(gain), minus=MODEL_KEYS[baseline])
+    for subgroup, patients, auroc, _ in comparison.subgroups():
+        if auroc:
+            yield Figure(MODEL_KEYS[RELEASE], "auroc", *auroc, samples=patients, subgroup=subgroup)
+
+
+def _by_class(comparison: Comparison) -> Iterator[Figure]:
+    for row in comparison.by_class():
+        yield from _proportion(RELEASE, "sensitivity", row.true_positives, row.patients - row.abstentions, row.label)
+        yield from _proportion(RELEASE, "specificity", row.negatives - row.false_positives, row.negatives, row.label)
+        if comparison.is_ood is not None:
+            yield from _proportion(RELEASE, "abstention_rate", row.abstentions, row.patients, row.label)
+        for name, auroc in zip(comparison.compared_models, row.aurocs, strict=True):
+            if auroc:
+                yield Figure(MODEL_KEYS[name], "auroc", *auroc, label=row.label)
+    for result in comparison.threshold_results():
+        for metric, count in (("sensitivity", result.true_positives), ("false_positive_rate", result.false_positives)):
+            if count.rate:
+                yield Figure(MODEL_KEYS[RELEASE], metric, *count.rate, label=result.label, threshold=result.name)
+
+
+def _proportion(name: str, metric: str, count: int, total: int, label: str = "") -> Iterator[Figure]:
+    if total:
+        yield Figure(MODEL_KEYS[name], metric, *wilson_estimate(count, total), label=label, samples=total)
+
+
+def _format_cell(value: object) -> object:
+    if isinstance(value, str) and value.startswith(("=", "+", "-", "@")):
+        return f" {value}"  # a spreadsheet would compute it
+    return round(value, 4) if isinstance(value, float) else value
