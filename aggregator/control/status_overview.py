@@ -170,7 +170,7 @@ def _hospital_rows(
         for name in sorted({guest.hospital for guest in version.spec.guests}):
             contributions[name].append(f"{policy}: feature statistics as a guest")
         evaluators = version.status.evaluation.hospitals if version.status.evaluation else {}
-        for name in evaluators.keys() - set(version.hospitals):
+        for name in evaluators.keys() - uploads.keys() - contributions.keys():
             contributions[name].append(f"{policy}: evaluation only")
     return [
         Hospital(name, "; ".join(contributions[name]), "; ".join(_hospital_notes(uploads[name], served.values())))

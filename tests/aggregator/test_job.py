@@ -30,6 +30,7 @@ from datavector.artifacts.base_model import (
 )
 from datavector.artifacts.reference_images import save_reference
 from datavector.artifacts.safetensors_io import TensorFile
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import build_model
 from datavector.evaluation.classification import accuracy
@@ -56,7 +57,9 @@ Prepare = Callable[..., ModelVersion]
 @pytest.fixture(scope="session")
 def reference_base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
     """A base model with a reference set, whose images are darker than the hospitals'."""
-    return make_base(tmp_path_factory.mktemp("taught"), name="taught", reference=reference(shift=-30))
+    return make_base(
+        tmp_path_factory.mktemp("taught"), name="taught", reference=reference(shift=-30), recipe=CNN_RECIPE
+    )
 
 
 @pytest.fixture

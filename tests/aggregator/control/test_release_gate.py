@@ -14,7 +14,7 @@ from aggregator.control.status import explain_wait
 from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
 from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 from datavector.labels import Classes
 from tests.aggregator.control.planning import EAST, JOB_REPORT, NORTH, SOUTH
@@ -247,7 +247,7 @@ def test_provisional_head_is_held_while_head_from_statistics_is_served(visits):
 @pytest.mark.parametrize(
     "state",
     [
-        state_with_heads(BASE_WITH_CLASSES),
+        state_with_heads(replace(BASE_WITH_CLASSES, recipe=CNN_RECIPE)),
         state_with_heads(FULLY_TUNED, served_head="site"),
         state_with_heads(FULLY_TUNED, head="hospitals", visits=TWO_VISITS),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
-from tests.serving import Serving, announce, make_base, policy_for_base, write_random_vector
+from tests.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,8 @@ HOSPITALS = ("north", "south", "west")
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
     """A base model that trains only its last two layers, and a tensor that affects no prediction."""
-    return make_base(tmp_path_factory.mktemp("base"), trained=("head", "mix", "rest"))
+    recipe = replace(DEFAULT_RECIPE, method="mean")  # whose result the tests can compute
+    return make_base(tmp_path_factory.mktemp("base"), trained=("head", "mix", "rest"), recipe=recipe)
 
 
 class Federation:

@@ -15,7 +15,7 @@ from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
+from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE
 from tests.aggregator.samples import BASE, START, at, policy, vector
 
 NORTH = vector("north")
@@ -133,7 +133,8 @@ def test_legacy_policy_loads_and_reports_ignored_fields(tmp_path):
 
 def test_auto_method_uses_base_models_merge_method():
     names = [
-        PolicyState(policy(method=name), BASE, (NORTH, SOUTH)).desired_version.name for name in ("auto", "scaled-sum")
+        PolicyState(policy(method=name), replace(BASE, recipe=CNN_RECIPE), (NORTH, SOUTH)).desired_version.name
+        for name in ("auto", "scaled-sum")
     ]
     assert names[0] == names[1], "the default for base models that name no method"
     transformer = replace(BASE, recipe=LAST_BLOCKS_RECIPE)

@@ -210,9 +210,9 @@ def test_dropping_label_that_no_image_has_logs_warning(tmp_path: Path, caplog: p
 
 
 def test_labels_match_classes_ignoring_case_and_spaces_unless_ambiguous(tmp_path: Path) -> None:
-    folder = write_class_folders(tmp_path, "Melanoma", "no  Tumor", "no-tumor")
+    folder = write_class_folders(tmp_path, "Melanoma", "no  Tumor", "no-tumor", "no-tumor+")
     records = read_records(folder, ManifestOptions(classes=Classes(("melanoma", "no tumor"))))
-    assert [record.label for record in records] == ["melanoma", "no tumor", "no-tumor"]
+    assert [record.label for record in records] == ["melanoma", "no tumor", "no tumor", "no-tumor+"]
     records = read_records(folder, ManifestOptions(classes=Classes(("melanoma", "MELANOMA"))))
     assert records[0].label == "Melanoma"
 

@@ -284,7 +284,7 @@ def test_similar_patient_ids_stay_separate_and_produce_note(tmp_path: Path) -> N
         (tmp_path / f"{position}.png").touch()
         with path.open("a") as file:
             file.write(f"{position}.png;x;{name}\n")
-    assert len({record.group for record in read_records(path, add_note=notes.append)}) == len(names)
+    assert len({record.group for record in read_records(path, add_note=notes.append)}) == len({*names} - {"12.0"})
     assert [note[:43] for note in notes] == ["3 patients seem to be written in several wa"]
 
 
