@@ -24,7 +24,7 @@ LISTENING = "listening on "  # precedes the address in the aggregator's log
 MAX_START_SECONDS = 120
 MAX_MERGE_SECONDS = 600
 MAX_STOP_SECONDS = 30
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.2
 QUOTED_LOG_LINES = 3
 MAX_CONCURRENT_AGENTS = 4  # each needs about 1 GiB to train
 

@@ -76,6 +76,7 @@ class Namespace:
     def until(self, condition: Callable[[], Any], *, why: Callable[[], str] = lambda: "") -> Any:
         """Poll `condition` until it is truthy, and return its value. An unavailable API server is retried."""
         deadline = time.monotonic() + SECONDS
+        pause = POLL_SECONDS
         while True:
             try:
                 if result := condition():
@@ -83,7 +84,8 @@ class Namespace:
             except ServerUnavailable:
                 pass
             assert time.monotonic() < deadline, why() or "this took too long"
-            time.sleep(POLL_SECONDS)
+            time.sleep(pause)
+            pause = min(1.1 * pause, 10 * POLL_SECONDS)  # a condition may start kubectl each time
 
     def until_condition(self, what: str, kind: str, *, why: Callable[[], str] = lambda: "") -> None:
         """Wait until a condition of an object (kind/name) is True."""
