@@ -53,6 +53,7 @@ def build_overview(view: View, states: Mapping[str, PolicyState], now: datetime)
             name: {hospital: score.images for hospital, score in evaluations[name].hospitals.items()} for name in scores
         },
         descriptions={version.name: _describe_version(version) for version in view.versions},
+        generations={version.name: version.spec.generation for version in view.versions},
         progress={name: _progress(state, departed, now) for name, state in states.items()},
     )
 
@@ -147,7 +148,17 @@ def explain_staleness(policy: MergePolicy, state: PolicyState | None, now: datet
         text = f"{text[:1].upper()}{text[1:]}"
     severity, headline = reason.cause.value
     prefix = "No newer model yet" if policy.status.served_version else "No model yet"
+    if state and reason.cause is WaitCause.NOTHING_NEW and _is_finished(state):
+        prefix = "Final model"
     return Reason(severity, f"{prefix}: {headline}", f"{text}.")
+
+
+def _is_finished(state: PolicyState) -> bool:
+    """Whether the served model is of the last generation, lacks no member, and has been evaluated by all of them."""
+    served = newest_served(state.versions)
+    if served is None or state.training_plan.missing_members or served.spec.generation < state.table.last_generation:
+        return False
+    return served.has_final_head and state.evaluators.get(served.name, frozenset()).issuperset(served.hospitals)
 
 
 def _hospital_rows(

@@ -48,7 +48,7 @@ def model_card(release: ReleaseInfo) -> str:
         # Defaults of optional keys: not multi-label, and no out-of-distribution score.
         release={"several": False, "unfamiliar": False, **release},
         title=title,
-        text=text,
+        text=text.replace("\n", " "),
         caution=pretrained_origin(release["base"]).licence_warning,
         items=checklist(release),
         input=input,

@@ -17,6 +17,7 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.names import normalize_label
 
 MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
+PROVISIONAL_WARNING = "Its head is provisional, so it can be far worse than a hospital's own model. "
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
 
 
@@ -27,7 +28,7 @@ class Headline(NamedTuple):
         kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
         title: the result for the class that the operator has declared critical (it must not be overlooked), or else for
             the class with the lowest sensitivity.
-        text: the evaluated population, warnings and advice.
+        text: up to three lines: a threshold for that class, the evaluated population, and warnings with advice.
     """
 
     kind: str
@@ -80,9 +81,12 @@ def _evaluation_headline(release: ReleaseInfo) -> Headline:
     baseline_warning = _majority_baseline_warning(release)
     absent = [outcome.label for outcome in by_class if not outcome.patients]
     absent_warning = f"No patients, or too few to report, had {format_list(absent, 5)}. " if absent else ""
+    head_warning = "" if release["head"]["kind"] == "hospitals" else PROVISIONAL_WARNING
     is_sensitive = sensitivity(featured) >= MIN_GOOD_SENSITIVITY
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
-    text = f"{_format_threshold(release, featured)}{population} {baseline_warning}{absent_warning}{ADVICE}"
+    text = (
+        f"{_format_threshold(release, featured)}{population}\n{head_warning}{baseline_warning}{absent_warning}{ADVICE}"
+    )
     return Headline(kind, _format_title(featured, noun, is_worst=not critical), text)
 
 
@@ -104,7 +108,7 @@ def _format_threshold(release: ReleaseInfo, outcome: Outcome) -> str:
     denominator = f" of the {reached.positives} in-distribution {noun}s" if outcome.ood else ""
     return (
         f"At the high-sensitivity threshold ({reached.threshold}) it detects {reached.true_positives}{denominator}, "
-        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s. "
+        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s.\n"
     )
 
 

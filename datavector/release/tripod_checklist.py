@@ -148,7 +148,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(entry['auroc'])}" for entry in groups]
         yield "23a", "AUROC by subgroup", format_list(subgroups, MAX_LISTED)
     yield "23b", "Performance by hospital", _by_dataset(evaluation)
-    yield "25", "Summary", ". ".join(headline(release)[1:])
+    yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
     with_detector = "The output `unfamiliar` is 1 or more for many of them, but not for all"
     without_detector = "The model does not detect them"
     yield (

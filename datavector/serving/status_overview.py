@@ -114,6 +114,7 @@ class Overview:
         test_sets: by version, the number of evaluated patients at each hospital. Older aggregators omit it.
         descriptions: by version, what it was built from, as text. Older aggregators omit it.
         progress: by model name. Older aggregators omit it.
+        generations: by version. Older aggregators omit it.
         missing: why the summary is unavailable; None if it was read. Not stored.
         alive: the aggregator's last heartbeat, which is the file's modification time.
         certificates: read from a file of their own.
@@ -126,6 +127,7 @@ class Overview:
     test_sets: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     descriptions: Mapping[str, str] = field(default_factory=dict)
     progress: Mapping[str, Progress] = field(default_factory=dict)
+    generations: Mapping[str, int] = field(default_factory=dict)
     missing: str | None = None
     alive: datetime | None = None
     certificates: CertificateExpiry | None = None
@@ -227,6 +229,7 @@ def read_overview(source: Path) -> Overview:
             content.get("test_sets", {}),
             content.get("descriptions", {}),
             {name: Progress(**fields) for name, fields in content.get("progress", {}).items()},
+            content.get("generations", {}),
             alive=_last_heartbeat(source),
             certificates=CertificateExpiry.read(source),
         )

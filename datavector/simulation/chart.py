@@ -20,8 +20,8 @@ CURVE_TITLES = {"train_loss": "Training loss", "val_balanced_accuracy": "Balance
 
 
 def draw_chart(result: SimulationResult, path: Path) -> None:
-    figure = Figure(figsize=(11, 0.35 * len(result.rows) + 1.3), layout="constrained")
-    panels = figure.subplots(1, len(METRIC_TITLES), sharey=True)
+    figure = Figure(figsize=(5.5, len(METRIC_TITLES) * (0.24 * len(result.rows) + 0.7) + 0.5), layout="constrained")
+    panels = figure.subplots(len(METRIC_TITLES))  # one below another, so that they are legible on a phone
     for axes, (metric, title) in zip(panels, METRIC_TITLES.items(), strict=True):
         for position, row in enumerate(result.rows):
             value, low, high = (100 * fraction for fraction in row.bootstrap.estimate(metric))
@@ -35,9 +35,10 @@ def draw_chart(result: SimulationResult, path: Path) -> None:
         axes.set_xlabel(f"{title}, %")
         axes.grid(axis="x", alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
-    panels[0].set_yticks(range(len(result.rows)), [_label(row) for row in result.rows], parse_math=False)
-    panels[0].invert_yaxis()
-    figure.suptitle(f"{result.test_images:,} test images; bars are 95% bootstrap confidence intervals", fontsize=10)
+        axes.set_yticks(range(len(result.rows)), [_label(row) for row in result.rows], parse_math=False)
+        axes.set_ylim(len(result.rows) - 0.4, -0.6)
+    legend = "\nThe dotted line is the best hospital alone" if result.best_hospital() else ""
+    figure.suptitle(f"{result.test_images:,} test {result.unit}s, with 95% confidence intervals{legend}", fontsize=10)
     figure.savefig(path, dpi=130)
 
 
@@ -67,6 +68,7 @@ def draw_curves(points: Sequence[CurvePoint], path: Path) -> None:
     for axes, metric in zip(panels[:, 0], metrics, strict=True):
         axes.set_ylabel(CURVE_TITLES[metric])
     for axes in panels.flat:
+        axes.locator_params("x", integer=True)
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
     figure.legend(legend.values(), legend.keys(), loc="outside right upper", frameon=False)

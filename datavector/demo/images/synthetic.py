@@ -28,7 +28,7 @@ from datavector.utils.fs import atomic_write, translate_disk_full
 HOSPITALS: Final = ("north", "south", "east", "west")
 SPLIT_SEEDS: Final = {"train": 0, "test": 2}  # each split has its own random stream
 SCREENING_CLINIC: Final = 3  # west, where most patients have a nevus; the other hospitals see referred patients
-COLUMNS: Final = ("file", "label", "split", "hospital")
+COLUMNS: Final = ("file", "label", "split", "hospital", "patient")
 DEFAULT_SIZE_PIXELS: Final = 160
 
 
@@ -142,7 +142,8 @@ def _write_manifest(path: Path, plans: list[_Plan]) -> Path:
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(COLUMNS)
     for plan in sorted(plans, key=lambda plan: plan.file):
-        writer.writerow((plan.file, plan.label, plan.split, hospital_name(plan.hospital)))
+        hospital = hospital_name(plan.hospital)
+        writer.writerow((plan.file, plan.label, plan.split, hospital, f"{hospital}-{plan.split}-{plan.index}"))
     with atomic_write(path) as file:
         file.write(text.getvalue().encode())
     return path

@@ -19,7 +19,7 @@ from aggregator.control.status_overview import build_overview, explain_staleness
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.receiver.access_log import LastSeen
-from aggregator.resources.version import JOB_FAILED, Phase, VersionGuest
+from aggregator.resources.version import JOB_FAILED, HeadReport, Phase, VersionGuest
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
 from datavector.errors import DiskFull
@@ -219,3 +219,14 @@ def test_forgotten_hospital_is_dropped_from_overview(tmp_path: Path):
         last_seen.record_call(hospital)
     last_seen.forget(["south"])
     assert [entry.name for entry in read_overview(tmp_path).hospitals] == ["north"]
+
+
+def test_model_with_a_final_head_that_all_have_evaluated_is_called_final():
+    final = FIRST.with_phase(Phase.READY, now=at(5), head=HeadReport(kind="hospitals"))
+
+    def title(*evaluators: str) -> str:
+        state = state_with(versions=(final,), evaluators={final.name: frozenset(evaluators)})
+        return explain_staleness(with_policy_status(state, at(10)), state, at(10)).title
+
+    assert title("north").startswith("No newer model yet")
+    assert title("north", "south").startswith("Final model")
