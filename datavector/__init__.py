@@ -19,8 +19,12 @@ from datavector.utils.extras import install_remedy
 
 __all__ = [
     "DataVectorError",
+    "Estimate",
+    "FailedPrediction",
     "MergeResult",
+    "Prediction",
     "Release",
+    "Row",
     "SimulationResult",
     "__version__",
     "apply_vector",
@@ -44,8 +48,12 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
+    "Estimate": ("datavector.simulation.metrics", ""),
+    "FailedPrediction": ("datavector.release.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
+    "Prediction": ("datavector.release.prediction_types", ""),
     "Release": ("datavector.api.release", ""),
+    "Row": ("datavector.simulation.results", "simulate"),
     "SimulationResult": ("datavector.simulation.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
@@ -59,8 +67,10 @@ if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
+    from datavector.release.prediction_types import FailedPrediction, Prediction
     from datavector.simulation.api import simulate
-    from datavector.simulation.results import SimulationResult
+    from datavector.simulation.metrics import Estimate
+    from datavector.simulation.results import Row, SimulationResult
 
     __version__: str
 else:  # hidden from type checkers, which would otherwise accept any misspelled name

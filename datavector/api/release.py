@@ -57,6 +57,11 @@ def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: 
 
     Raises:
         DataVectorError: the release is missing or damaged, or its signature is not valid.
+
+    Example:
+        >>> release = datavector.load_release("simulation/release")
+        >>> release.predict("image.png")[0]["label"]
+        'melanoma'
     """
     folder = user_path(path)
     if not folder.is_dir():

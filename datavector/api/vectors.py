@@ -34,6 +34,11 @@ def compute_vector(base: StateDict, fine_tuned: StateDict) -> Vector:
 
     Raises:
         DataVectorError: the state dicts differ in their tensors' names or shapes, or a difference is not finite.
+
+    Example:
+        >>> import numpy as np
+        >>> datavector.compute_vector({"weight": np.ones(2)}, {"weight": np.array([1.5, 0.0])})["weight"].tolist()
+        [0.5, -1.0]
     """
     base_weights = _mergeable_tensors(base, "base")
     tuned_weights = _mergeable_tensors(fine_tuned, "fine_tuned")
@@ -67,6 +72,12 @@ def merge_vectors(
 
     Raises:
         DataVectorError: an argument is invalid, or the vectors differ in their tensors' names or shapes.
+
+    Example:
+        >>> import numpy as np
+        >>> vectors = [{"weight": np.array([1.0, 0.0])}, {"weight": np.array([0.0, 3.0])}]
+        >>> datavector.merge_vectors(vectors, method="mean")["weight"].tolist()
+        [0.5, 1.5]
     """
     configured_method = configure_method(method or CNN_RECIPE.method, parameters or {})
     vector_set = _to_vector_set(vectors, samples)
@@ -86,6 +97,11 @@ def apply_vector(base: StateDict, vector: StateDict, *, scale: float = 1.0) -> d
 
     Raises:
         DataVectorError: the vector has a tensor that `base` lacks, or has in another shape.
+
+    Example:
+        >>> import numpy as np
+        >>> datavector.apply_vector({"weight": np.ones(2)}, {"weight": np.ones(2)}, scale=0.5)["weight"].tolist()
+        [1.5, 1.5]
     """
     deltas = _mergeable_tensors(vector, "vector")
     targets = {name: tensor for name, tensor in _mergeable_tensors(base, "base").items() if name in deltas}

@@ -89,6 +89,13 @@ def merge_checkpoints(
     Raises:
         UsageError: an argument is invalid.
         ArtifactError: an input is missing or damaged, or a model does not match the base.
+
+    Example:
+        >>> import torch
+        >>> for name in ("base", "north", "south"):
+        ...     torch.save(torch.nn.Linear(8, 3).state_dict(), f"{name}.pth")
+        >>> datavector.merge_checkpoints("base.pth", ["north.pth", "south.pth"], "merged.safetensors").output.name
+        'merged.safetensors'
     """
     base = user_path(base)
     output = user_path(output)

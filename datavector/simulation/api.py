@@ -88,6 +88,13 @@ def simulate(
         labels, pictures, network: the options of `datavector base create`, such as `architecture` and `size`.
     Raises:
         DataVectorError: with a `message` and a `remedy`. The rows that were finished by then are saved.
+
+    Example:
+        >>> result = datavector.simulate(["north", "south"], rows="alone,merged", generations=0)
+        no test images are given, so 20% of the patients are held out
+        ...
+        >>> [row.model for row in result.rows]
+        ['north alone', 'south alone', 'Merged, generation 0']
     """
     kinds = parse_rows(rows)
     if expect_members and schedule is None:

@@ -27,6 +27,8 @@ NETWORK_OPTIONS = {"architecture", "weights", "size", "blocks", "mirror", "fit",
 ATTRIBUTES = {
     "Release": {"version", "labels", "predict"},
     "SimulationResult": {"rows", "merged", "best_hospital", "release", "to_dict", "__getitem__"},
+    "Row": {"model", "accuracy", "balanced_accuracy", "auroc", "difference"},
+    "Estimate": {"value", "low", "high"},
     "MergeResult": {"output", "method", "notes"},
 }
 INFERENCE_IMPORTS = {
@@ -43,7 +45,7 @@ def attributes_of(class_: type) -> set[str]:
 
 def test_every_exported_name_is_pinned():
     pinned = {name.partition(".")[0] for name in (*SIGNATURES, *ATTRIBUTES)}
-    assert set(datavector.__all__) == pinned | {"DataVectorError", "__version__"}
+    assert set(datavector.__all__) == pinned | {"DataVectorError", "Prediction", "FailedPrediction", "__version__"}
 
 
 @pytest.mark.parametrize("name", SIGNATURES)

@@ -1,0 +1,61 @@
+"""The files in examples/, and the examples in the docstrings of the public functions."""
+
+import doctest
+import runpy
+import shutil
+from functools import partial
+
+import pytest
+
+import datavector
+from aggregator.embedded.policy_file import load_policies
+from tests.aggregator.control.consortium import Consortium
+from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
+from tests.integration.conftest import draw_images
+from tests.integration.processes import ROOT
+
+EXAMPLES = ROOT / "examples"
+
+
+def run_doctest(function):
+    (examples,) = doctest.DocTestFinder().find(function, globs={"datavector": datavector})
+    failed, attempted = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS, verbose=False).run(examples)
+    assert attempted
+    assert not failed
+
+
+@pytest.mark.parametrize("name", ["compute_vector", "merge_vectors", "apply_vector", "merge_checkpoints"])
+def test_docstring_example(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run_doctest(getattr(datavector, name))
+
+
+@pytest.mark.slow
+def test_simulation_and_prediction(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    register_tiny_dinov2(monkeypatch)
+    simulate = datavector.simulate
+    quick = partial(simulate, architecture=ARCHITECTURE, weights="random", size=42, epochs=2)
+    monkeypatch.setattr(datavector, "simulate", quick)
+    for seed, name in enumerate(("north", "south")):
+        draw_images(tmp_path / name, seed=seed, images=20)
+    shutil.copy("north/melanoma/00.png", "image.png")
+    for command in (["simulation.py", "north", "south"], ["prediction.py", "image.png"]):
+        monkeypatch.setattr("sys.argv", command)
+        runpy.run_path(str(EXAMPLES / command[0]))
+    gain, prediction = capsys.readouterr().out.splitlines()[-2:]
+    assert gain.startswith("Gain over ")
+    assert prediction.startswith("image.png: melanoma")
+    run_doctest(simulate)
+    run_doctest(datavector.load_release)
+
+
+def test_policy_lets_each_hospital_train_twice():
+    (policy,) = load_policies(EXAMPLES / "policy.yaml")
+    spec = policy.dump()["spec"]
+    minutes = dict(zip(spec["expectedMembers"], (10, 60, 600, 6000), strict=True))
+    consortium = Consortium(minutes, expectedMembers=spec["expectedMembers"], generations=spec["generations"])
+    for hospital in minutes:
+        consortium.send_new_data(hospital)
+    consortium.run()
+    assert len(consortium.data) == 2 * len(minutes)
