@@ -78,7 +78,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     output = output.resolve()
     _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
-        if fetched := folders_by_version([output]):
+        if fetched := _folders_by_version([output]):
             with suppress(NotFound):  # raised by old aggregators, whose BeginVisit reports no revocations
                 revoked = agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked
                 log_revoked(revoked, fetched)
@@ -98,10 +98,10 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
 
 def fetched_releases(state: StateFolder) -> dict[str, Path]:
     """Map the version of each fetched release that is still on disk to its folder."""
-    return folders_by_version(map(Path, _registered_folders(state)))
+    return _folders_by_version(map(Path, _registered_folders(state)))
 
 
-def folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
+def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
     """Map versions to those of `folders` that contain a release."""
     by_version = {}
     for folder in folders:

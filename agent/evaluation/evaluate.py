@@ -15,7 +15,6 @@ import torch
 from numpy.typing import NDArray
 from rich.table import Table
 
-from agent.downloads.releases import folders_by_version
 from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, run_baselines
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
@@ -61,7 +60,8 @@ def evaluate(
     data = settings.require_data()
     device = choose_device(settings.training.device)
     state = StateFolder(settings.state)
-    local_head = state.local_head(next(iter(folders_by_version([release])), ""))
+    description = read_description(release) if (release / DESCRIPTION_FILE).is_file() else None
+    local_head = state.local_head(description["version"]) if description else None
     model = Model.open(release, ca, use_gpu=settings.training.device != "cpu", local_head=local_head)
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from torch import nn
@@ -31,7 +31,8 @@ def fit_local_head(shared: LinearHead, features: FloatArray, training: DecodedIm
     """
     labels = mask_rare_classes(training.labels.numpy(), len(shared.classes))
     ridge = shared.fit(features, labels, training.case_sizes, penalty=RIDGE_PENALTY)
-    return replace(shared, weight=(shared.weight + ridge.weight) / 2, bias=(shared.bias + ridge.bias) / 2)
+    weight = np.mean([shared.weight, ridge.weight], axis=0)
+    return LinearHead(weight, np.mean([shared.bias, ridge.bias], axis=0), shared.classes)
 
 
 @dataclass(frozen=True)

@@ -175,10 +175,10 @@ def test_decode_failures_are_grouped_by_error_code() -> None:
 def test_frame_of_a_device_makes_no_near_duplicates_and_hides_none(frame, count) -> None:
     faint = np.random.default_rng(0).normal(150, 15, (count, 16, 16)).astype(np.uint8)
     images = [Image.fromarray(pixels).resize((FRAME_SIZE, FRAME_SIZE)).convert("RGB") for pixels in faint]
-    false_matches, found = error_rates(images, FRAMES[frame])
+    false_matches, recall = error_rates(images, FRAMES[frame])
     is_rare_device = frame == "several devices" and count == 40  # four images of a device look like copies
     assert false_matches <= (0.1 if is_rare_device else 0.01)
-    assert found >= 0.95
+    assert recall >= 0.95
 
 
 def test_blank_image_in_a_round_field_is_constant() -> None:
