@@ -168,7 +168,7 @@ CASES: dict[str, BadInput] = {
     ),
     "base model with too few images": BadInput(
         1,
-        ("images has 6 images", "give 20 or more, or leave --images out"),
+        ("images has 6 images", "give 20 or more, or none"),
         lambda ws: ws.base("resnet18", "--images", ws.images({"nevus": 3, "melanoma": 3})),
     ),
     "base model with images of an unlisted class": BadInput(
