@@ -76,9 +76,9 @@ def error_rates(images: Sequence[Image.Image], frame: Frame) -> tuple[float, flo
     framed = [frame(image, number) for number, image in enumerate(images)]
     copies = [degraded_copy(image) for image in framed[: round(PLANTED_SHARE * len(framed))]]
     pixels = np.stack([np.asarray(image) for image in (*framed, *copies)])
-    index = compute_signatures(pixels.transpose(0, 3, 1, 2)).similarity
+    signatures = compute_signatures(pixels.transpose(0, 3, 1, 2))
     originals = np.arange(len(framed))
-    neighbours, correlations = index.nearest(np.arange(len(pixels)), originals)
+    neighbours, correlations = signatures.nearest(np.arange(len(pixels)), originals)
     is_match = correlations >= MIN_SIMILAR_CORRELATION
     is_found = is_match[len(framed) :] & (neighbours[len(framed) :] == originals[: len(copies)])
     return float(is_match[originals].mean()), float(is_found.mean())

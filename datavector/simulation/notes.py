@@ -51,7 +51,7 @@ def _notes_on_copies(federation: Federation) -> Iterator[str]:
     if is_copy.any():
         yield f"{is_copy.sum()} of the {len(test)} test images have the same pixels as a training image"
     training = np.arange(len(test), len(signatures.digests))
-    _, correlations = signatures.similarity.nearest(np.flatnonzero(~is_copy), training)
+    _, correlations = signatures.nearest(np.flatnonzero(~is_copy), training)
     # In cases, normal slices of different patients look alike.
     threshold = MIN_DUPLICATE_CORRELATION if federation.base.classes.is_case_level else MIN_SIMILAR_CORRELATION
     near_copies = np.count_nonzero(correlations >= threshold)

@@ -50,14 +50,14 @@ def normalize_label(label: str) -> str:
     """Return what all spellings of a label have in common. Every comparison of labels uses this.
 
     Letter case, spaces, underscores, hyphens within words, and a number's format are ignored: `1,0` and `01` are `1`.
-    Other punctuation counts, as in `HER2-`.
+    Other punctuation counts, as in `HER2-`, and `1.10` may be another code than `1.1`.
     """
     text = re.sub(r"[\s_]+(?:-+[\s_]+(?=\w))?|(?<=\w)-(?=\w)", " ", fold_case(normalize("NFKC", label))).strip()
     number = re.fullmatch(r"(-?)([0-9]{1,30})(?:[.,]([0-9]+))?", text)
     if not number:
         return text
     sign, whole, decimals = number.groups("")
-    return f"{sign}{int(whole)}.{decimals.rstrip('0')}".removesuffix(".")
+    return f"{sign}{int(whole)}.{decimals}" if decimals.strip("0") else f"{sign}{int(whole)}"
 
 
 def without_zero_decimals(cell: str) -> str:

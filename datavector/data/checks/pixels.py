@@ -14,7 +14,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remark_type import Remark, severity_for
-from datavector.data.checks.similarity import MIN_SIMILAR_CORRELATION, SimilarityIndex
+from datavector.data.checks.similarity import MIN_SIMILAR_CORRELATION, Indices, SimilarityIndex
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
@@ -35,33 +35,39 @@ MAX_QUERY_IMAGES = 20_000  # larger sets are subsampled for the near-duplicate s
 
 @dataclass(frozen=True)
 class ImageSignatures:
-    """Compact summaries of decoded images for the checks: 1.2 kB per image.
+    """Compact summaries of decoded images for the checks: 2.2 kB per image.
 
     Attributes:
         digests: uint64, shape (images,): a hash of the pixels.
         thumbnails: uint8, shape (images, THUMBNAIL_SIZE, THUMBNAIL_SIZE): greyscale.
+        cropped: the same without black margins.
         histograms: float32, shape (images, HISTOGRAM_BINS): the fraction of pixels per grey-level bin, black first.
-        is_constant: shape (images,): whether the image is a single colour.
     """
 
     digests: NDArray[np.uint64]
     thumbnails: NDArray[np.uint8]
+    cropped: NDArray[np.uint8]
     histograms: NDArray[np.float32]
-    is_constant: NDArray[np.bool_]
 
     @cached_property
-    def similarity(self) -> SimilarityIndex:
-        return SimilarityIndex(self.thumbnails, self.digests)
+    def is_constant(self) -> NDArray[np.bool_]:
+        """Whether each image is a single colour, ignoring a black frame and the noise of a slide's empty glass."""
+        lowest = self.cropped.min(axis=(1, 2))
+        spread = np.ptp(self.cropped, axis=(1, 2))
+        # Bin 0 is skipped, because it holds the black margins.
+        has_dark_pixels = self.histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
+        is_glass = (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
+        return np.asarray((spread == 0) | is_glass | _is_blank_field(self.cropped))
 
+    def nearest(self, queries: Indices, candidates: Indices) -> tuple[Indices, NDArray[np.float32]]:
+        """The best of `SimilarityIndex.nearest` with and without margins: a copy may have others, or blurred ones."""
+        neighbours, correlations = zip(*(index.nearest(queries, candidates) for index in self._indexes), strict=True)
+        return np.choose(np.argmax(correlations, axis=0), neighbours), np.max(correlations, axis=0)
 
-def _is_constant(cropped: NDArray[np.uint8], histograms: NDArray[np.float32]) -> NDArray[np.bool_]:
-    """Whether each thumbnail without its black margins is one colour, apart from the noise of a slide's empty glass."""
-    lowest = cropped.min(axis=(1, 2))
-    spread = np.ptp(cropped, axis=(1, 2))
-    # Bin 0 is skipped, because it holds the black margins.
-    has_dark_pixels = histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
-    is_glass = (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
-    return np.asarray((spread == 0) | is_glass | _is_blank_field(cropped))
+    @cached_property
+    def _indexes(self) -> list[SimilarityIndex]:
+        views = [self.cropped] if np.array_equal(self.thumbnails, self.cropped) else [self.cropped, self.thumbnails]
+        return [SimilarityIndex(view, self.digests) for view in views]
 
 
 def _is_blank_field(thumbnails: NDArray[np.uint8]) -> NDArray[np.bool_]:
@@ -90,15 +96,15 @@ def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = l
         for target, box in ((thumbnails, None), (cropped, grey.getbbox())):
             target[index] = np.asarray(grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=box))
         progress(index + 1, len(images))
-    return ImageSignatures(digests, thumbnails, histograms, _is_constant(cropped, histograms))
+    return ImageSignatures(digests, thumbnails, cropped, histograms)
 
 
 def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
     return ImageSignatures(
         np.concatenate([part.digests for part in parts]),
         np.concatenate([part.thumbnails for part in parts]),
+        np.concatenate([part.cropped for part in parts]),
         np.concatenate([part.histograms for part in parts]),
-        np.concatenate([part.is_constant for part in parts]),
     )
 
 
@@ -276,7 +282,7 @@ def _check_similar_with_other_label(
     for label in np.unique(labels):
         queries = _subsample(non_constant[labels == label])
         # `labels > label` compares each pair of classes only once.
-        neighbours, correlations = signatures.similarity.nearest(queries, non_constant[labels > label])
+        neighbours, correlations = signatures.nearest(queries, non_constant[labels > label])
         matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
         similar_pairs += [(records[queries[match]], records[neighbours[match]]) for match in matches]
     if not similar_pairs:
@@ -307,7 +313,7 @@ def _check_near_duplicates(
         queries = non_constant[held_out]
         candidates = non_constant[~held_out]
     queries = _subsample(queries)
-    neighbours, correlations = signatures.similarity.nearest(queries, candidates)
+    neighbours, correlations = signatures.nearest(queries, candidates)
     matches = np.flatnonzero(correlations >= MIN_SIMILAR_CORRELATION)
     if not len(matches):
         return []

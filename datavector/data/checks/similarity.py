@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 MIN_SIMILAR_CORRELATION = 0.7  # near-duplicates, such as neighbouring slices
 MIN_DUPLICATE_CORRELATION = 0.85  # one image, saved twice
+MIN_CENTRE_CORRELATION = 0.92
 SKETCH_LENGTH = 128  # dimensions of a sketch, which is a random projection of an image's edges
 SKETCH_ERROR = 0.1  # two standard deviations of a correlation estimated from sketches
 CLIP_QUANTILE = 0.5  # of an image's edges. Those of a frame are stronger, and fewer.
@@ -59,7 +60,7 @@ class SimilarityIndex:
             estimates[self.digests[block][:, None] == self.digests[candidates]] = -1
             neighbours[start : start + BATCH_SIZE] = candidates[estimates.argmax(axis=1)]
             for position in start + np.flatnonzero(estimates.max(axis=1) >= MIN_SIMILAR_CORRELATION - SKETCH_ERROR):
-                correlations[position] = self._partial_correlation(queries[position], neighbours[position])
+                correlations[position] = self._correlation(queries[position], neighbours[position])
         return neighbours, correlations
 
     @cached_property
@@ -69,6 +70,13 @@ class SimilarityIndex:
         projection = np.random.default_rng(0).normal(size=(2 * size * (size - 1), SKETCH_LENGTH)).astype(np.float32)
         blocks = (self.thumbnails[start : start + BATCH_SIZE] for start in range(0, count, BATCH_SIZE))
         return np.concatenate([_l2_normalize(_edges(block) @ projection) for block in blocks])
+
+    def _correlation(self, first: int, second: int) -> float:
+        """No frame covers the centre, so equal centres suffice, even if many images share them, as those of a clip."""
+        margin = self.thumbnails.shape[1] // 4
+        centres = _edges(self.thumbnails[[first, second], margin:-margin, margin:-margin])
+        correlation = float(centres[0] @ centres[1])
+        return correlation if correlation >= MIN_CENTRE_CORRELATION else self._partial_correlation(first, second)
 
     def _partial_correlation(self, first: int, second: int) -> float:
         """Correlate what is left of two images' edges after a regression on those of similar images."""

@@ -133,9 +133,8 @@ MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files,
 # 1,23E+05: how spreadsheets shorten long numbers.
 SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)
 LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
-PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\w+(?=[/\\])", re.IGNORECASE)  # a folder, as in CheXpert's paths
-NUMBERED_PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient[ _-]?\d\w*(?=[/\\])", re.IGNORECASE)
-MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patients_2024` and `patient_images`
+PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
+MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient_photos` and `patient_scans`
 
 RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
 """Records, each with its manifest row."""
@@ -309,9 +308,12 @@ def _patient_ids(
 
 def _patient_folders(names: Sequence[str]) -> list[str]:
     """Return the folder in each path that names a patient, or ""."""
-    numbered = ["".join(NUMBERED_PATIENT_FOLDER.findall(name)[:1]) for name in names]
-    named = ["".join(PATIENT_FOLDER.findall(name)[-1:]) for name in names]
-    return numbered if all(numbered) or len(set(named)) < MIN_NAMED_PATIENT_FOLDERS else named
+    matches = [PATIENT_FOLDER.findall(name) or [""] for name in names]
+    outermost, innermost = ([folders[position] for folders in matches] for position in (0, -1))
+    patients = max(outermost, innermost, key=lambda folders: len(set(folders)))
+    distinct = set(patients) - {""}
+    minimum = 2 if all(patient[-1].isdigit() for patient in distinct) else MIN_NAMED_PATIENT_FOLDERS
+    return patients if len(distinct) >= minimum else [""] * len(names)
 
 
 def _row_records(

@@ -19,6 +19,7 @@ from dataclasses import replace
 from difflib import SequenceMatcher
 from functools import cache
 from itertools import product
+from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,7 +46,7 @@ UNKNOWN_LABEL = "unknown"  # a value in `ManifestOptions.labels`: all findings o
 
 ABSENT, BLANK, UNCERTAIN, PRESENT = range(4)  # if two columns map to one finding, the higher mark wins
 MARKS = {"": BLANK, "0": ABSENT, "false": ABSENT, "1": PRESENT, "true": PRESENT, "-1": UNCERTAIN}
-ANSWER_WORDS = ("yes", "no", "y", "n", "present", "absent", "positive", "negative", "uncertain")  # no findings
+ANSWERS = {*MARKS, "yes", "no", "y", "n", "present", "absent", "positive", "negative", "uncertain"}  # no findings
 
 CONJUNCTION = re.compile("[,+&]")  # splits only between known findings, since a name may be `opacity, other`
 MIN_MARK_FRACTION = 0.9  # a column is a finding if this fraction of its non-empty cells are marks
@@ -194,7 +195,7 @@ class FindingList(LabelFormat):
         self._negated = {
             name
             for name, target in self.names.items()
-            if fold_case(target).startswith(NEGATIVE_PREFIX) and target != NO_FINDING
+            if normalize_label(target).startswith(NEGATIVE_PREFIX) and target not in (NO_FINDING, *options.findings)
         }
         spellings = {
             normalize_label(target): target for name, target in self.names.items() if name not in self._negated
@@ -310,6 +311,7 @@ def detect_label_format(
     finding_list = FindingList(columns["label"], numbered_rows, options) if columns["label"] else None
     if finding_list:
         _require_finding_names(location, columns["label"], finding_list, options)
+        _require_no_value_column(location, numbered_rows, columns, unused_columns)
         finding_columns = [name for name in unused_columns if names[name] in {*model_findings, *finding_list.findings}]
         if finding_columns and not any(options.columns.get(name) for name in ("label", "labels")):
             raise DataError(
@@ -348,11 +350,30 @@ def detect_label_format(
 def _require_finding_names(location: str, column: str, finding_list: FindingList, options: ManifestOptions) -> None:
     """Raise DataError if the column that should list findings holds marks, as in a table in long format."""
     names = {*finding_list.names.values()} - {""}
-    if names and names.isdisjoint(options.findings) and {*map(normalize_label, names)} <= {*MARKS, *ANSWER_WORDS}:
+    if names and names.isdisjoint(options.findings) and {*map(normalize_label, names)} <= ANSWERS:
         raise DataError(
             f"{location}: the column {column!r} holds {format_list(sorted(names))}, which are no names of findings",
             remedy="give each finding a column of its name; pivot a table that has a row per image and finding",
         )
+
+
+def _require_no_value_column(
+    location: str, numbered_rows: NumberedRows, columns: Mapping[str, str], candidates: Sequence[str]
+) -> None:
+    """Raise DataError for a table in long format, where another column says whether each listed finding is present."""
+    rows = [row for _, row in numbered_rows]
+    image_columns = [columns[name] for name in ("file", "study", "frame", "date", "reader") if columns[name]]
+
+    def varies_within(column: str, *keys: str) -> bool:
+        return len({*map(itemgetter(column, *keys), rows)}) > len({*map(itemgetter(*keys), rows)})
+
+    for name in candidates:
+        has_answers = all(normalize_label(row[name]) in ANSWERS for row in rows)
+        if has_answers and varies_within(name, columns["label"]) and varies_within(name, *image_columns):
+            raise DataError(
+                f"{location}: the column {name!r} seems to say whether the finding in {columns['label']!r} is present",
+                remedy=f"pivot the table, so that each finding has a column; if {name!r} means something else, remove it",
+            )
 
 
 def _require_valid_mapping(options: ManifestOptions) -> None:

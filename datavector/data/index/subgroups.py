@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from itertools import chain
 
 from datavector.data.records import ManifestOptions
 from datavector.errors import UsageError
@@ -16,7 +15,7 @@ SUBGROUP_COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {
     "age": ("age", "patient age", "age approx", "patientage"),
     "device": ("device", "scanner", "camera", "manufacturer"),
 }
-OTHER_ATTRIBUTE_COLUMNS = ("hospital", "hospital id", "site", "site id", "center", "centre", "clinic", "fold")
+ORIGIN_COLUMN = re.compile(r"(hospital|site|center|centre|clinic|institution|scanner|fold) ?(id|name|code|number)?")
 SEX_ALIASES = {
     "female": ("f", "female", "woman", "w", "weiblich", "femme", "femenino"),
     "male": ("m", "male", "man", "männlich", "maennlich", "homme", "masculino"),
@@ -80,8 +79,9 @@ def label_column_candidates(header: Sequence[str], columns: Mapping[str, str], o
     Args:
         columns: maps each standard column to its name in the header.
     """
-    attributes = chain(OTHER_ATTRIBUTE_COLUMNS, options.subgroup_columns, *SUBGROUP_COLUMN_ALIASES.values())
-    excluded = {*map(normalize_name, attributes)} - {*map(normalize_name, (*options.classes, *options.labels))}
+    attributes = (*options.subgroup_columns, *SUBGROUP_COLUMN_ALIASES["sex"], *SUBGROUP_COLUMN_ALIASES["age"])
+    excluded = {*map(normalize_name, attributes), *filter(ORIGIN_COLUMN.fullmatch, map(normalize_name, header))}
+    excluded -= {*map(normalize_name, (*options.classes, *options.labels))}
     return [name for name in header if name and name not in columns.values() and normalize_name(name) not in excluded]
 
 

@@ -187,3 +187,11 @@ def test_blank_image_in_a_round_field_is_constant() -> None:
     lesion.paste("black", (30, 30, 50, 50))
     pixels = np.stack([np.asarray(round_field(image, 0)) for image in (blank, lesion)])
     assert compute_signatures(pixels.transpose(0, 3, 1, 2)).is_constant.tolist() == [True, False]
+
+
+def test_copy_with_a_black_border_and_many_frames_of_a_clip_are_found() -> None:
+    smaller = np.asarray(Image.fromarray(random_image(1).transpose(1, 2, 0)).resize((48, 48))).transpose(2, 0, 1)
+    clip = [add_noise(random_image(0), seed) for seed in range(30)]
+    images = [*clip, *map(random_image, range(1, 30)), np.pad(smaller, ((0, 0), (8, 8), (8, 8)))]
+    _, text = remarks_by_kind([*map(make_record, range(60))], images)["nearly the same"]
+    assert text.startswith("32 of 60 images")

@@ -84,14 +84,16 @@ def test_dialect_changes_neither_classes_nor_patients_nor_splits(write, seed):
         assert meaning(path, options) == expected
 
 
-@pytest.mark.parametrize("labels", [("HER2-", "HER2+", "HER2"), ("1", "-1", "10", "1.5", "0.1"), ("T -1", "T 1")])
+@pytest.mark.parametrize(
+    "labels", [("HER2-", "HER2+", "HER2"), ("1", "-1", "10", "1.1", "1.10", "0.1"), ("T -1", "T 1")]
+)
 def test_different_labels_stay_different(labels):
     assert len({*map(normalize_label, labels)}) == len(labels)
 
 
 @pytest.mark.parametrize("strict", [False, True])
 def test_agent_and_guest_match_numbers_with_classes(write, strict):
-    path = write(table(label=["0.0", "0,50", "01"], patient=ROWS))
+    path = write(table(label=["0.0", "0,5", "01"], patient=ROWS))
     images = ImageDataset.read(path, ManifestOptions(classes=Classes(["0", "0.5", "1"]), strict=strict))
     assert {image.label for image in images} == {"0", "0.5", "1"}
 
@@ -108,7 +110,14 @@ def test_local_code_page_in_an_unused_column_is_harmless(write):
 
 
 @pytest.mark.parametrize(
-    ("pattern", "has_patients"), [("patient{}/study1/view.jpg", True), ("patient_images/{}/study1/view.jpg", False)]
+    ("pattern", "has_patients"),
+    [
+        ("patient{}/study1/view.jpg", True),
+        ("patient_2024/patient{}/view.jpg", True),
+        ("patient_01-{}/patient_photos/view.jpg", True),
+        ("patients_{}/view.jpg", False),
+        ("patient_images/{}/study1/view.jpg", False),
+    ],
 )
 def test_files_of_one_name_are_different_patients(write, pattern, has_patients):
     images = ImageDataset.read(write(table(pattern, label="ab")), ManifestOptions())
@@ -120,6 +129,17 @@ def test_files_of_one_name_are_different_patients(write, pattern, has_patients):
 def test_table_in_long_format_is_refused(write, marks):
     with pytest.raises(DataError, match="pivot"):
         ImageDataset.read(write(table(diagnosis=["epidural", "subdural"], label=marks)), MULTILABEL)
+
+
+def test_long_format_with_a_column_of_values_is_refused(write):
+    columns = table(label=["epidural", "subdural"], value=[0, 1, 1]) | {"file": [f"{row // 2}.png" for row in ROWS]}
+    with pytest.raises(DataError, match="'value' seems to say"):
+        ImageDataset.read(write(columns), MULTILABEL)
+
+
+def test_negation_in_a_list_may_be_spelled_with_an_underscore(write):
+    images = ImageDataset.read(write(table(label=["effusion", "No_effusion"])), MULTILABEL)
+    assert {image.label for image in images} == {"effusion", "no effusion"}
 
 
 def test_chinese_list_comma_separates_findings(write):
