@@ -387,7 +387,7 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
         agent.revoked = set(poll.revoked)
         agent.metrics.revoked_releases.set(len(agent.revoked))
         log_revoked(poll.revoked, fetched)
-        delete_local_heads(agent.state, poll.revoked, fetched)
+        delete_local_heads(agent.state, poll.revoked)
     ledger = agent.client.ledger
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
+from agent.downloads.releases import delete_local_heads
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
@@ -51,6 +52,7 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
+    delete_local_heads(state, reply.revoked_versions)
     unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
     with suppress(DiskFull):  # only a later change of name needs this record
         record_withdrawn(state, agent.client.hospital, reply.vectors)

@@ -9,7 +9,7 @@ import json
 import logging
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -82,7 +82,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
             with suppress(NotFound):  # raised by old aggregators, whose BeginVisit reports no revocations
                 revoked = agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked
                 log_revoked(revoked, fetched)
-                delete_local_heads(agent.state, revoked, fetched)
+                delete_local_heads(agent.state, revoked, output)
         version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
     state = StateFolder(settings.state)
@@ -134,12 +134,21 @@ def log_revoked(revoked: Iterable[str], folders: Mapping[str, Path]) -> None:
         logger.critical("STOP USING %s: %s %s; fetch a newer release", folders[version], version, REVOKED)
 
 
-def delete_local_heads(state: StateFolder, revoked: Iterable[str], folders: Mapping[str, Path]) -> None:
-    """Delete the local heads of revoked versions, and their exports beside `folders`, wherever that is permitted."""
-    for version in revoked:
-        for path in (state.local_head(version), local_model_path(folders[version])):
-            with suppress(OSError):
-                path.unlink()
+def delete_local_heads(state: StateFolder, revoked: Collection[str], *folders: Path) -> None:
+    """Delete the local heads of revoked versions, with their features and their exports, as far as that is permitted.
+
+    Args:
+        folders: of releases, besides those that the state folder lists.
+    """
+    if not revoked:
+        return
+    paths = [*map(state.local_head, revoked), *state.local_heads.glob("*.npy")]
+    for folder in (*folders, *map(Path, _registered_folders(state))):
+        if not _folders_by_version([folder]).keys().isdisjoint(revoked):
+            paths.append(local_model_path(folder))
+    for path in paths:
+        with suppress(OSError):
+            path.unlink()
 
 
 def verify_and_log(release: Path, ca: Path | None) -> None:
@@ -343,7 +352,7 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
         if triton:
             triton.revoked = revoked
         if installed in revoked:
-            delete_local_heads(agent.state, [installed], {installed: current})
+            delete_local_heads(agent.state, [installed], current)
             current.unlink()
             shutil.rmtree(current.with_name(installed), ignore_errors=True)  # the next poll deletes any remains
             logger.warning("%s is removed: %s %s", current, installed, REVOKED)

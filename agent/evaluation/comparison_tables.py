@@ -23,7 +23,8 @@ class Figure(NamedTuple):
 
     Attributes:
         label: the class or finding; "" for all.
-        samples: the denominator of a proportion, or the size of a subgroup.
+        samples: the denominator of a proportion, or the size of a subgroup. Multi-label accuracy counts each finding.
+        classes: over how many classes or findings a mean is taken.
         minus: the model that is subtracted.
     """
 
@@ -34,6 +35,7 @@ class Figure(NamedTuple):
     high: float
     label: str = ""
     samples: int | None = None
+    classes: int | None = None
     minus: str = ""
     threshold: str = ""
     subgroup: str = ""
@@ -68,9 +70,17 @@ def _overall(comparison: Comparison) -> Iterator[Figure]:
         model = MODEL_KEYS.get(name, ON_OWN_CLASSES)
         if (value := score["balancedAccuracy"]) is not None:
             margin = score["balancedMargin"]
-            yield Figure(model, "balanced_accuracy", value, max(value - margin, 0), min(value + margin, 1))
+            yield Figure(
+                model,
+                "balanced_accuracy",
+                value,
+                max(value - margin, 0),
+                min(value + margin, 1),
+                classes=score["classes"],
+            )
         if score["auroc"]:
-            yield Figure(model, "auroc", *score["auroc"])
+            value, low, high = score["auroc"]
+            yield Figure(model, "auroc", value, low, high, classes=score["aurocClasses"])
     total = int(comparison.adjusted.is_compared.sum())
     for name, correct, adjusted in comparison.adjusted.rows():
         yield from _proportion(name, "accuracy", correct, total)
@@ -80,9 +90,9 @@ def _overall(comparison: Comparison) -> Iterator[Figure]:
         yield Figure(model, "balanced_accuracy", *interval(gain), minus=MODEL_KEYS[LOCAL])
     for (name, baseline), gain in comparison.adjusted.gains().items():
         yield Figure(MODEL_KEYS[name], "adjusted_accuracy", *interval(gain), minus=MODEL_KEYS[baseline])
-    for subgroup, patients, auroc, _ in comparison.subgroups():
+    for subgroup, patients, auroc, classes in comparison.subgroups():
         if auroc:
-            yield Figure(MODEL_KEYS[RELEASE], "auroc", *auroc, samples=patients, subgroup=subgroup)
+            yield Figure(MODEL_KEYS[RELEASE], "auroc", *auroc, samples=patients, classes=classes, subgroup=subgroup)
 
 
 def _by_class(comparison: Comparison) -> Iterator[Figure]:
@@ -97,7 +107,14 @@ def _by_class(comparison: Comparison) -> Iterator[Figure]:
     for result in comparison.threshold_results():
         for metric, count in (("sensitivity", result.true_positives), ("false_positive_rate", result.false_positives)):
             if count.rate:
-                yield Figure(MODEL_KEYS[RELEASE], metric, *count.rate, label=result.label, threshold=result.name)
+                yield Figure(
+                    MODEL_KEYS[RELEASE],
+                    metric,
+                    *count.rate,
+                    label=result.label,
+                    samples=count.patients,
+                    threshold=result.name,
+                )
 
 
 def _proportion(name: str, metric: str, count: int, total: int, label: str = "") -> Iterator[Figure]:

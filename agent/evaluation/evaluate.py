@@ -62,6 +62,8 @@ def evaluate(
     state = StateFolder(settings.state)
     description = read_description(release) if (release / DESCRIPTION_FILE).is_file() else None
     local_head = state.local_head(description["version"]) if description else None
+    if local_head and not local_head.is_file():
+        local_head = None  # the exported one, as in predictions
     model = Model.open(release, ca, use_gpu=settings.training.device != "cpu", local_head=local_head)
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
@@ -126,6 +128,9 @@ def _select_images(
     if use_all:
         overlap = len(images.subset("train", "val"))
         caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
+        history = TrainingHistory.read(StateFolder(settings.state))
+        if trained := sum(history.contains(record, settings.require_data().folder) for record in images):
+            caveats.append(f"This hospital has trained on {format_count(trained, unit)} of these.")
         return images, caveats
     if test := with_splits.subset("test"):
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
