@@ -15,7 +15,6 @@ from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
 from datavector.errors import UsageError
-from datavector.labels import Classes
 from datavector.simulation.partition import hospital_names, notes_on_names
 from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
@@ -119,11 +118,7 @@ def divide_manifest(
         held_out = [record for record in records_by_value[value] if record.split == "test"]
         hospitals[names[value]] = [*records, *_sample(held_out, max_images, seed)]
     classes = tuple(sorted({record.label for record, _ in rows}))
-    notes = [
-        Classes(classes).describe(),
-        *_notes_on_left_out(single_class_hospitals, surplus_hospitals),
-        *notes_on_names(names),
-    ]
+    notes = [*_notes_on_left_out(single_class_hospitals, surplus_hospitals), *notes_on_names(names)]
     return DemoImages(classes, reference, hospitals, test, notes)
 
 

@@ -30,6 +30,7 @@ from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
 from datavector.errors import NotReady
+from datavector.labels import Classes
 from datavector.release.predict import Model
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
@@ -260,6 +261,7 @@ def _print_division(images: DemoImages) -> None:
     parts["aggregator"] = list(images.reference)
     parts["test set"] = list(images.test)
     name_width = max(map(len, parts))
+    print_detail(Classes(images.classes).describe())
     for name, records in parts.items():
         labels = sorted({record.label for record in records})
         has_all_classes = len(labels) == len(images.classes)

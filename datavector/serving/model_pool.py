@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from datavector.pacs.settings import ArchiveSettings
 
 MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
-
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
 CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
 RETRY_LATER = "retry later: the next version is loaded automatically"

@@ -91,7 +91,7 @@ def simulate(
 
     Example:
         >>> result = datavector.simulate(["north", "south"], rows="alone,merged", generations=0)
-        no test images are given, so 20% of the patients are held out
+        20...Z no test images are given, so 20% of the patients are held out
         ...
         >>> [row.model for row in result.rows]
         ['north alone', 'south alone', 'Merged, generation 0']

@@ -65,7 +65,7 @@ def simulate(images, *options):
 def test_simulate_on_gpu_produces_all_result_rows_and_release(run, hardware, images, tmp_path):
     output = run(hardware.name, *simulate(images, "--set", f"training.precision={hardware.precision}"))
     assert gpu_dtypes(output) == {str(hardware.dtype), "torch.float32"}
-    assert len(json.loads((tmp_path / "simulation/results.json").read_bytes())["rows"]) == 10
+    assert len(json.loads((tmp_path / "simulation/results.json").read_bytes())["rows"]) == 11
     assert (tmp_path / "simulation/release/1/model.onnx").is_file()
 
 

@@ -152,7 +152,8 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
 @pytest.mark.parametrize("kind", ["full", "blocks"])
 def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)
-    name = "encoder.layers.encoder_layer_0.mlp"
+    trainable = (spec.name for spec in base.trainable_layout.tensors)  # frozen layers always run in float32
+    name = next(name for name in trainable if name.endswith("mlp.0.weight")).removesuffix(".0.weight")
     with base.open() as file:
         scaled = {f"{name}.0.weight": 1e6 * file.read(f"{name}.0.weight")}
         scaled[f"{name}.3.weight"] = 1e-6 * file.read(f"{name}.3.weight")

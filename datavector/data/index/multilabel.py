@@ -372,7 +372,7 @@ def _require_no_value_column(
         if has_answers and varies_within(name, columns["label"]) and varies_within(name, *image_columns):
             raise DataError(
                 f"{location}: the column {name!r} seems to say whether the finding in {columns['label']!r} is present",
-                remedy=f"pivot the table, so that each finding has a column; if {name!r} means something else, remove it",
+                remedy=f"pivot the table to one column per finding; if {name!r} means something else, remove it",
             )
 
 

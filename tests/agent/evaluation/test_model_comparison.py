@@ -52,10 +52,9 @@ def test_gain_over_local_model_is_reported_with_margin_of_error():
         "is WORSE than your own model"
         in make_comparison(release=confident_logits(60), local=confident_logits(90)).verdict().title
     )
-    assert (
-        "your own model is better (+1.1 points"
-        in make_comparison(release=confident_logits(90), local=confident_logits(89)).verdict().title
-    )
+    unclear = make_comparison(release=confident_logits(90), local=confident_logits(89)).verdict()
+    assert "do not show whether the release or your own model is better" in unclear.title
+    assert "+1.1 points" in unclear.text
     assert make_comparison(release=confident_logits(90)).verdict().title.startswith("There is no own model")
 
 

@@ -132,9 +132,9 @@ def test_legacy_policy_loads_and_reports_ignored_fields(tmp_path):
 
 
 def test_auto_method_uses_base_models_merge_method():
+    cnn = replace(BASE, recipe=CNN_RECIPE)
     names = [
-        PolicyState(policy(method=name), replace(BASE, recipe=CNN_RECIPE), (NORTH, SOUTH)).desired_version.name
-        for name in ("auto", "scaled-sum")
+        PolicyState(policy(method=name), cnn, (NORTH, SOUTH)).desired_version.name for name in ("auto", "scaled-sum")
     ]
     assert names[0] == names[1], "the default for base models that name no method"
     transformer = replace(BASE, recipe=LAST_BLOCKS_RECIPE)
@@ -144,4 +144,4 @@ def test_auto_method_uses_base_models_merge_method():
         update={"spec": auto_policy.spec.model_copy(update={"method": MethodChoice(parameters={"scale": 2})})}
     )
     assert auto_policy.ignored_fields_notice == "ignored, and can be removed: spec.method.parameters"
-    assert PolicyState(auto_policy, BASE, (NORTH, SOUTH)).desired_version.name == names[0]
+    assert PolicyState(auto_policy, cnn, (NORTH, SOUTH)).desired_version.name == names[0]

@@ -37,7 +37,7 @@ from datavector.release.prevalence import Prevalence
 from datavector.serving import http, middleware
 from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
-from datavector.serving.model_pool import COMMON_OUTPUTS, ModelPool, ServedModel
+from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.release_watcher import ReleaseWatcher
 from datavector.serving.request_files import as_file
 from datavector.serving.server import ServerOptions, warn_if_exposed
@@ -692,7 +692,7 @@ async def test_batched_requests_give_same_outputs_as_single_requests(make_releas
     unbatched = [await served.infer(images) for images in (small, large)]
     batched = await asyncio.gather(*(served.infer(images) for images in (small, small, large, small, small)))
     for images, outputs in zip((0, 0, 1, 0, 0), batched, strict=True):
-        for name in COMMON_OUTPUTS:
+        for name in ("logits", "probabilities"):
             np.testing.assert_allclose(outputs[name], unbatched[images][name], rtol=1e-5)
 
 

@@ -201,7 +201,8 @@ def test_overview_permission_error_is_reported_as_forbidden(store: Path, monkeyp
 
 def test_overview_file_has_only_expected_keys(store: Path):
     content = json.loads((store / OVERVIEW_FILE).read_bytes())
-    assert content.keys() == {"reasons", "hospitals", "versions", "figures", "test_sets", "descriptions", "progress"}
+    keys = {"reasons", "hospitals", "versions", "figures", "test_sets", "descriptions", "progress", "generations"}
+    assert content.keys() == keys
     assert content["hospitals"][1] == {"name": "south", "taught": "", "note": "1 training withdrawn"}
 
 

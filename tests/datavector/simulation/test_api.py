@@ -50,9 +50,9 @@ def simulate(images, tmp_path, monkeypatch):
 
 def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
     result = simulate(aggregator_images=str(images / "aggregator"))
-    kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "pooled"]
+    kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "fed3r", "pooled"]
     assert [row.kind for row in result.rows] == kinds
-    assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None]
+    assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None, None]
     base = BaseModel.load(tmp_path / "out/work/base")
     parameters = sum(np.prod(spec.shape) for spec in base.trainable_layout.tensors)
     assert result.merged.uploads.megabytes == pytest.approx(2 * 4 * parameters / 1e6, rel=0.1)
@@ -248,7 +248,7 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
 
     assert result["b alone"] is result["東京 <b> alone"]
     html = result._repr_html_()
-    assert html.count("<table>") == 3
+    assert html.count("<table>") == 4
     assert "東京 &lt;b&gt; alone" in html
     assert "<b>" not in html
     assert repr(result) == str(result)

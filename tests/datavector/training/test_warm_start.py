@@ -176,7 +176,7 @@ def copy_images(images: Path, folder: Path, **counts: int) -> Path:
 @pytest.mark.parametrize(
     ("counts", "classes", "error", "expected_message"),
     [
-        ({"dark": 4, "red": 5}, None, DataError, "has 18 images; give 20 or more, or leave --images out"),
+        ({"dark": 4, "red": 5}, None, DataError, "has 18 images; give 20 or more, or none"),
         ({"dark": 10}, None, DataError, "all 20 training images have the label 'dark'"),
         ({"dark": 10, "blue": 10}, "dark\nred\n", DataError, "no class 'blue'"),
     ],
