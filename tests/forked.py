@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
+from unittest.mock import patch
 
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from tests import forking
@@ -19,7 +20,7 @@ AGENT = ["datavector", "agent"]
 
 
 def patch_process(wrap: Callable[[list[str]], list[str]]) -> None:
-    """Register `dinov2_tiny` in this process, and fork its Python subprocesses.
+    """Register `dinov2_tiny` in this process, cache its ONNX exports, and fork its Python subprocesses.
 
     Args:
         wrap: gets the module and arguments of a subprocess, and returns those to run instead.
@@ -33,6 +34,10 @@ def patch_process(wrap: Callable[[list[str]], list[str]]) -> None:
 
     subprocess.Popen = popen  # type: ignore[assignment,misc]
     DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
+    if {"create", "simulate", "demo"} & set(sys.argv):
+        from tests.graph_cache import write_graph_cached  # which is slow to import
+
+        patch("datavector.training.create_base.write_graph", write_graph_cached).start()
 
 
 if __name__ == "__main__":

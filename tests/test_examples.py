@@ -11,6 +11,7 @@ import datavector
 from aggregator.embedded.policy_file import load_policies
 from tests.aggregator.control.consortium import Consortium
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
+from tests.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ROOT
 
@@ -34,6 +35,7 @@ def test_docstring_example(name, tmp_path, monkeypatch):
 def test_simulation_and_prediction(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
     simulate = datavector.simulate
     quick = partial(simulate, architecture=ARCHITECTURE, weights="random", size=42, epochs=2)
     monkeypatch.setattr(datavector, "simulate", quick)

@@ -28,12 +28,12 @@ from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import DataVectorError, Interrupted
 from datavector.head.private_statistics import ClippingFrame
-from datavector.release.export import write_graph
 from datavector.training.trainer import CHECKPOINT_FILE
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.agent.conftest import make_agent_settings
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import small_base
+from tests.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
 
 pytestmark = pytest.mark.slow
@@ -72,7 +72,7 @@ def base(request, tmp_path_factory):
 
     def make(folder):
         model = small_base(folder, CLASSES, blocks=blocks)
-        write_graph(model, build_model(model))
+        write_graph_cached(model, build_model(model))
 
     return BaseModel.load(build_once(f"gpu-base-{blocks}", tmp_path_factory, make))
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from datavector.backbones.factory import build_model
-from tests.datavector.release.samples import write_graph_cached
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.graph_cache import write_graph_cached
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
 from tests.released.conftest import COLOURS, Release, await_version_with
 from tests.released.deployment import Deployment, stored_resources

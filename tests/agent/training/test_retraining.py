@@ -28,7 +28,6 @@ from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
 from datavector.evaluation.patient_counts import softmax
 from datavector.release import local_model_path
-from datavector.release.export import write_graph
 from datavector.release.local_head import LocalHead
 from datavector.release.prevalence import Prevalence
 from datavector.training.inference import run_inference
@@ -38,6 +37,7 @@ from tests.agent.conftest import make_agent_settings
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
+from tests.graph_cache import write_graph_cached
 from tests.integration.processes import until
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def _tiny_dinov2():
 def base(tmp_path_factory):
     def make(folder):
         model = small_base(folder, CLASSES)
-        write_graph(model, build_model(model))
+        write_graph_cached(model, build_model(model))
 
     return BaseModel.load(build_once("dinov2", tmp_path_factory, make))
 

@@ -14,20 +14,18 @@ from efficientnet_lite_pytorch import EfficientNet
 from torch import nn
 from torchvision.models import SwinTransformer, VisionTransformer
 
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input, InputOptions, PixelType, save_base
+from datavector.artifacts.base_model import BaseModel, Input, InputOptions, PixelType, save_base
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
 from datavector.release.evaluation import evaluate_reference_set
-from datavector.release.export import OPSET, write_graph
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
+from tests.graph_cache import write_graph_cached
 
 CLASSES = Classes(("glioma", "meningioma", "no tumour", "hypophysäre Läsion"))
 FINDINGS = ("effusion", "nodule")  # of a multi-label model
 INPUT = Input(24, (0.4, 0.5, 0.6), (0.2, 0.3, 0.25))  # of Tiny
-
-_graphs: dict[tuple[str, int], bytes] = {}  # by the base model's digest and the opset
 
 
 def lineage(version: str = "brain-0123456789", **changes: object) -> Lineage:
@@ -104,14 +102,6 @@ def base_of(
     )
 
 
-def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> None:
-    """Like `write_graph`, which takes seconds, but export each base model only once in a process."""
-    key = (base.digest, opset)
-    if key not in _graphs:
-        _graphs[key] = write_graph(base, network, opset=opset).read_bytes()
-    (base.path / BASE_GRAPH_FILE).write_bytes(_graphs[key])
-
-
 def train(network: nn.Module, size: int = INPUT.size) -> nn.Module:
     """Perturb every weight slightly, as a stand-in for training."""
     generator = torch.Generator().manual_seed(6)
@@ -136,7 +126,7 @@ def release_of(
 ) -> Path:
     """Write a release of Tiny with the given classes. `changes` override keys of the lineage."""
     base = base_of(folder / "base", tiny(), classes=classes, values=values, percentiles=percentiles)
-    write_graph(base, tiny())
+    write_graph_cached(base, tiny())
     weights = save_weights(folder / "weights", base, train(tiny()))
     return write_release(folder / "release", base=base, weights=weights, lineage=lineage(**changes))
 
@@ -150,7 +140,7 @@ def save_weights(path: Path, base: BaseModel, network: nn.Module) -> Path:
 def release_tiny(folder: Path, **input_options: Unpack[InputOptions]) -> Path:
     """Write a release of Tiny to `folder / "release"`, next to its base model and weights."""
     base = tiny_base(folder / "base", **input_options)
-    write_graph(base, tiny())
+    write_graph_cached(base, tiny())
     weights = save_weights(folder / "weights", base, train(tiny()))
     return write_release(folder / "release", base=base, weights=weights, lineage=lineage())
 

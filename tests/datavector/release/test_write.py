@@ -184,6 +184,7 @@ def test_onnx_model_documents_its_version_and_input(tiny_release: Path, tmp_path
 def test_release_is_byte_identical_across_processes(tiny_release: Path, tmp_path: Path) -> None:
     program = "from tests.datavector.release.samples import *; release_tiny(Path())"
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONHASHSEED": "77"}
+    del environment["TESTS_CACHE_AT"]  # so that the graph is exported again
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True)
     assert contents(tmp_path / "release") == contents(tiny_release)
 

@@ -17,8 +17,8 @@ from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
 from datavector.utils.fs import sha256_file
-from tests.datavector.release.samples import write_graph_cached
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
+from tests.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
 
 pytestmark = pytest.mark.slow
@@ -257,7 +257,8 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
 def test_notes_report_near_duplicates_and_small_classes_in_test_set(simulate, images, tmp_path):
     for file in sorted((images / "north").rglob("*.png"))[::10]:
         (tmp_path / "test" / file.parent.name).mkdir(parents=True, exist_ok=True)
-        Image.open(file).save(tmp_path / "test" / file.parent.name / f"copy-{file.stem}.jpg", quality=90)
+        # These images differ by little but their noise, which a lower quality would remove.
+        Image.open(file).save(tmp_path / "test" / file.parent.name / f"copy-{file.stem}.jpg", quality=97)
     small_classes, near_duplicates, _ = simulate(test=tmp_path / "test", rows="base").notes
     assert "'melanoma' (3)" in small_classes
     assert near_duplicates.startswith("9 of the 9 test images look nearly like a training image")
