@@ -3,10 +3,18 @@
 import json
 import random
 import sys
+from dataclasses import replace
 
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from tests.aggregator.control import simulation
 from tests.aggregator.control.simulation import Aggregator
 from tests.aggregator.control.test_anonymity_cohorts import apply_and_settle
 from tests.aggregator.samples import policy
+
+# The recipe determines the merge method, so it must be that of today's sample base model.
+simulation.RETRAINABLE_BASE = replace(
+    simulation.RETRAINABLE_BASE, recipe=full_fine_tuning_recipe(any_orientation=False)
+)
 
 for seed in range(int(sys.argv[1])):
     rng = random.Random(seed)

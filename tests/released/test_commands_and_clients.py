@@ -26,6 +26,7 @@ MAY_FAIL = {
     f"{COMMANDS}::test_every_setting_can_be_set_on_the_command_line_and_is_checked[training.epochs=0-input should be "
     "greater than or equal to 1]": "0 was rejected, and now selects the base model's default",
     f"{README}::test_the_steps_by_hand_end_in_a_release": "takes minutes; test_protocol.py does the same",
+    f"{README}::test_quickstart_manual_setup_produces_release": "takes minutes; test_protocol.py does the same",
 }
 
 
