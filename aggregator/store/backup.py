@@ -51,6 +51,7 @@ from aggregator.store.backup_layout import (
     walk_store,
 )
 from aggregator.store.backup_target import BackupTarget, FolderTarget, MissingAtTarget, TargetError
+from aggregator.store.deny_list import discard_restored_copy
 from aggregator.store.erasure import RESOURCE_PATTERNS, Lineage, WithdrawnData
 from aggregator.store.files import (
     PRIVATE_FOLDERS,
@@ -450,6 +451,7 @@ class BackupRepository:
                     path.unlink()
             _require_empty(root)  # another restore may have finished in the meantime
             lost_paths = self._download_all(root, files)
+            discard_restored_copy(root)
             self._write_state(root, newest, prune_key=None)
             (root / RECOVERED_MARKER).touch()
             (root / RESTORED_MARKER).touch()

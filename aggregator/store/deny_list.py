@@ -245,6 +245,14 @@ def _read_listed_entries(store: Path) -> frozenset[str]:
     return parse_deny_list(text.partition(UNLISTED_HEADER)[0]).entries
 
 
+def discard_restored_copy(store: Path) -> None:
+    """Remove the operator's copy of the list, but keep its denials. The receiver then waits for the current list."""
+    path = store / DENY_LIST_FILE
+    if path.is_file() and UNLISTED_HEADER.encode() in path.read_bytes():  # a standalone aggregator's list has none
+        sync_deny_list(store, ParsedDenyList())
+        path.unlink()
+
+
 def _write_deny_file(store: Path, listed_entries: frozenset[str]) -> frozenset[str]:
     """Write the file `denied` if its content changes. Return the entries that are denied but not listed."""
     unlisted_entries = frozenset(path.name for path in (store / DENIALS_FOLDER).glob("*")) - listed_entries

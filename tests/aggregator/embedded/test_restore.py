@@ -17,6 +17,7 @@ from aggregator.control.publishing import sign_release
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
+from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.settings import AggregatorSettings, Signing, load_aggregator_settings
@@ -191,6 +192,22 @@ def test_agent_that_never_retrains_confirms_consent_after_restore(store, small_b
     with serve(store, make_settings(authority)) as serving:
         connect(serving.address, "north").begin_visit("small", [version], trains=False, repeats_withdrawals=True)
     assert [marker.name for marker in (store.root / "unconfirmed").iterdir()] == ["south"]
+
+
+def test_restore_keeps_denials_but_admits_nobody_by_an_outdated_list(store):
+    sync_deny_list(store.root, parse_deny_list("west"))
+    lose_and_restore(store)
+    deny_list = DenyList(store.root / "denied")
+    assert not deny_list.reload(), "south may have been denied since the backup"
+    sync_deny_list(store.root, parse_deny_list("south"))
+    assert deny_list.reload()
+    assert deny_list.entries == {"south", "west"}
+
+
+def test_restore_keeps_deny_list_of_standalone_aggregator(store):
+    (store.root / "denied").write_text("west")
+    lose_and_restore(store)
+    assert (store.root / "denied").read_text() == "west"
 
 
 def test_denial_long_after_restore_starts_no_hold(store, small_base):
