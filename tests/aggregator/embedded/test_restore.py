@@ -21,7 +21,7 @@ from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.settings import AggregatorSettings, Signing, load_aggregator_settings
-from aggregator.store.backup import BackupRepository, restore, save
+from aggregator.store.backup import restore, save
 from aggregator.store.backup_target import TargetError
 from aggregator.store.deny_list import parse_deny_list, sync_deny_list
 from aggregator.store.files import Store
@@ -196,7 +196,7 @@ def test_agent_that_never_retrains_confirms_consent_after_restore(store, small_b
 
 def test_restore_keeps_denials_but_admits_nobody_by_an_outdated_list(store):
     sync_deny_list(store.root, parse_deny_list("west"))
-    BackupRepository(str(store.root.with_name("target"))).save(store.root, keep=timedelta(days=1))
+    save(str(store.root.with_name("target")), store.root, keep_days=30)
     lose_and_restore(store)
     deny_list = DenyList(store.root / "denied")
     assert not deny_list.reload(), "south may have been denied since the backup"
@@ -207,7 +207,7 @@ def test_restore_keeps_denials_but_admits_nobody_by_an_outdated_list(store):
 
 def test_restore_keeps_deny_list_of_standalone_aggregator(store):
     (store.root / "denied").write_text("west")
-    BackupRepository(str(store.root.with_name("target"))).save(store.root, keep=timedelta(days=1))
+    save(str(store.root.with_name("target")), store.root, keep_days=30)
     lose_and_restore(store)
     assert (store.root / "denied").read_text() == "west"
 
