@@ -11,7 +11,7 @@ from torch import nn
 
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.release import export
-from datavector.utils.fs import locked
+from datavector.utils.fs import atomic_write
 
 
 def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = export.OPSET) -> None:
@@ -21,9 +21,9 @@ def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = expo
         return
     key = (network, base.layout.tensors, base.input, base.classes.is_multilabel, base.classes.is_case_level, opset)
     cached = Path(os.environ["TESTS_CACHE_AT"], hashlib.sha256(repr(key).encode()).hexdigest())
-    with locked(cached.with_suffix(".lock")):
-        if not cached.exists():
-            cached.write_bytes(export.write_graph(base, network, opset=opset).read_bytes())
+    if not cached.exists():
+        with atomic_write(cached) as file:
+            file.write(export.write_graph(base, network, opset=opset).read_bytes())
     graph = onnx.load_from_string(cached.read_bytes())
     next(entry for entry in graph.metadata_props if entry.key == "base").value = base.digest
     (base.path / BASE_GRAPH_FILE).write_bytes(graph.SerializeToString())
