@@ -168,11 +168,13 @@ def _parse_labels(text: str, options: ManifestOptions) -> tuple[str, ...]:
     classes = options.classes
     mapping = options.labels
     parts = text.split(LABEL_SEPARATOR) if classes.is_multilabel else [text]
+    class_spellings = Spellings(classes)
+    mapping_keys = Spellings(mapping)
     mapped = []
     for part in map(str.strip, parts):
-        label = Spellings(classes).match(part)
+        label = class_spellings.match(part)
         unmapped = label if label in classes else mapping.get(OTHER_LABELS_KEY, label)
-        mapped.append(mapping.get(part if part in classes else Spellings(mapping).match(part), unmapped))
+        mapped.append(mapping.get(part if part in classes else mapping_keys.match(part), unmapped))
     labels = tuple(dict.fromkeys(label for label in mapped if label))
     if any(label not in classes for label in labels):
         raise ValueError("its label is not a class of the model")
