@@ -35,6 +35,7 @@ from datavector.release.predict import Model
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
+from datavector.utils.fs import link_or_copy
 
 SHOWN_PREDICTIONS = 3
 ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
@@ -231,10 +232,8 @@ class Consortium:
 
     def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
         """Copy a model's weights for the final table, because the aggregator may delete them before that."""
-        folder = self.options.output / "models"
-        folder.mkdir(exist_ok=True)
-        self.merged_models[row_name] = folder / f"{model.name}.safetensors"
-        shutil.copy(self.store.weights(model.name), self.merged_models[row_name])
+        self.merged_models[row_name] = self.options.output / "models" / f"{model.name}.safetensors"
+        link_or_copy(self.store.weights(model.name), self.merged_models[row_name])
 
 
 def _generate_images(options: DemoOptions) -> DemoImages:

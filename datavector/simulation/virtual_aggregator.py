@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -18,7 +17,7 @@ from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.artifacts.vector import vector_name
 from datavector.head.ridge import FeatureStatistics
-from datavector.utils.fs import sha256_file
+from datavector.utils.fs import link_or_copy, sha256_file
 
 BEGINNING = datetime(2000, 1, 1, tzinfo=UTC)
 JOB_DURATION = timedelta(seconds=1)  # it only has to order the versions
@@ -46,12 +45,7 @@ class VirtualAggregator:
         sha256 = sha256_file(file)
         blob = self.store.blob(hospital, f"sha256:{sha256}")
         if not blob.is_file():
-            blob.parent.mkdir(parents=True, exist_ok=True)
-            try:
-                blob.hardlink_to(file)
-            except OSError:  # the file system has no hard links
-                shutil.copyfile(file, blob.with_suffix(".part"))
-                blob.with_suffix(".part").replace(blob)
+            link_or_copy(file, blob)
         spec = VectorSpec(
             hospital=hospital,
             base_model_ref=base_digest,

@@ -43,7 +43,7 @@ from datavector.training.trainer import (
     write_weights,
 )
 from datavector.utils.console import ProgressCallback
-from datavector.utils.fs import sha256_file, write_json
+from datavector.utils.fs import link_or_copy, sha256_file, write_json
 
 logger = logging.getLogger(__name__)
 
@@ -101,13 +101,13 @@ def train(
         min_class_size: The labels of classes with fewer training samples are ignored.
         fit_head: False keeps the head of the start weights, even if the recipe begins by fitting one.
         overwrite: False raises OtherResult if `folder` holds the result of other images or settings.
-        on_epoch: Called after each epoch, once its checkpoint is on disk.
+        on_epoch: Called after each epoch, and after its checkpoint if it has one.
         on_step: Called after each step with the completed and the total number of steps.
         stop: When set, training stops before the next step.
 
     Raises:
         Interrupted: `stop` was set. The same call resumes at the same step.
-        GpuBusy: The same call resumes after the last completed epoch.
+        GpuBusy: The same call resumes from the last checkpoint.
     """
     if len(train_set) < 2:
         raise DataError(f"{len(train_set)} training images", remedy="provide at least two, and ideally a few hundred")
@@ -204,7 +204,10 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
     load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
     recompute_batchnorm_statistics(model, run.base, run.images, device=device)
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
-    write_weights(weights_path, run.base, model)
+    if run.base.batchnorm_layers:
+        write_weights(weights_path, run.base, model)
+    else:
+        link_or_copy(run.folder / BEST_WEIGHTS_FILE, weights_path)
 
     dtype = feature_dtype(device, run.base, run.settings.precision)
     outputs = run_inference(model, run.base, run.val_images, case_sizes=run.val_case_sizes, device=device, dtype=dtype)

@@ -51,6 +51,9 @@ CHECKPOINT_FORMAT = "datavector-training/1"
 CHECKPOINT_FILE = "checkpoint.pt"
 BEST_WEIGHTS_FILE = "best.safetensors"
 RESUME_REMEDY = "start it again to go on"
+# A checkpoint has three copies of the weights. Writing a large one can take longer than an epoch of a small hospital.
+LARGE_WEIGHTS_BYTES = 32 << 20
+LARGE_CHECKPOINT_INTERVAL_SECONDS = 60.0
 
 # Approximate number of images per forward pass when a batch of cases is split for gradient accumulation.
 MICRO_BATCH_IMAGES = 64
@@ -142,6 +145,11 @@ class TrainingRun:
     @property
     def schedule(self) -> BatchSchedule:
         return BatchSchedule(len(self.labels), self.settings, self.min_steps)
+
+    @property
+    def selects_epoch(self) -> bool:
+        """False if the last epoch is kept in any case, for lack of a validation set."""
+        return len(self.val_labels) > 0
 
     @cached_property
     def case_offsets(self) -> Sequence[int]:
@@ -242,7 +250,7 @@ def fit(
         run: Model, data and hyperparameters.
         checkpoint_key: Identifies the run. A checkpoint with a different key is ignored and overwritten.
         context: Device and rank of this process.
-        on_epoch: Called after each epoch, once its checkpoint is on disk.
+        on_epoch: Called after each epoch, and after its checkpoint if it has one.
         on_step: Called after each optimizer step with the completed and the total number of steps.
         stop: When set, a checkpoint is saved and training stops before the next step.
 
@@ -286,6 +294,7 @@ class _Trainer:
         self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()
+        self.checkpoint_time = time.monotonic()
 
     @property
     def global_step(self) -> int:
@@ -302,7 +311,7 @@ class _Trainer:
         for batch in self.schedule.batches(state.epoch)[state.step :]:
             if self.context.any_rank(stop.is_set()):
                 state.add_losses(losses)
-                self.save_checkpoint(is_best=False)
+                self.context.run_on_rank_zero(self._write_checkpoint)
                 raise Interrupted(
                     f"training stopped in epoch {state.epoch + 1} of {self.settings.epochs}", remedy=RESUME_REMEDY
                 )
@@ -332,7 +341,7 @@ class _Trainer:
         )
 
     def finish_epoch(self, report: EpochReport) -> None:
-        """Record the epoch, decide whether to keep its weights, and save a checkpoint."""
+        """Record the epoch, decide whether to keep its weights, and save a checkpoint if one is due."""
         state = self.state
         score = report.val_balanced_accuracy
         state.history.append(asdict(report))
@@ -343,7 +352,7 @@ class _Trainer:
         state.epoch = report.epoch
         state.step = 0
         state.loss = 0.0
-        self.save_checkpoint(is_best=is_best)
+        self.context.run_on_rank_zero(partial(self._save_epoch, is_best=is_best))
 
     def restore_checkpoint(self) -> None:
         """Load the matching checkpoint, if there is one."""
@@ -357,14 +366,17 @@ class _Trainer:
         self.grad_scaler.load_state_dict(checkpoint["scaler"])
         self.state = TrainingState(**checkpoint["progress"])
 
-    def save_checkpoint(self, *, is_best: bool) -> None:
-        """Save the checkpoint, and with `is_best` also the weights. This is a collective; only rank 0 writes."""
-        self.context.run_on_rank_zero(partial(self._write_checkpoint, is_best=is_best))
+    def _save_epoch(self, *, is_best: bool) -> None:
+        run = self.run
+        is_last = self.state.epoch == self.settings.epochs
+        if is_best and (is_last or run.selects_epoch):
+            write_weights(run.folder / BEST_WEIGHTS_FILE, run.base, self.model)
+        is_due = time.monotonic() - self.checkpoint_time >= LARGE_CHECKPOINT_INTERVAL_SECONDS
+        if is_due or run.base.trainable_layout.size < LARGE_WEIGHTS_BYTES:
+            self._write_checkpoint()
 
-    def _write_checkpoint(self, *, is_best: bool) -> None:
+    def _write_checkpoint(self) -> None:
         base = self.run.base
-        if is_best:
-            write_weights(self.run.folder / BEST_WEIGHTS_FILE, base, self.model)
         checkpoint = {
             "format": CHECKPOINT_FORMAT,
             "key": self.checkpoint_key,
@@ -375,6 +387,7 @@ class _Trainer:
         }
         with atomic_write(self.run.folder / CHECKPOINT_FILE, mode=0o600) as file:
             torch_save(checkpoint, file)
+        self.checkpoint_time = time.monotonic()
 
     def _learning_rate(self, global_step: int) -> float:
         return self.schedule.learning_rate(global_step)
@@ -628,7 +641,8 @@ def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | 
     try:
         with path.open("rb") as file:
             checkpoint = torch.load(file, map_location="cpu", weights_only=True)
-        if checkpoint["progress"]["best"]:
+        best_epoch = checkpoint["progress"]["best"]
+        if best_epoch and (run.selects_epoch or best_epoch == run.settings.epochs):
             run.base.open_weights(run.folder / BEST_WEIGHTS_FILE).close()
     except FileNotFoundError:
         return None

@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -62,6 +63,17 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
         Path(temporary).unlink(missing_ok=True)
         raise
     fsync(path.parent)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Replace `target` with a hard link to a file that will not be modified, or with a copy where links are impossible."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.unlink(missing_ok=True)
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        with source.open("rb") as original, atomic_write(target, mode=source.stat().st_mode & 0o777) as copy:
+            shutil.copyfileobj(original, copy, IO_BLOCK_BYTES)
 
 
 @contextmanager
