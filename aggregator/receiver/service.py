@@ -30,7 +30,7 @@ from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
 from aggregator.receiver.training_requests import RetrainingCoordinator, to_message
 from aggregator.receiver.upload_stream import SHA256_PATTERN
-from aggregator.receiver.uploads import Uploads, cached_sha256, parse_announcement
+from aggregator.receiver.uploads import Uploads, parse_announcement
 from aggregator.resources.common import ConditionUpdates, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
@@ -53,6 +53,7 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
 from datavector.serving.certificate_expiry import CertificateExpiry
+from datavector.utils.digest_cache import cached_sha256
 from datavector.wire.poll_reply import version_of
 from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
@@ -667,6 +668,6 @@ async def _describe_files(files: dict[str, Path]) -> list[FileInfo]:
     infos = []
     for name, path in files.items():
         stat = path.stat()
-        sha256 = await asyncio.to_thread(cached_sha256, path, stat.st_size, stat.st_mtime_ns, stat.st_ino)
+        sha256 = await asyncio.to_thread(cached_sha256, path)
         infos.append(FileInfo(name=name, size=stat.st_size, sha256=sha256))
     return infos

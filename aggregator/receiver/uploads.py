@@ -18,7 +18,6 @@ import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -62,7 +61,8 @@ from datavector.errors import (
 )
 from datavector.labels import count_images
 from datavector.utils.clock import is_within_last_day
-from datavector.utils.fs import fsync, sha256_file, translate_disk_full, write_json
+from datavector.utils.digest_cache import cached_sha256
+from datavector.utils.fs import fsync, translate_disk_full, write_json
 from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, WithdrawRequest
 
 logger = logging.getLogger(__name__)
@@ -469,13 +469,6 @@ def _read_pending_record(folder: Path) -> DataVector | None:
 
 def _has_digest(path: Path, sha256: str) -> bool:
     try:
-        stat = path.stat()
-        return cached_sha256(path, stat.st_size, stat.st_mtime_ns, stat.st_ino) == sha256
+        return cached_sha256(path) == sha256
     except FileNotFoundError:
         return False
-
-
-@lru_cache(maxsize=256)
-def cached_sha256(path: Path, size: int, mtime_ns: int, inode: int) -> str:  # noqa: ARG001
-    """Return a file's SHA-256. `size`, `mtime_ns` and `inode` are cache keys, so a changed file is hashed again."""
-    return sha256_file(path)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from datavector.errors import ReleaseError
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
+from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import sha256_file
 
 _LINE = re.compile(rb"([0-9a-f]{64})  ([^\n]+)\n")
@@ -40,16 +41,16 @@ class Differences:
         return bool(self.missing or self.altered or self.extra)
 
 
-def hash_files(folder: Path) -> dict[str, str]:
+def hash_files(folder: Path, sha256: Callable[[Path], str] = sha256_file) -> dict[str, str]:
     """SHA-256 of every file of a release but its signature, by path in the folder, sorted."""
     paths = (path for path in folder.rglob("*") if not path.is_dir() or path.is_symlink())
     names = sorted(path.relative_to(folder).as_posix() for path in paths)
-    return {name: sha256_file(folder / name) for name in names if name != SIGNATURE_FILE}
+    return {name: sha256(folder / name) for name in names if name != SIGNATURE_FILE}
 
 
 def write_checksums(folder: Path) -> None:
     """Write `SHA256SUMS` for every file under `folder`. Only the signature may be written afterwards."""
-    files = hash_files(folder)
+    files = hash_files(folder, cached_sha256)
     files.pop(CHECKSUMS_FILE, None)
     (folder / CHECKSUMS_FILE).write_bytes(_serialize(files))
 
