@@ -15,6 +15,7 @@ visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
 evaluation.*            local report on the newest release, as HTML, JSON and CSV
+baselines/              cached logits of the local model and the base model, for that report
 local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
@@ -60,6 +61,7 @@ class StateFolder:
         self.frequencies = root / "frequencies.json"
         self.releases = root / "releases.json"
         self.page = root / "evaluation.html"
+        self.baselines = root / "baselines"
         self.local_heads = root / "local-heads"
         self.lock = root / "lock"
 

@@ -15,8 +15,9 @@ import torch
 from numpy.typing import NDArray
 from rich.table import Table
 
+from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
-from agent.evaluation.model_comparison import Comparison, run_baselines
+from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.evaluation.splits import assign_splits
 from agent.evaluation.threshold_check import OperatingPoints

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 from torch import nn
 
+from agent.evaluation.last_result import cached_array
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
@@ -18,7 +17,6 @@ from datavector.head.linear import LinearHead
 from datavector.labels import mask_rare_classes
 from datavector.release.local_head import LocalHead
 from datavector.training.inference import ModelOutputs
-from datavector.utils.fs import atomic_write
 
 RIDGE_PENALTY = 1.0  # On held-out skin lesions, 0.3 to 3 are within 0.6 points of accuracy.
 KEPT_HEADS = 32  # The served release may be older than many that a gate holds back.
@@ -48,23 +46,14 @@ class LocalHeads:
         """Fit and save the local head of the release whose weights `network` has."""
         tensors = {name: tensor.cpu().contiguous().numpy() for name, tensor in network.state_dict().items()}
         weight, bias = (tensors.pop(name) for name in self.base.head_tensors)
-        key = hashlib.sha256(training.images.contiguous().numpy().data)
-        for values in tensors.values():
-            key.update(values.data)
-        features = self._features(key.hexdigest(), run_network)
+
+        def compute_features() -> FloatArray:
+            return run_network().features.numpy()
+
+        inputs = (training.images.numpy(), *tensors.values())
+        features = cached_array(self.state.local_heads, inputs, compute_features)
         head = fit_local_head(LinearHead.from_network(weight, bias, self.base.classes), features, training)
         LocalHead(version, head.tensors(self.base)).write(self.state.local_head(version))
         for path in sorted(self.state.local_heads.glob("*.npz"), key=lambda path: path.stat().st_mtime)[:-KEPT_HEADS]:
             path.unlink()
         return head
-
-    def _features(self, key: str, run_network: Callable[[], ModelOutputs]) -> FloatArray:
-        path = self.state.local_heads / f"{key}.npy"
-        with suppress(OSError, ValueError, EOFError):
-            return np.asarray(np.load(path))
-        for outdated in self.state.local_heads.glob("*.npy"):
-            outdated.unlink()
-        features = run_network().features.numpy()
-        with atomic_write(path, mode=0o600) as file:
-            np.save(file, features)
-        return features

@@ -19,7 +19,6 @@ import torch
 from numpy.typing import NDArray
 
 from agent.evaluation.prevalence_adjusted import (
-    BASE,
     LOCAL,
     LOCAL_HEAD,
     RELEASE,
@@ -32,10 +31,7 @@ from agent.evaluation.prevalence_adjusted import (
     paired_difference,
 )
 from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, evaluate_thresholds
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.backbones.factory import build_model, load_weights
-from datavector.case_pooling import CaseSizes
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.patient_counts import (
@@ -49,11 +45,9 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
 from datavector.labels import Classes, Labels, keep_classes, known_labels
-from datavector.merge.apply_vector import write_local_weights
 from datavector.release.evaluation import evaluate_reference_set
 from datavector.release.prevalence import Prevalence
 from datavector.templates import png_data_url, render
-from datavector.training.inference import run_inference
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import display_name
@@ -434,30 +428,3 @@ class Comparison:
 def _count_with_verb(number: int) -> str:
     """Format "none was", "1 was" or "2 were"."""
     return f"{number or 'none'} {'was' if number < 2 else 'were'}"
-
-
-def run_baselines(
-    base: BaseModel, vector: Path | None, inputs: torch.Tensor, sizes: CaseSizes, folder: Path, device: torch.device
-) -> dict[str, FloatArray]:
-    """Compute the logits of the local model and of the base model, by model name.
-
-    Args:
-        vector: file of the hospital's weight delta from the base model; None if it has not trained.
-        inputs: images, or the outputs of the frozen layers for them.
-        sizes: the number of images in each case; empty unless the labels are case-level.
-        folder: temporary location for the local model's weights.
-    """
-    local_weights = folder / "own.safetensors"
-    try:
-        files = {BASE: base.path / BASE_WEIGHTS_FILE}
-        if vector:
-            write_local_weights(local_weights, base, vector)
-            files = {LOCAL: local_weights, **files}
-        network = build_model(base)
-        logits = {}
-        for name, weights in files.items():
-            load_weights(network, base, weights)
-            logits[name] = run_inference(network, base, inputs, case_sizes=sizes, device=device).logits.numpy()
-        return logits
-    finally:
-        local_weights.unlink(missing_ok=True)

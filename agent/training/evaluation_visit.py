@@ -25,11 +25,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.local_heads import LocalHeads
-from agent.evaluation.model_comparison import Comparison, run_baselines
+from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.settings import VisitSettings
+from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
@@ -181,8 +183,9 @@ class Visitor:
             is_ood = self._detect_ood(outputs, held_out_images, ood_detector) if ood_detector else None
             if evaluation := self._evaluate(held_out_images, outputs.logits.numpy(), is_ood):
                 write_evaluation(report, evaluation)
+            cache_folder = StateFolder(self.page.parent).baselines
             baselines = run_baselines(
-                self.base, self.vector, inputs, held_out_images.case_sizes, weights_file.parent, self.device
+                self.base, self.vector, inputs, held_out_images.case_sizes, cache_folder, self.device
             )
             if local_head:
                 logits = local_head.sample_logits(outputs.features.numpy(), held_out_images.case_sizes)

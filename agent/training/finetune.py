@@ -229,7 +229,8 @@ def _write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray], 
     Without its local layers it would count as a new vector, and complete a cohort although it adds nothing. The
     difference of two releases would then be the other hospital's vector.
     """
-    if base.keeps_heads_local and (base.digest, vector_sha256(base, tuned)) in ledger.vectors():
+    sent = ledger.vectors()
+    if base.keeps_heads_local and sent and (base.digest, vector_sha256(base, tuned)) in sent:
         return write_vector(path, base, tuned)
     return write_vector_for_upload(path, base, tuned)
 

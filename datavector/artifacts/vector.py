@@ -30,8 +30,18 @@ def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -
     Returns:
         SHA-256 of the file, 64 hexadecimal digits.
     """
-    write_tensors(path, base.vector_layout, _weight_deltas(base, tuned), mode=0o600)
+    if not _is_written(path, base, tuned):  # an agent comes here at every start
+        write_tensors(path, base.vector_layout, _weight_deltas(base, tuned), mode=0o600)
     return sha256_file(path)
+
+
+def _is_written(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> bool:
+    try:
+        with open_vector(path, base) as file:
+            pairs = zip(file.layout.tensors, _weight_deltas(base, tuned), strict=True)
+            return all(file.read(spec.name).tobytes() == delta.tobytes() for spec, delta in pairs)
+    except (OSError, WrongLayout):
+        return False
 
 
 def vector_sha256(base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -28,19 +28,20 @@ def replace_tensors(weights: Path, base: BaseModel, tensors: Mapping[str, FloatA
         os.fsync(file.fileno())
 
 
-def write_local_weights(output: Path, base: BaseModel, vector: Path) -> None:
-    """Write the trainable tensors of a hospital's local model: the weights that it started from plus its vector.
+def read_local_weights(base: BaseModel, vector: Path) -> Iterator[tuple[str, FloatArray]]:
+    """Yield the trainable tensors of a hospital's local model: the weights that it started from plus its vector.
 
     The layers that were kept out of the vector are put back.
     """
-    layout = base.trainable_layout
     local_layers = read_local_layers(vector, base)
     with base.open_start_weights() as start, open_vector(vector, base) as delta:
+        for name in base.trainable_layout.by_name:
+            yield name, local_layers[name] if name in local_layers else start.read(name) + delta.read(name)
 
-        def read_tensor(name: str) -> FloatArray:
-            return local_layers[name] if name in local_layers else start.read(name) + delta.read(name)
 
-        write_tensors(output, layout, (read_tensor(spec.name) for spec in layout.tensors))
+def write_local_weights(output: Path, base: BaseModel, vector: Path) -> None:
+    """Write the tensors of `read_local_weights` to a file."""
+    write_tensors(output, base.trainable_layout, (tensor for _, tensor in read_local_weights(base, vector)))
 
 
 def write_full_weights(output: Path, base: BaseModel, weights: Path) -> None:

@@ -31,7 +31,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
-from datavector.merge.apply_vector import write_local_weights
+from datavector.merge.apply_vector import read_local_weights, write_local_weights
 from datavector.release.report_summary import describe_untrained
 from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.evaluator import Evaluator
@@ -201,8 +201,7 @@ class Federation:
         if not self.base.keeps_heads_local:
             return vector
         path = folder / vector.name
-        with self.base.open_weights(self.local_model(vector)) as file:
-            write_vector(path, self.base, {spec.name: file.read(spec.name) for spec in file.layout.tensors})
+        write_vector(path, self.base, dict(read_local_weights(self.base, vector)))
         return path
 
     def statistics(self, hospital: Hospital, weights: Path, projection: FloatArray) -> FeatureStatistics | None:

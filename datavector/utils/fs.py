@@ -66,7 +66,7 @@ def atomic_write(path: Path, *, mode: int = 0o644, size: int | None = None) -> I
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Replace `target` with a hard link to a file that will not be modified, or with a copy where links are impossible."""
+    """Replace `target` with a hard link to a file that will not be modified, or else with a copy."""
     target.parent.mkdir(parents=True, exist_ok=True)
     target.unlink(missing_ok=True)
     try:

@@ -5,18 +5,22 @@ from __future__ import annotations
 import csv
 import json
 import re
+import shutil
 import stat
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
+from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
-from agent.evaluation.model_comparison import Comparison, run_baselines
+from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, RELEASE, box_style, describe_gain
-from datavector.backbones.factory import build_model, load_weights
+from datavector.artifacts.vector import write_vector
+from datavector.backbones.factory import build_model, export_tensors, load_weights
 from datavector.labels import multilabel_classes
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.prevalence import Prevalence
@@ -229,15 +233,32 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
 
 
-def test_baselines_run_local_and_base_model_and_leave_no_files(base, vector, tmp_path):
+def test_baselines_run_local_and_base_model(base, vector, tmp_path):
     logits = run_baselines(base, vector, IMAGES.images, (), tmp_path, "cpu")
     assert list(logits) == [LOCAL, BASE]
     network = build_model(base)
     write_local_weights(tmp_path / "own", base, vector)
     load_weights(network, base, tmp_path / "own")
     np.testing.assert_allclose(logits[LOCAL], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
-    assert [path.name for path in tmp_path.iterdir()] == ["own"]
     assert list(run_baselines(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]
+
+
+def test_baselines_run_again_only_for_other_images_or_another_vector(base, vector, tmp_path):
+    own = Path(shutil.copy(vector, tmp_path))
+
+    def run(images):
+        logits = run_baselines(base, own, images, (), tmp_path / "cache", "cpu")
+        (cached,) = (tmp_path / "cache").iterdir()
+        assert cached.stat().st_mode & 0o777 == 0o600
+        return logits
+
+    first = run(IMAGES.images)
+    with patch("agent.evaluation.baselines.build_model", side_effect=AssertionError):
+        np.testing.assert_equal(run(IMAGES.images), first)
+    assert not np.array_equal(run(255 - IMAGES.images)[LOCAL], first[LOCAL])
+    write_vector(own, base, export_tensors(build_model(base)))
+    untrained = run(255 - IMAGES.images)
+    np.testing.assert_array_equal(untrained[LOCAL], untrained[BASE])
 
 
 def test_json_and_csv_have_the_figures_of_the_page(tmp_path: Path):
