@@ -62,7 +62,7 @@ def measure(federation: Federation, folder: Path, count: int) -> Usage:
             usages.append(measure_command([sys.executable, "-m", "aggregator.job", str(store.root), version]))
         return build_version(store, version)  # only reads the report
 
-    with patch("datavector.simulation.federation.build_version", build_in_process_of_its_own):
+    with patch("datavector.simulation.virtual_aggregator.build_version", build_in_process_of_its_own):
         generation = without_visits(replace(federation, folder=folder, hospitals=hospitals)).release(vectors)
     if len(generation.provisional.hospitals) != count:
         sys.exit(f"not all {count} vectors were merged: {'; '.join(generation.notes)}")
