@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -24,16 +25,17 @@ from datavector.artifacts.local_layers import unmerged_layers
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.merge import MergeInput, gram_matrix, merge_vectors
+from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
-from datavector.merge.short_vectors import find_too_short, find_untrained, update_sizes
+from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.release.evaluation import evaluate_reference_set
 from datavector.release.ood import OodDetector, threshold_stds_for
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
+from datavector.utils.cpu_memory import thread_map
 from datavector.utils.fs import sha256_file
 
 
@@ -61,13 +63,14 @@ class VersionBuilder:
         if spec.start:
             base = base.starting_from(_require_start_weights(store, spec.start))
         generations = {entry.generation for entry in spec.inputs if not entry.held}
-        vectors = {}
-        for entry in spec.inputs:
-            if entry.held and entry.generation not in generations:
-                continue
-            if entry.held and not store.blob(entry.hospital, entry.digest).is_file():
-                continue
-            vectors[entry.data_vector] = _verified_input(store, entry, base.vector_layout.size)
+        entries = [
+            entry
+            for entry in spec.inputs
+            if not entry.held
+            or (entry.generation in generations and store.blob(entry.hospital, entry.digest).is_file())
+        ]
+        files = thread_map(partial(_verified_input, store, expected_size=base.vector_layout.size), entries)
+        vectors = {entry.data_vector: file for entry, file in zip(entries, files, strict=True)}
         return cls(store, version, base, vectors)
 
     @property
@@ -90,20 +93,19 @@ class VersionBuilder:
         available = [entry for entry in self.version.spec.inputs if entry.data_vector in self.vectors]
         for generation in sorted({entry.generation for entry in available}):
             entries = [entry for entry in available if entry.generation == generation]
-            gram = gram_matrix(self.base, [self.vectors[entry.data_vector] for entry in entries])
-            for entry, reason in zip(entries, self._screen(entries, gram), strict=True):
+            gram, sizes = measure_vectors(self.base, [self.vectors[entry.data_vector] for entry in entries])
+            for entry, reason in zip(entries, self._screen(entries, gram, sizes), strict=True):
                 if reason and not entry.held:
                     outliers[entry.data_vector] = reason
             similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
         return outliers, similarity
 
-    def _screen(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
+    def _screen(self, entries: Sequence[VersionInput], gram: DoubleArray, sizes: DoubleArray) -> list[str]:
         """Return for each entry why it must not be merged, or an empty string.
 
         Each check sees only the vectors that passed the earlier ones, so that untrained vectors cannot outvote trained
         ones, and a far too long vector does not make the others seem too short.
         """
-        sizes = update_sizes(self.base, [self.vectors[entry.data_vector] for entry in entries])
         checks: tuple[Callable[[list[int]], list[str]], ...] = (
             lambda passed: find_untrained(sizes[passed]),
             lambda passed: self._find_outliers([entries[index] for index in passed], gram[np.ix_(passed, passed)]),

@@ -25,11 +25,11 @@ SHORT_UPDATE_SIZE = 1.0
 MIN_LENGTH_RATIO = 0.2  # To the longest vector, whose cosine to the sum of the two is then 0.98.
 
 
-def update_sizes(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
-    """Compute each vector's update size.
+def measure_vectors(base: BaseModel, vectors: Sequence[MergeInput]) -> tuple[DoubleArray, DoubleArray]:
+    """Compute the vectors' Gram matrix and each one's update size, in one pass over the files.
 
     Weight decay adds a multiple of each start tensor, which everybody knows and which therefore hides nothing. That
-    component is projected out.
+    component is projected out of the size.
     """
     with open_vector_set(base, vectors) as vector_set, base.open_start_weights() as start, threadpool_limits(1, "blas"):
         grams = replace(vector_set, sources=(*vector_set.sources, start)).tensor_grams
@@ -39,7 +39,7 @@ def update_sizes(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
         squared_norms += np.maximum(np.diag(gram)[:-1] - decay, 0)
     num_elements = sum(tensor.elements for tensor in vector_set.tensors)
     sizes: DoubleArray = np.sqrt(squared_norms / num_elements) / base.recipe.learning_rate
-    return sizes
+    return np.sum([*grams.values()], axis=0)[:-1, :-1], sizes
 
 
 def find_untrained(sizes: DoubleArray) -> list[str]:

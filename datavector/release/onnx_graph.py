@@ -37,15 +37,18 @@ WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus i
 
 
 def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
-    """Return the base model's graph with the given weights embedded, and LayerScale folded into them.
+    """Return the base model's graph with the given weights embedded; see `read_graph` and `embed_weights`."""
+    model = read_graph(base)
+    embed_weights(model, base, weights)
+    return model
+
+
+def embed_weights(model: onnx.ModelProto, base: BaseModel, weights: Path) -> None:
+    """Embed weights in a base model's graph, in place, and fold LayerScale into them.
 
     Args:
         weights: a safetensors file of the trainable tensors; the frozen ones come from the base model.
-    Raises:
-        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed. A retry
-            succeeds once the graph has been exported on another machine.
     """
-    model = _read_graph(base)
     with base.open() as pretrained, base.open_weights(weights) as tuned:
         for tensor in model.graph.initializer:
             if tensor.data_location == onnx.TensorProto.EXTERNAL:
@@ -55,7 +58,6 @@ def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
                 tensor.ClearField("data_location")
                 tensor.ClearField("external_data")
     _fold_layer_scale(model.graph)
-    return model
 
 
 def _fold_layer_scale(graph: onnx.GraphProto) -> None:
@@ -202,7 +204,13 @@ def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], 
     onnx.save(model, path)
 
 
-def _read_graph(base: BaseModel) -> onnx.ModelProto:
+def read_graph(base: BaseModel) -> onnx.ModelProto:
+    """Read the base model's graph, without its weights.
+
+    Raises:
+        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed. A retry
+            succeeds once the graph has been exported on another machine.
+    """
     path = base.path / BASE_GRAPH_FILE
     if not path.is_file():
         _make_graph(base)

@@ -9,7 +9,7 @@ from agent.transport.upload import upload
 from aggregator.resources.version import newest_ready
 from datavector.artifacts.vector import write_vector
 from datavector.merge import MergeInput
-from datavector.merge.short_vectors import update_sizes
+from datavector.merge.short_vectors import measure_vectors
 from datavector.pki.authority import issue_hospital
 from tests.serving import announce
 
@@ -55,7 +55,7 @@ def send(receiver, connect, small_base, write, authority):
 
 @pytest.mark.parametrize("size", [0, 0.5, DEFAULT_UPDATE_SIZE])
 def test_update_size_ignores_weight_decay(small_base, write, size):
-    (measured,) = update_sizes(small_base, [MergeInput(write("north", size, decay=0.01))])
+    _, (measured,) = measure_vectors(small_base, [MergeInput(write("north", size, decay=0.01))])
     assert measured == pytest.approx(size, rel=0.1, abs=0.002)
 
 
