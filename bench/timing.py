@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import signal
-import subprocess
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -75,7 +76,7 @@ class Trial:
         self.minutes = dict(zip(hospitals, schedule.trains, strict=True))
         self.finishes = {name: at + self.minutes[name] for name, at in zip(hospitals, schedule.joins, strict=True)}
         self.now = 0
-        self.agents: dict[str, subprocess.Popen[bytes]] = {}
+        self.agents: dict[str, BaseProcess] = {}
         self.connections = Counter[str]()
         self.releases: dict[str, dict[str, Any]] = {}
         shutil.rmtree(folder, ignore_errors=True)
@@ -126,12 +127,12 @@ class Trial:
                     name, manifest, training | {"seed": self.seed, "max_retrains_per_day": 99}, {}
                 )
                 self.agents[name] = processes.enter_context(self.deployment.start(name, AGENT, threads=1))
-                processes.callback(self.agents[name].send_signal, signal.SIGCONT)
+                processes.callback(self._signal, name, signal.SIGCONT)
                 self.connections[name] += 1
-            self.agents[name].send_signal(signal.SIGCONT)
+            self._signal(name, signal.SIGCONT)
             while self._count(name, "delivered: ") == uploads or any(state.glob("again/*")):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
-            self.agents[name].send_signal(signal.SIGSTOP)
+            self._signal(name, signal.SIGSTOP)
             if not first_training.is_dir():
                 shutil.copytree(state, first_training, ignore=shutil.ignore_patterns("ledger*", "vector*", "taught*"))
 
@@ -142,12 +143,12 @@ class Trial:
             polls = self._count(name, IDLE_POLL)
             visits = self._count(name, "looking at")
             trainings = self._count(name, "fine-tuning in")
-            self.agents[name].send_signal(signal.SIGCONT)
+            self._signal(name, signal.SIGCONT)
             is_training = False
             while not is_training and self._count(name, IDLE_POLL) < polls + 2:
                 await asyncio.sleep(0.05)
                 is_training = self._count(name, "fine-tuning in") > trainings
-            self.agents[name].send_signal(signal.SIGSTOP)
+            self._signal(name, signal.SIGSTOP)
             if is_training:
                 self.finishes[name] = self.now + self.minutes[name]
             new_visits = self._count(name, "looking at") - visits
@@ -155,12 +156,17 @@ class Trial:
             has_evaluated |= new_visits > 0
         return has_evaluated
 
+    def _signal(self, hospital: str, number: int) -> None:
+        process = self.agents[hospital]
+        if process.pid and process.is_alive():
+            os.kill(process.pid, number)
+
     def _count(self, hospital: str, text: str) -> int:
         """Count a text in a running agent's log."""
         if hospital not in self.agents:
             return 0
         log = self.deployment.log(hospital)
-        if self.agents[hospital].poll() is not None:
+        if not self.agents[hospital].is_alive():
             raise SystemExit(f"the agent of {hospital} has ended: see {log}")
         return log.read_text().count(text)
 

@@ -8,31 +8,34 @@ from __future__ import annotations
 import runpy
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import patch
 
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.demo import processes
 from tests import forking
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
-AGENT = ["datavector", "agent"]
+WORKER = "datavector.training.distributed"
 
 
-def patch_process(wrap: Callable[[list[str]], list[str]]) -> None:
+def patch_process(program: Sequence[str], worker_program: Sequence[str] = ()) -> None:
     """Register `dinov2_tiny` in this process, cache its ONNX exports, and fork its Python subprocesses.
 
     Args:
-        wrap: gets the module and arguments of a subprocess, and returns those to run instead.
+        program: the module and arguments that the demo runs instead of `datavector`.
+        worker_program: those that precede the module of a training process.
     """
 
     def popen(command: Sequence[str], **options: Any) -> Any:
-        if "-m" in command:
-            module_index = command.index("-m") + 1
-            command = [*command[:module_index], *wrap([*command[module_index:]])]
+        if WORKER in command:
+            module_index = command.index(WORKER)
+            command = [*command[:module_index], *worker_program, *command[module_index:]]
         return forking.popen(command, **options)
 
     subprocess.Popen = popen  # type: ignore[assignment,misc]
+    processes.PROGRAM = program
     DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
     if {"create", "simulate", "demo"} & set(sys.argv):
         from tests.graph_cache import write_graph_cached  # which is slow to import
@@ -41,6 +44,6 @@ def patch_process(wrap: Callable[[list[str]], list[str]]) -> None:
 
 
 if __name__ == "__main__":
-    patch_process(lambda child: ["tests.forked", *child] if child[:2] == AGENT else child)
+    patch_process(["tests.forked", "datavector"])
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

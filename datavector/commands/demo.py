@@ -50,6 +50,7 @@ def demo(
 ) -> None:
     """Run an aggregator and several hospitals on this machine, from synthetic images to a released model."""
     from datavector.demo.options import DemoOptions, validate
+    from datavector.demo.processes import start_fork_server
 
     options = DemoOptions(
         output=output,
@@ -67,6 +68,7 @@ def demo(
         device=device or "auto",
     )
     user_images = validate(options)
+    start_fork_server()
     from datavector.demo.story import run_demo  # torch takes seconds to import
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import signal
-import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,14 +15,13 @@ from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from aggregator.store.inbox import Inbox
+from datavector.demo.processes import running
 from datavector.errors import DataError, DataVectorError, NotReady
-from datavector.utils.child_python import python_module
 from datavector.utils.cpu_memory import available_cores
 
 LISTENING = "listening on "  # precedes the address in the aggregator's log
 MAX_START_SECONDS = 120
 MAX_MERGE_SECONDS = 600
-MAX_STOP_SECONDS = 30
 POLL_SECONDS = 0.2
 QUOTED_LOG_LINES = 3
 MAX_CONCURRENT_AGENTS = 4  # each needs about 1 GiB to train
@@ -66,7 +64,7 @@ class LocalDeployment:
             },
         )
         log = self.log("aggregator")
-        with _running(["aggregator", "--config", str(folder / "aggregator.toml")], log) as process:
+        with running(["aggregator", "--config", str(folder / "aggregator.toml")], log, available_cores()) as process:
             self.address = _wait_for_address(process, log)
             yield folder / "store"
 
@@ -92,19 +90,18 @@ class LocalDeployment:
         for first in range(0, len(hospitals), MAX_CONCURRENT_AGENTS):
             self._run_concurrently(hospitals[first : first + MAX_CONCURRENT_AGENTS], command)
 
-    def start(
-        self, hospital: str, command: Sequence[str], threads: int
-    ) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    def start(self, hospital: str, command: Sequence[str], threads: int) -> AbstractContextManager[BaseProcess]:
         """Run a hospital's `datavector` command while the block runs."""
         config = self.folder / hospital / "agent.toml"
-        return _running([*command, "--config", str(config)], self.log(hospital), OMP_NUM_THREADS=str(threads))
+        return running([*command, "--config", str(config)], self.log(hospital), threads)
 
     def _run_concurrently(self, hospitals: Sequence[str], command: Sequence[str]) -> None:
         threads = max(1, available_cores() // len(hospitals))
-        with ExitStack() as running:
-            processes = {name: running.enter_context(self.start(name, command, threads)) for name in hospitals}
+        with ExitStack() as stack:
+            processes = {name: stack.enter_context(self.start(name, command, threads)) for name in hospitals}
             for hospital, process in processes.items():
-                if process.wait() != 0:
+                process.join()
+                if process.exitcode != 0:
                     log = self.log(hospital)
                     raise DataVectorError(
                         f"{hospital}: `{' '.join(command)}` failed: {_tail(log)}", remedy=f"see {log}"
@@ -206,42 +203,6 @@ def _poll(find: Callable[[], Result | None]) -> Result:
     raise NotReady(f"the expected model was not ready after {MAX_MERGE_SECONDS} s", remedy="see the aggregator's log")
 
 
-@contextmanager
-def _running(arguments: Sequence[str], log: Path, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a `datavector` command while the block runs, and stop it afterwards."""
-    process = None
-    try:
-        with log.open("a", encoding="utf-8") as output, _deferred_signals():
-            command = [*python_module("datavector"), *arguments]
-            process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=os.environ | environment)
-        yield process
-    finally:
-        if process:
-            process.terminate()
-            try:
-                process.wait(timeout=MAX_STOP_SECONDS)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-
-
-@contextmanager
-def _deferred_signals() -> Iterator[None]:
-    """Defer Ctrl-C and SIGTERM until the block ends. During `Popen` they would leave an orphaned process."""
-    received: list[int] = []
-    previous_handlers = {
-        number: signal.signal(number, lambda number, _frame: received.append(number))
-        for number in (signal.SIGINT, signal.SIGTERM)
-    }
-    try:
-        yield
-    finally:
-        for signal_number, handler in previous_handlers.items():
-            signal.signal(signal_number, handler)
-        for number in received:
-            signal.raise_signal(number)
-
-
 def write_toml(path: Path, content: Mapping[str, Any]) -> None:
     """Write settings with at most one level of tables. Paths become relative to the file."""
 
@@ -259,9 +220,9 @@ def write_toml(path: Path, content: Mapping[str, Any]) -> None:
     path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
-def _wait_for_address(process: subprocess.Popen[bytes], log: Path) -> str:
+def _wait_for_address(process: BaseProcess, log: Path) -> str:
     deadline = time.monotonic() + MAX_START_SECONDS
-    while time.monotonic() < deadline and process.poll() is None:
+    while time.monotonic() < deadline and process.is_alive():
         for line in log.read_text(encoding="utf-8").splitlines():
             if LISTENING in line:
                 return line.partition(LISTENING)[2].split()[0]

@@ -189,7 +189,7 @@ class Consortium:
     def evaluate(self, hospitals: Sequence[str]) -> None:
         """Run the agents again: each evaluates the newest model, and uploads results and feature statistics."""
         with spinner(lambda: "the hospitals are evaluating"):
-            self.deployment.run(hospitals, "agent", "--once")
+            self.deployment.run(hospitals, "agent", "--once", "--set", "training.enabled=false")
 
     def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
         """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
@@ -231,7 +231,7 @@ class Consortium:
         return [hospital for hospital in hospitals if hospital in uploaders]
 
     def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
-        """Copy a model's weights for the final table, because the aggregator may delete them before that."""
+        """Keep a model's weights for the final table, because the aggregator may delete them before that."""
         self.merged_models[row_name] = self.options.output / "models" / f"{model.name}.safetensors"
         link_or_copy(self.store.weights(model.name), self.merged_models[row_name])
 

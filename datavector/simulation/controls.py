@@ -20,6 +20,7 @@ from datavector.merge import MergeInput, merge_vectors
 from datavector.merge.batchnorm import pool_batchnorm_statistics
 from datavector.simulation.federation import Federation, NoModel
 from datavector.training.head_init import RIDGE_PENALTY, Probe, solve_initial_head
+from datavector.utils.fs import link_or_copy
 
 
 def plain_sum(federation: Federation) -> Path:
@@ -36,8 +37,12 @@ def plain_sum(federation: Federation) -> Path:
 def zero_vectors(federation: Federation) -> dict[str, Path]:
     """Write vectors that leave the backbone as it is. They show what refitting the head achieves alone."""
     paths = {name: federation.vector_path(name, "zero") for name in federation.hospitals}
+    first_path = next(iter(paths.values()))
     for name, path in paths.items():
-        write_vector(path, federation.base, _untrained_weights(federation, name))
+        if federation.base.keeps_heads_local and path != first_path:  # without heads, all are the same
+            link_or_copy(first_path, path)
+        else:
+            write_vector(path, federation.base, _untrained_weights(federation, name))
     return paths
 
 

@@ -14,26 +14,18 @@ from unittest.mock import patch
 
 from torch import distributed
 
-from tests.forked import AGENT, patch_process
+from tests.forked import WORKER, patch_process
 from tests.gpu.emulator import emulated_gpu
 from tests.gpu.monitor import GpuMonitor
 
 REAL = "real"
-WORKER = "datavector.training.distributed"
 
 
 def main() -> None:
     hardware, *arguments = sys.argv[1:]
     module = arguments.pop(0) if arguments[0] == WORKER else "datavector"
-
-    def on_same_hardware(child: list[str]) -> list[str]:
-        if child[0] == WORKER:
-            return ["tests.gpu.run", hardware, *child]
-        if child[:2] == AGENT:
-            return ["tests.gpu.run", hardware, *child[1:]]
-        return child
-
-    patch_process(on_same_hardware)
+    program = ["tests.gpu.run", hardware]
+    patch_process(program, program)
     sys.argv = [module, *arguments]
     count, _, model = hardware.rpartition("x")
     if hardware != REAL:

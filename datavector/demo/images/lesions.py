@@ -161,9 +161,9 @@ def _soft_threshold(noise: FloatArray, level: float) -> FloatArray:
 
 def _paint(image: FloatArray, mask: FloatArray, colour: Colour, strength: float) -> None:
     """Blend a colour into the image in place, with the opacity `strength * mask`. The mask has shape (size, size)."""
-    if not mask.any():
-        return
-    image += np.clip(strength * mask, 0, 1).astype(np.float32)[..., None] * (_rgb(colour) - image)
+    opacity = np.clip(strength * mask, 0, 1).astype(np.float32)
+    for channel, value in zip(image.transpose(2, 0, 1), _rgb(colour), strict=True):  # broadcasting over 3 is slow
+        channel += opacity * (value - channel)
 
 
 def _skin(look: Look, rng: Generator, size: int) -> FloatArray:
