@@ -20,11 +20,22 @@ from aggregator.resources.version import ModelVersion
 from tests.integration.processes import ROOT, Aggregator, until
 from tests.released.deployment import EPOCHS, POLICY, Deployment, stored_resources
 
-COMMITS = dict(
-    line.split(maxsplit=1)
-    for line in (Path(__file__).parent / "commits.txt").read_text().splitlines()
-    if not line.startswith("#") and (" * " in line or os.environ.get("RELEASES") != "promised")
-)
+
+def read_runs() -> dict[str, list[str]]:
+    """Return the commits that get a run of all tests, each with the later ones that share it; see commits.txt."""
+    runs: dict[str, list[str]] = {}
+    for line in (Path(__file__).parent / "commits.txt").read_text().splitlines():
+        commit, mark, *_ = line.split()
+        if commit == "#":
+            continue
+        if mark == "*" or os.environ.get("RELEASES") != "promised":
+            runs[commit] = []
+        elif mark == "+":
+            runs[[*runs][-1]].append(commit)
+    return runs
+
+
+COMMITS = read_runs()
 LAST_WITH_CHAINS = "f1e9f8d73f530ef967e6781cd281e4ff56e25824"  # 0.15.0
 HOSPITALS = ("north", "south", "west", "east", "centre")
 COLOURS = {"keratosis": (150, 110, 70), "nevus": (190, 130, 120)}
@@ -61,6 +72,12 @@ def commit(request: pytest.FixtureRequest) -> str:
 def checkout(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the commit."""
     return check_out(commit, tmp_path_factory.mktemp("code"))
+
+
+@pytest.fixture(scope="session")
+def checkouts(commit: str, checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """That checkout, and one of each commit that shares its run."""
+    return [checkout, *(check_out(other, tmp_path_factory.mktemp(f"code-{other[:7]}-")) for other in COMMITS[commit])]
 
 
 def check_out(commit: str, folder: Path) -> Path:

@@ -30,16 +30,19 @@ MAY_FAIL = {
 }
 
 
-def test_released_commands_and_flags_are_still_accepted(checkout: Path, tmp_path: Path):
+def test_released_commands_and_flags_are_still_accepted(checkouts: list[Path], tmp_path: Path):
     output = tmp_path / "commands.json"
-    assert start("command_tree", code=checkout, output=output, environment=ENVIRONMENT, folder=HERE).wait() == 0
+    commands = []
+    for checkout in checkouts:
+        assert start("command_tree", code=checkout, output=output, environment=ENVIRONMENT, folder=HERE).wait() == 0
+        commands += [command for command in json.loads(output.read_text()) if command not in commands]
     app = command_line()
     rejected = set()
 
     def is_accepted(*words: str) -> bool:
         return CliRunner().invoke(app, [*words, "--help"]).exit_code == 0
 
-    for command, flags in json.loads(output.read_text()):
+    for command, flags in commands:
         if not is_accepted(*command, *chain(*flags)):  # find the flag that fails
             rejected |= {" ".join([*command, *flag]) for flag in ([], *flags) if not is_accepted(*command, *flag)}
     assert rejected - MAY_FAIL.keys() == set()

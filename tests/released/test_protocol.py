@@ -13,28 +13,35 @@ from pathlib import Path
 import pytest
 
 from datavector.backbones.factory import build_model
+from datavector.pki.authority import issue_hospital
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.graph_cache import write_graph_cached
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
-from tests.released.conftest import COLOURS, Release, await_version_with
+from tests.released.conftest import COLOURS, HOSPITALS, Release, await_version_with, write_synthetic_images
 from tests.released.deployment import Deployment, stored_resources
 
 NO_VISITS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
 
 
 def test_released_agent_uploads_evaluates_and_withdraws_at_current_aggregator(
-    checkout: Path, current_aggregator: tuple[Deployment, Aggregator]
+    checkouts: list[Path], current_aggregator: tuple[Deployment, Aggregator]
 ):
     deployment, aggregator = current_aggregator
-    assert (
-        "delivered: centre-"
-        in deployment.run_hospital(checkout, "centre", aggregator.address, "agent", "--once").succeed()
-    )
-    model = await_version_with(aggregator, "centre")
-    visit_output = deployment.visit(checkout, "centre", aggregator.address)
+    for seed, checkout in enumerate(checkouts, start=len(HOSPITALS)):
+        name = f"clinic{seed}"
+        write_synthetic_images(deployment.shared / "data" / name, seed)
+        issue_hospital(deployment.shared / "certs", name)
+        upload_evaluate_and_withdraw(checkout, name, deployment, aggregator)
+
+
+def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployment, aggregator: Aggregator) -> None:
+    upload_output = deployment.run_hospital(checkout, name, aggregator.address, "agent", "--once").succeed()
+    assert f"delivered: {name}-" in upload_output
+    model = await_version_with(aggregator, name)
+    visit_output = deployment.visit(checkout, name, aggregator.address)
     assert "looking at" in visit_output or "no task waits" in visit_output
-    withdraw_output = deployment.withdraw(checkout, "centre", aggregator.address)
-    assert "withdrawn: centre-" in withdraw_output
+    withdraw_output = deployment.withdraw(checkout, name, aggregator.address)
+    assert f"withdrawn: {name}-" in withdraw_output
     assert model.name in withdraw_output
     until(
         lambda: aggregator.versions()[model.name].status.phase.value == "Revoked",
