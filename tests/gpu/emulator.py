@@ -24,6 +24,7 @@ from unittest.mock import patch
 import torch
 from torch.optim import optimizer
 from torch.utils import _foreach_utils, backend_registration
+from torch.utils.checkpoint import GraphExecGroup
 
 from datavector.training import device
 from tests.gpu.monitor import COPIES, INDEXING, GpuMonitor, is_on_gpu, leaves
@@ -188,10 +189,12 @@ def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False
 def _backward(loss: torch.Tensor) -> None:
     """Replace autograd's scheduler, which would ask the driver for streams. The derivatives are still torch's."""
     pending = {loss.grad_fn: {loss.output_nr: torch.ones_like(loss)}}
+    group = GraphExecGroup()  # or activation checkpointing would recompute its forward pass for every node
     while pending:
         node = max(pending, key=lambda node: node._sequence_nr())
         incoming = pending.pop(node)
-        outgoing = getattr(node, "apply", node)(*map(incoming.get, range(len(node._input_metadata))))
+        with group:
+            outgoing = getattr(node, "apply", node)(*map(incoming.get, range(len(node._input_metadata))))
         for (parent, index), gradient in zip(node.next_functions, leaves(outgoing), strict=False):
             if parent is not None and gradient is not None:
                 expected = parent._input_metadata[index]
