@@ -23,7 +23,7 @@ from threadpoolctl import threadpool_limits
 MAX_STOP_SECONDS = 30
 PROGRAM: Sequence[str] = ("datavector",)  # a module and its first arguments
 # Not onnxruntime: it starts a thread, which would not survive a fork.
-PRELOADED_MODULES = ["torchvision.models"]
+PRELOADED_MODULES = ["torchvision.models", "cryptography.x509", "grpc", "jinja2", "onnx", "pydantic.main", "typer"]
 USES_FORK_SERVER = sys.platform == "linux"
 
 

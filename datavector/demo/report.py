@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -37,6 +38,10 @@ def compare_models(
         vectors: each hospital's vector file.
         merged_models: weights files by their name in the table. The last one is the released model.
     """
+    models = [(RowKind.ALONE, alone_name(hospital), vector) for hospital, vector in vectors.items()]
+    models += [(RowKind.MERGED, name, weights) for name, weights in merged_models.items()]
+    if images.reference:  # without them, the base model's head is random
+        models.insert(0, (RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
     partition = Partition(base.classes, images.hospitals, images.reference, images.test)
     settings = load_agent_settings(None, {"training.seed": options.seed, "training.device": options.device})
     with (
@@ -47,17 +52,16 @@ def compare_models(
         federation = load_federation(Path(temporary), partition, base, settings, PolicyOptions(method=options.method))
         evaluator = federation.evaluator
 
-        def evaluate(kind: RowKind, model: str, weights: Path) -> Row:
-            return evaluator.row(kind, model, evaluator.test_logits(weights))
+        def evaluate(model: tuple[RowKind, str, Path]) -> Row:
+            kind, name, file = model
+            weights = federation.local_model(file) if kind is RowKind.ALONE else file
+            return evaluator.row(kind, name, evaluator.test_logits(weights))
 
-        rows = []
-        if images.reference:  # without them, the base model's head is random
-            rows.append(evaluate(RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
-        for hospital, vector in vectors.items():
-            rows.append(evaluate(RowKind.ALONE, alone_name(hospital), federation.local_model(vector)))
-        for model, weights in merged_models.items():
-            rows.append(evaluate(RowKind.MERGED, model, weights))
-        control = Experiment(federation).run([RowKind.ZERO])
+        # Much of the control's merge uses one core, so a CPU evaluates the other models meanwhile.
+        with ThreadPoolExecutor(1) as pool:
+            evaluations = pool.map(evaluate, models) if evaluator.device.type == "cpu" else map(evaluate, models)
+            control = Experiment(federation).run([RowKind.ZERO])
+            rows = [*evaluations]
     return evaluator.result([*rows, *control.rows], control.notes)
 
 
