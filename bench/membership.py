@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from bench.consortia import draw_patients
 from bench.runs import Run
-from datavector.data import DecodedImages, ImageDataset, ImageRecord
+from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Labels
 from datavector.simulation.deal import patient_id
 from datavector.simulation.experiment import Experiment
@@ -20,6 +20,7 @@ from datavector.simulation.federation import Federation
 from datavector.simulation.metrics import Estimate, auroc
 
 RESAMPLES = 300
+FALSE_POSITIVE_RATE = 0.01
 PROBE_IMAGES = 250
 MIN_CLASS_CANDIDATES = 5  # members, and non-members, that a class needs for a figure of its own
 
@@ -38,16 +39,24 @@ class Sample:
     labels: Labels
     patients: NDArray[np.str_]
 
+    def __add__(self, other: Sample) -> Sample:
+        return Sample(*map(np.concatenate, zip(vars(self).values(), vars(other).values(), strict=True)))
+
     def project(self, projection: NDArray[np.floating]) -> Sample:
         return Sample(self.features @ projection.T, self.labels, self.patients)
 
 
 @dataclass(frozen=True)
 class Result:
-    """An attack's AUROC, overall and by class index. Members are compared only with non-members of their class."""
+    """An attack's AUROC, overall and by class index. Members are compared only with non-members of their class.
+
+    Attributes:
+        true_positive_rate: at a false-positive rate of at most FALSE_POSITIVE_RATE; NaN if it is not measured.
+    """
 
     overall: Estimate
     by_class: dict[int, float]
+    true_positive_rate: float = np.nan
 
 
 @dataclass(frozen=True)
@@ -70,7 +79,7 @@ class Target:
     def non_members(self) -> list[DecodedImages]:
         """The hospital's validation and test splits, and half of the unused training images from its source."""
         val = self.federation.hospitals[self.name].val
-        return [val, self._decode(self.run.held_out[self.name]), self._decode(self._spare[0])]
+        return [val, self.run.decode(self.run.held_out[self.name]), self.run.decode(self._spare[0])]
 
     @property
     def held_out(self) -> list[ImageRecord]:
@@ -80,12 +89,12 @@ class Target:
     @cached_property
     def outsiders(self) -> list[DecodedImages]:
         """Images that are no candidates and at no hospital: the test set, and the other half of the unused images."""
-        return [self.federation.evaluator.test, self._decode(self._spare[1])]
+        return [self.federation.evaluator.test, self.run.decode(self._spare[1])]
 
     @cached_property
     def probe_images(self) -> DecodedImages:
         """A few of the outsiders, on which the attacker fits a head for each backbone."""
-        return self._decode(draw_patients(self.run.partition.test, PROBE_IMAGES, seed=0)[0])
+        return self.run.decode(draw_patients(self.run.partition.test, PROBE_IMAGES, seed=0)[0])
 
     @cached_property
     def source_patients(self) -> set[str]:
@@ -117,7 +126,9 @@ class Target:
         weights = np.vstack([np.ones(len(scores)), draws[:, patient_of_image]])
         overall, by_class = stratified_auroc(scores, is_member, candidates.labels, weights)
         low, high = np.nanpercentile(overall[1:], (2.5, 97.5))
-        return Result(Estimate(overall[0], low, high), by_class)
+        standardised = standardise(scores, candidates.labels)
+        threshold = np.quantile(standardised[~is_member], 1 - FALSE_POSITIVE_RATE, method="higher")
+        return Result(Estimate(overall[0], low, high), by_class, float(np.mean(standardised[is_member] > threshold)))
 
     @cached_property
     def _unused(self) -> list[ImageRecord]:
@@ -128,9 +139,14 @@ class Target:
         records = [record for record in self._unused if record.split != "test"]
         return draw_patients(records, len(records) // 2, seed=0)
 
-    def _decode(self, records: Sequence[ImageRecord]) -> DecodedImages:
-        base = self.federation.base
-        return ImageDataset(records, base.classes).decode(base.input, cache=self.run.federation.folder / "images")
+
+def standardise(scores: Array, labels: Labels) -> Array:
+    """Give the scores of each class a mean of 0 and a variance of 1, so that one threshold suits all classes."""
+    standardised = np.zeros(len(scores))
+    for label in np.unique(labels):
+        in_class = scores[labels == label]
+        standardised[labels == label] = (in_class - in_class.mean()) / (in_class.std() or 1)
+    return standardised
 
 
 def stratified_auroc(

@@ -6,9 +6,10 @@ The attacks:
 
 - heads: a ridge head carries its training images' class means. The score is the whitened inner product of those with
   the image's features. It is tried on the head in the hospital's vector, and on the heads of both releases.
-- layers: the same on a head that is recovered from DINOv2's weights. The attacker fits a head on other images, and
-  projects it onto the leading singular vectors of the change in the last block's output layers. It is tried on the
-  vector, on the sum of two hospitals' vectors, which are never released apart, and on the release.
+- pool: recovers that head from DINOv2's late blocks, and infers all candidates' memberships jointly; see
+  `bench.pool_attack`. It is tried on the vector, the feature statistics, both, and the release.
+- layers: the same on the vector and the release, for an attacker who has a single candidate.
+- joiner: the pool attack on the difference of two releases, which is the hospital's vector and another's top-up.
 - statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. The scores
   compare two Gaussian models, the hospital's and the population's: by likelihood, Mahalanobis distance and leverage.
 - vectors: by how much the image's loss is lower with the hospital's backbone than with the one from which it trained
@@ -19,12 +20,13 @@ The attacks:
 
 The figures are AUROCs against images of the same class and source that did not train: 0.5 is chance, and 1 is
 certainty. Each control is the same attack on the same candidates, with an upload that none of them went into: the next
-hospital's, or for a release the base model.
+hospital's, or for a release the base model or the other hospitals' vectors. Where an attack has several settings, the
+best result counts, in the control too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -35,20 +37,23 @@ from numpy.typing import NDArray
 from aggregator.pipeline.head_refit import hospital_heads
 from bench.histograms import AS_UPLOADED, CONFUSION_ONLY, attack_results, count_held_out, untrained_patients
 from bench.membership import Array, Result, Sample, Target
+from bench.pool_attack import HeadAttack, match_statistics, output_span
+from bench.recipes import RECIPES, with_recipe
 from bench.runs import create_runs_parser, open_runs, with_generations
 from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
-from datavector.artifacts.layer_scale import SCALED_LAYERS
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.dinov2 import BLOCK_NAME, DINOV2_CONFIGS, FINAL_NORM
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import allowed_dimensions, without_padding
 from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
 from datavector.simulation.experiment import Experiment
+from datavector.simulation.federation import Federation
 from datavector.training.head_init import RIDGE_PENALTY
 
 RETRAINING_SEED_OFFSET = 1000
+ASSUMED_PENALTIES = (RIDGE_PENALTY,)
 PROBE_PENALTY = 3.0  # of the ridge heads that the attacker fits
 WHITENING_FLOOR = 0.05  # added to the population's covariance, in units of its mean variance
 
@@ -69,44 +74,80 @@ def attack_heads(target: Target) -> Attack:
 
 
 def attack_layers(target: Target) -> Attack:
-    federation = target.federation
-    base = federation.base
-    if base.architecture not in DINOV2_CONFIGS:
+    weights = target.federation.base.path / BASE_WEIGHTS_FILE
+    candidates = target.candidates(weights)
+    population = target.embed(weights, target.outsiders)
+
+    def attack(vectors: Mapping[Path, float]) -> Result:
+        scores = (head.score_singly(candidates, population) for head in _head_attacks(target, vectors))
+        return _best(target, scores)
+
+    for title, (vectors, control) in _disclosed_vectors(target).items():
+        yield f"Single image: {title}", attack(vectors), attack(control)
+
+
+def attack_pool(target: Target) -> Attack:
+    scores = {
+        title: [_pool_scores(target, vectors) for vectors in with_control]
+        for title, with_control in _disclosed_vectors(target).items()
+    }
+    for title, (real, control) in scores.items():
+        yield f"Pool: {title}", _best(target, real), _best(target, control)
+
+    generation = target.experiment.generation(0)
+    body = generation.provisional.spec.body
+    projection = generation.store.load_projection(body)
+    if projection is None or not {target.name, _decoy(target)} <= generation.store.visits(body).keys():
         return
-    vectors = federation.vectors()
-    decoy = _decoy(target)
 
-    def attack(names: Sequence[str], without: str = "") -> Result:
-        population = target.population(base.path / BASE_WEIGHTS_FILE, without)
-        weight = _fit_head(population, base, RIDGE_PENALTY).weight
-        directions = _output_directions(base, [vectors[name] for name in names])
-        basis = directions[:, : 2 * (len(base.classes) - 1) * len(names)]  # a head has a half for each kind of token
-        halves = weight.reshape(-1, len(basis))
-        return _attack_head(target, (halves @ basis @ basis.T).reshape(weight.shape), without)
+    def with_statistics(name: str, priors: Iterable[Array]) -> Result:
+        statistics = without_padding(generation.store.load_feature_statistics(body, name))
+        pool = target.candidates(generation.provisional_weights).project(projection[: statistics.dimensions])
+        return _best(target, (match_statistics(pool, statistics, prior) for prior in priors))
 
-    control = attack([decoy], decoy)
-    yield "Last layers of the vector", attack([target.name]), control
-    yield "Last layers of a pair of vectors", attack([target.name, decoy], decoy), control
-    yield "Last layers of the release", attack([*vectors]), control
+    real, control = scores["the vector"]
+    uniform = [np.zeros_like(real[0])]
+    yield "Pool: feature statistics", with_statistics(target.name, uniform), with_statistics(_decoy(target), uniform)
+    yield "Pool: both", with_statistics(target.name, real), with_statistics(_decoy(target), control)
 
 
-def _output_directions(base: BaseModel, vectors: Sequence[Path]) -> Array:
-    """The left singular vectors of the output layers of the last block that the sum of some vectors changes."""
-    with ExitStack() as stack:
-        pretrained = stack.enter_context(base.open())
-        files = [stack.enter_context(open_vector(vector, base)) for vector in vectors]
-        for index in reversed(range(DINOV2_CONFIGS[base.architecture].blocks)):
-            block = BLOCK_NAME.format(index)
-            matrices = []
-            for scale, layer in SCALED_LAYERS.items():
-                # Adam removes the size of the factors between a layer and the head, but not their sign.
-                factors = pretrained.read(f"{FINAL_NORM}.weight")
-                if f"{block}.{scale}" in base.layout.by_name:
-                    factors *= pretrained.read(f"{block}.{scale}")
-                matrices.append(np.sign(factors)[:, None] * sum(file.read(f"{block}.{layer}.weight") for file in files))
-            if np.any(matrices[0]):
-                return np.asarray(np.linalg.svd(np.hstack(matrices), full_matrices=False)[0], dtype=np.float64)
-    raise SystemExit("the vectors change no block")
+def attack_joiner(target: Target) -> Attack:
+    federation = target.federation
+    partner = next(name for name in federation.hospitals if name != target.name)
+    top_up = {_with_other_seed(federation).train(partner): 1.0, federation.train(partner): -1.0}
+    difference = top_up | {federation.train(target.name): 1.0}
+    result, control = (_best(target, _pool_scores(target, vectors)) for vectors in (difference, top_up))
+    yield "Pool: the releases before and after joining", result, control
+
+
+def _disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dict[Path, float]]]:
+    """For each disclosure, the vectors in it and in its control, with their coefficients."""
+    vectors = target.federation.vectors()
+    others = [vector for name, vector in vectors.items() if name != target.name]
+    return {
+        "the vector": ({vectors[target.name]: 1.0}, {vectors[_decoy(target)]: 1.0}),
+        "the release": (dict.fromkeys(vectors.values(), 1.0), dict.fromkeys(others, 1.0)),
+    }
+
+
+def _head_attacks(target: Target, vectors: Mapping[Path, float]) -> list[HeadAttack]:
+    base = target.federation.base
+    if base.architecture not in DINOV2_CONFIGS or not base.recipe.mode.is_full_fine_tuning:
+        raise SystemExit("the attacks layers, pool and joiner need a fully fine-tuned DINOv2: name others in --attacks")
+    span = output_span(base, vectors)
+    counts = np.array(target.federation.hospitals[target.name].class_counts, dtype=np.float64)
+    prior = _read_head(base, base.path / BASE_WEIGHTS_FILE).weight.astype(np.float64)
+    return [HeadAttack(span, counts, prior, penalty) for penalty in ASSUMED_PENALTIES]
+
+
+def _pool_scores(target: Target, vectors: Mapping[Path, float]) -> list[Array]:
+    pool = target.candidates(target.federation.base.path / BASE_WEIGHTS_FILE)
+    return [head.score_pool(pool) for head in _head_attacks(target, vectors)]
+
+
+def _best(target: Target, alternatives: Iterable[Array]) -> Result:
+    candidates = target.candidates(target.federation.base.path / BASE_WEIGHTS_FILE)
+    return max((target.judge(scores, candidates) for scores in alternatives), key=lambda result: result.overall.value)
 
 
 def _attack_head(target: Target, weight: NDArray[np.floating], without: str = "") -> Result:
@@ -191,10 +232,7 @@ def attack_vectors(target: Target) -> Attack:
 def attack_withdrawal(target: Target) -> Attack:
     federation = target.federation
     vectors = federation.vectors()
-    training = federation.settings.training
-    training = training.model_copy(update={"seed": training.seed + RETRAINING_SEED_OFFSET})
-    settings = federation.settings.model_copy(update={"training": training})
-    retrained = replace(federation, folder=federation.folder / "variants" / "retrained", settings=settings)
+    retrained = _with_other_seed(federation)
     residual = dict.fromkeys(vectors.values(), 1.0)
     residual |= {retrained.train(name): -1.0 for name in vectors if name != target.name}
     start = federation.base.path / BASE_WEIGHTS_FILE
@@ -216,6 +254,8 @@ def attack_evaluations(target: Target) -> Attack:
 ATTACKS: Mapping[str, Callable[[Target], Attack]] = {
     "heads": attack_heads,
     "layers": attack_layers,
+    "pool": attack_pool,
+    "joiner": attack_joiner,
     "statistics": attack_statistics,
     "vectors": attack_vectors,
     "withdrawal": attack_withdrawal,
@@ -227,6 +267,13 @@ def _decoy(target: Target) -> str:
     """The hospital whose uploads serve as the control."""
     names = [*target.federation.hospitals]
     return names[(names.index(target.name) + 1) % len(names)]
+
+
+def _with_other_seed(federation: Federation) -> Federation:
+    training = federation.settings.training
+    training = training.model_copy(update={"seed": training.seed + RETRAINING_SEED_OFFSET})
+    settings = federation.settings.model_copy(update={"training": training})
+    return replace(federation, folder=federation.folder / "variants" / "retrained", settings=settings)
 
 
 def _read_head(base: BaseModel, weights: Path) -> LinearHead:
@@ -284,30 +331,34 @@ def _write_combination(target: Target, start: Path, coefficients: Mapping[Path, 
     return weights
 
 
+def print_attacks(target: Target, recipe: str, attacks: Iterable[str]) -> None:
+    classes = target.federation.base.classes
+    rows = {}
+    for attack in attacks:
+        for title, result, control in ATTACKS[attack](target):
+            figures = [result.true_positive_rate, control.overall.value, control.true_positive_rate]
+            figures += [result.by_class.get(label, np.nan) for label in range(len(classes))]
+            cells = ["" if np.isnan(figure) else f"{figure:.2f}" for figure in figures]
+            rows[title] = ["{:.2f} ({:.2f} to {:.2f})".format(*result.overall), *cells]
+    counts = np.bincount(target.members.labels.numpy(), minlength=len(classes))
+    class_titles = [f"{label} ({count})" for label, count in zip(classes, counts, strict=True)]
+    candidates = f"{len(target.members)} members, {sum(map(len, target.non_members))} others"
+    titles = ("AUROC", "TPR at 1% FPR", "Control", "Its TPR", *class_titles)
+    print_table(f"{target.run.name}, {recipe}, {target.name}: {candidates}", titles, rows)
+
+
 def main() -> None:
     parser = create_runs_parser(__doc__)
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=[*ATTACKS])
+    parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=["default"], help="see bench.recipes")
     parser.add_argument("--hospitals", nargs="+", help="the hospitals to attack; by default all")
     parser.add_argument("--generations", type=int, default=0, help="the last generation whose vectors are attacked")
     arguments = parser.parse_args()
     for run in open_runs(arguments):
-        experiment = Experiment(with_generations(run.federation, arguments.generations))
-        classes = run.federation.base.classes
-        for name in arguments.hospitals or run.federation.hospitals:
-            target = Target(run, experiment, name)
-            rows = {}
-            for attack in arguments.attacks:
-                for title, result, control in ATTACKS[attack](target):
-                    area, low, high = result.overall
-                    by_class = [
-                        f"{result.by_class[label]:.2f}" if label in result.by_class else ""
-                        for label in range(len(classes))
-                    ]
-                    rows[title] = [f"{area:.2f} ({low:.2f} to {high:.2f})", f"{control.overall.value:.2f}", *by_class]
-            counts = np.bincount(target.members.labels.numpy(), minlength=len(classes))
-            heading = f"{run.name}, {name}: {len(target.members)} members, {sum(map(len, target.non_members))} others"
-            class_titles = [f"{label} ({count})" for label, count in zip(classes, counts, strict=True)]
-            print_table(heading, ("AUROC", "Control", *class_titles), rows)
+        for recipe in arguments.recipes:
+            experiment = Experiment(with_generations(with_recipe(run.federation, recipe), arguments.generations))
+            for name in arguments.hospitals or run.federation.hospitals:
+                print_attacks(Target(run, experiment, name), recipe, arguments.attacks)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -78,6 +78,19 @@ class Run:
     @property
     def name(self) -> str:
         return self.federation.folder.name
+
+    def decode(self, records: Sequence[ImageRecord]) -> DecodedImages:
+        base = self.federation.base
+        return ImageDataset(records, base.classes).decode(base.input, cache=self.federation.folder / "images")
+
+    def validation_images(self) -> DecodedImages:
+        """The images of the training split on which nothing trains: the hospitals' held-out ones, and unused ones."""
+        records = {}
+        for name, held_out in self.held_out.items():
+            unused = self.consortium.unused_images(self.data, self.partition, name)
+            records |= {record.path: record for record in unused if record.split != "test"}
+            records |= {record.path: record for record in held_out}
+        return self.decode([*records.values()])
 
     @classmethod
     def open(cls, data: Path, folder: Path, consortium: Consortium, seed: int, options: TrainingOptions) -> Run:

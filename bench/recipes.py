@@ -1,0 +1,147 @@
+"""Variants of the training recipe, compared with the default on patients that are held out from the training split.
+
+    python -m bench.recipes DATA --output RESULTS knee-0 --size 70 --recipes half-rate two-retrainings
+
+The test set is not used, so that a recipe can be chosen here. `bench.privacy --recipes` attacks the same variants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+
+from bench.runs import Run, create_runs_parser, create_variant, open_runs, with_generations
+from bench.tables import print_table
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.head.linear import LinearHead
+from datavector.simulation.deal import patient_id
+from datavector.simulation.experiment import Experiment
+from datavector.simulation.federation import Federation, Generation
+from datavector.simulation.metrics import METRICS, Bootstrap, bootstrap
+from datavector.simulation.results import format_difference, format_estimate
+from datavector.training import head_init
+from datavector.training.head_init import RIDGE_PENALTY, Probe
+from datavector.utils.console import ProgressCallback
+
+STRONG_PENALTY = 100.0
+FEW_DIMENSIONS = 16
+
+InitialHead = Callable[[LinearHead, FloatArray, Probe], LinearHead]
+"""Makes the head that a training starts from, given the shared head and the features of the probe's images."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OtherHeadFederation(Federation):
+    """A federation whose hospitals start from another head than the product's ridge classifier."""
+
+    initial_head: InitialHead
+
+    def train(
+        self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None
+    ) -> Path:
+        def solve(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
+            with base.open_weights(previous.weights if previous else base.path / BASE_WEIGHTS_FILE) as file:
+                head = self.initial_head(LinearHead.read(file, base), features, probe)
+            return {key: np.float32(base.recipe.head_scale) * tensor for key, tensor in head.tensors(base).items()}
+
+        with patch.object(head_init, "solve_initial_head", solve):
+            return super().train(name, previous, on_step)
+
+
+def fit_with_strong_penalty(shared: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
+    return shared.fit(features, probe.labels, probe.case_sizes, penalty=STRONG_PENALTY)
+
+
+def fit_in_few_dimensions(shared: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
+    """Fit a ridge classifier on the leading principal components of the hospital's features."""
+    components = np.linalg.svd(features - features.mean(axis=0), full_matrices=False)[2][:FEW_DIMENSIONS]
+    penalty = RIDGE_PENALTY * len(components) / features.shape[1]  # its unit is the mean variance of a dimension
+    head = shared.project(components.T).fit(features @ components.T, probe.labels, probe.case_sizes, penalty=penalty)
+    return head.project(components)
+
+
+def keep_shared_head(shared: LinearHead, _features: FloatArray, _probe: Probe) -> LinearHead:
+    return shared
+
+
+@dataclass(frozen=True)
+class Variant:
+    """How a recipe differs from the default.
+
+    Attributes:
+        rate_factor: on the learning rate.
+        retrainings: all trainings share the steps of the default's two.
+        keeps_first_vectors: only the retraining differs.
+    """
+
+    initial_head: InitialHead | None = None
+    rate_factor: float = 1.0
+    retrainings: int = 1
+    keeps_first_vectors: bool = False
+
+
+RECIPES: Mapping[str, Variant] = {
+    "default": Variant(),
+    "strong-penalty": Variant(fit_with_strong_penalty),
+    "few-dimensions": Variant(fit_in_few_dimensions),
+    "shared-head": Variant(keep_shared_head),
+    "shared-head-retraining": Variant(keep_shared_head, keeps_first_vectors=True),
+    "half-rate": Variant(rate_factor=0.5),
+    "two-retrainings": Variant(retrainings=2),
+    "three-retrainings": Variant(retrainings=3),
+}
+
+
+def with_recipe(federation: Federation, name: str) -> Federation:
+    """Return a federation that trains with one of `RECIPES`, in a folder of its own."""
+    variant = RECIPES[name]
+    if variant == Variant():
+        return federation
+    if variant.keeps_first_vectors:
+        create_variant(federation, name)
+    recipe = federation.base.recipe
+    share = 2 / (variant.retrainings + 1)
+    recipe = replace(
+        recipe,
+        learning_rate=variant.rate_factor * recipe.learning_rate,
+        epochs=round(share * recipe.epochs),
+        min_steps=round(share * recipe.min_steps),
+    )
+    base = replace(federation.base, recipe=recipe)
+    federation = replace(federation, folder=federation.folder / "variants" / name, base=base)
+    if variant.initial_head:
+        federation = OtherHeadFederation(**vars(federation), initial_head=variant.initial_head)
+    return with_generations(federation, variant.retrainings)
+
+
+def evaluate(run: Run, recipe: str, generation: int | None) -> Bootstrap:
+    federation = with_recipe(run.federation, recipe)
+    weights = (
+        Experiment(federation).generation(federation.last_generation if generation is None else generation).weights
+    )
+    images = run.validation_images()
+    logits = federation.evaluator.outputs(weights, images).logits.numpy()
+    return bootstrap(logits, images.labels.numpy(), [*map(patient_id, images.records)])
+
+
+def main() -> None:
+    parser = create_runs_parser(__doc__)
+    parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=[*RECIPES][1:])
+    parser.add_argument("--generation", type=int, help="the one to compare; by default each recipe's last")
+    arguments = parser.parse_args()
+    for run in open_runs(arguments):
+        default = evaluate(run, "default", arguments.generation)
+        rows = {"default": [format_estimate(default.estimate(metric)) for metric in METRICS]}
+        for recipe in arguments.recipes:
+            difference = evaluate(run, recipe, arguments.generation) - default
+            rows[f"{recipe} minus default"] = [format_difference(difference.estimate(metric)) for metric in METRICS]
+        print_table(f"{run.name}: {len(run.validation_images())} held-out images", [*METRICS], rows)
+
+
+if __name__ == "__main__":
+    main()
