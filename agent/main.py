@@ -295,7 +295,7 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
                 if not skip_reason:
                     visit = partial(visitor.visit, poll, agent.state.visit)
                     summary = retry_while_gpu_busy(agent, f"the evaluation of {poll.version}", visit)
-                    logger.info("looking at %s: %s", poll.version, summary)
+                    logger.info("evaluation of %s: %s", poll.version, summary)
                     outcome = "done"
             if trains:
                 skip_reason = retrain(agent, inputs, poll.retraining, vector) or skip_reason

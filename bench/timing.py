@@ -141,7 +141,7 @@ class Trial:
         has_evaluated = False
         for name in sorted(self.agents.keys() - self.finishes.keys()):
             polls = self._count(name, IDLE_POLL)
-            visits = self._count(name, "looking at")
+            visits = self._count(name, "evaluation of")
             trainings = self._count(name, "fine-tuning in")
             self._signal(name, signal.SIGCONT)
             is_training = False
@@ -151,7 +151,7 @@ class Trial:
             self._signal(name, signal.SIGSTOP)
             if is_training:
                 self.finishes[name] = self.now + self.minutes[name]
-            new_visits = self._count(name, "looking at") - visits
+            new_visits = self._count(name, "evaluation of") - visits
             self.connections[name] += max(new_visits, is_training)
             has_evaluated |= new_visits > 0
         return has_evaluated

@@ -121,7 +121,7 @@ class Visitor:
         visits_today = sum("refusal" not in (entry.payload or {}) for entry in reports)
         if visits_today < self.settings.a_day:
             return ""
-        return f"{poll.version} is evaluated later: visits.a_day allows {self.settings.a_day} visits within 24 hours"
+        return f"{poll.version} is evaluated later: visits.a_day allows {self.settings.a_day} evaluations in 24 hours"
 
     def visit(self, poll: PollReply, folder: Path) -> str:
         """Evaluate a release and upload the report, or the reason for declining.

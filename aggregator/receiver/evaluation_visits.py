@@ -87,7 +87,7 @@ class EvaluationVisits:
             # Stored with the padding, so that an older aggregator can read them after a rollback.
             self._store.save_feature_statistics(version.spec.body, hospital, pad(statistics, len(projection)))
             self._metrics.visits.labels("sums").inc()
-            # Do not reword "its sums make the next version's": users' scripts match it.
+            # Do not reword "its sums make the next version's": the released versions' quickstart tests match it.
             uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")
         if evaluation is None:
             self._visits_without_results.add((version.name, hospital))

@@ -66,7 +66,7 @@ def test_polling_evaluates_each_release_once_until_stopped(aggregator, poll_args
         poll_releases(north, inputs, announcement, once=False)
     assert visit_outcomes(north) == {"none": 2, "done": 1}
     assert pauses == [15, 15, 15]  # the aggregator's poll interval
-    assert "looking at colours-1: its results on 2 images are in the evaluation" in capsys.readouterr().out
+    assert "evaluation of colours-1: its results on 2 images are in the evaluation" in capsys.readouterr().out
 
 
 def test_release_is_evaluated_on_test_split_if_present(aggregator, poll_args, tmp_path, capsys):

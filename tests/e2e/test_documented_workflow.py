@@ -83,7 +83,7 @@ def test_installed_agent_trains_and_uploads_vector(
     assert "ok    data" in north.kubectl("logs", "deployment/north"), "ready means that the checks have passed"
     assert "ready" in hospital.type(inline_command(doc, "helm test north"))
     aggregator.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
-    north.until(lambda: "looking at" in north.kubectl("logs", "deployment/north"))
+    north.until(lambda: "evaluation of" in north.kubectl("logs", "deployment/north"))
     for heading in ("Status and logs", "Ledger"):
         part = section(doc, heading)
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []

@@ -29,7 +29,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     # Two agents connect once, in turn. The third keeps running, and evaluates every new version.
     for hospital in ("north", "south"):
         output = consortium.agent(hospital, aggregator.address, "--once").succeed()
-        assert f"looking at {first.name}: its sums make the next version's head" in output, aggregator.process.output
+        assert f"evaluation of {first.name}: its sums make the next version's head" in output, aggregator.process.output
     evaluation = aggregator.wait_for_evaluation(first.name, "north", "south")
     assert evaluation.all
     assert evaluation.all.images == sum(metrics.images for metrics in evaluation.hospitals.values())

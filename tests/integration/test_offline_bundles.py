@@ -31,7 +31,7 @@ def test_offline_hospital_uploads_evaluates_fetches_and_withdraws_via_bundles(ne
     relay()
     model = aggregator.wait_for("Ready", "north", "west")
     relay()
-    assert f"looking at {model.name}: the report is in the bundle" in run_west()
+    assert f"evaluation of {model.name}: the report is in the bundle" in run_west()
     fetched = consortium.run("west", "release", "fetch", "--output", consortium.folder / "model").succeed()
     assert f"{consortium.folder / 'model'}: {model.name}" in fetched
     relay()

@@ -66,7 +66,7 @@ def test_joining_released_agents_are_merged_as_a_cohort(checkout: Path, release:
 def test_legacy_tasks_only_flag_neither_trains_nor_uploads(current_aggregator: tuple[Deployment, Aggregator]):
     deployment, aggregator = current_aggregator
     printed = deployment.run_hospital(ROOT, "north", aggregator.address, "agent", "--tasks-only", seed=1).succeed()
-    assert "release" in printed or "looking at" in printed
+    assert "release" in printed or "evaluation of" in printed
     assert "epoch" not in printed
     assert "delivered" not in printed
 
@@ -76,7 +76,7 @@ def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(comm
     aggregator = deployment.start_aggregator(release.checkout, suspend=True)  # this test needs no new version
     printed = deployment.run_hospital(ROOT, "centre", aggregator.address, "agent", "--once").succeed()
     assert "delivered: centre-" in printed
-    assert ("looking at" in printed) == (commit not in NO_VISITS)
+    assert ("evaluation of" in printed) == (commit not in NO_VISITS)
     await_consents(deployment, aggregator, "Granted")
 
     prompt_output = decline_withdrawal(deployment.folder / "centre/agent.toml")
