@@ -1,9 +1,11 @@
+import math
 import os
 import signal
 import subprocess
 import threading
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -99,6 +101,24 @@ def test_finished_training_returns_saved_result_without_retraining(base, train_s
         training.RESULT_FILE,
         training.TUNED_WEIGHTS_FILE,
     ]
+
+
+@pytest.mark.parametrize(("interval", "checkpoints"), [(math.inf, 0), (0, SETTINGS.epochs)])
+def test_large_network_is_checkpointed_by_time_and_when_stopped(
+    base, train_set, tmp_path, monkeypatch, interval, checkpoints
+):
+    monkeypatch.setattr(trainer, "LARGE_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr(trainer, "LARGE_CHECKPOINT_INTERVAL_SECONDS", interval)
+    with patch.object(trainer, "torch_save", wraps=trainer.torch_save) as save:
+        whole = train(base, train_set, None, SETTINGS, tmp_path / "whole")
+    assert save.call_count == checkpoints
+    stop = threading.Event()
+    with pytest.raises(Interrupted):
+        train(base, train_set, None, SETTINGS, tmp_path, stop=stop, on_epoch=lambda _: stop.set())
+    reports = []
+    resumed = train(base, train_set, None, SETTINGS, tmp_path, on_epoch=reports.append)
+    assert [report.epoch for report in reports] == [2, 3]
+    assert resumed.weights.read_bytes() == whole.weights.read_bytes()
 
 
 def test_checkpoint_and_weights_files_have_mode_0600(base, train_set, val_set, tmp_path, reference_result):

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from datavector.utils.fs import (
     atomic_write,
     canonical_json,
     claim_folder,
+    link_or_copy,
     locked,
     remove_temporary_files,
     sha256_file,
@@ -175,3 +177,18 @@ def test_lock_on_a_file_system_without_locks_names_the_folder(tmp_path, monkeypa
     with pytest.raises(UsageError) as raised, locked(tmp_path / "lock"):
         pass
     assert str(tmp_path) in raised.value.message
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_link_or_copy_replaces_the_target_and_keeps_the_mode(tmp_path, monkeypatch, has_links):
+    source = tmp_path / "source"
+    source.write_bytes(b"new")
+    source.chmod(0o600)
+    target = tmp_path / "target"
+    target.write_bytes(b"old")
+    if not has_links:
+        monkeypatch.setattr("os.link", Mock(side_effect=PermissionError))
+    link_or_copy(source, target)
+    assert target.read_bytes() == b"new"
+    assert target.stat().st_mode & 0o777 == 0o600
+    assert target.samefile(source) == has_links
