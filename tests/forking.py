@@ -39,6 +39,7 @@ PRELOADED_MODULES = (
     "prometheus_client", "pydantic", "rich.progress", "typer", "yaml", "numpy.ma", "pydantic.fields", "pydantic.main",
     "pydantic.type_adapter", "pydicom", "onnxscript.function_libs.torch_lib.ops",
 )  # fmt: skip
+GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700
 MAX_REQUEST_BYTES = 1 << 20  # bytes
 subprocess_popen = subprocess.Popen  # the original, for programs in which `popen` replaces it
 
@@ -145,6 +146,16 @@ class Forked:
         return int(number)
 
 
+def pytest_collection_finish() -> None:
+    _collect_less_garbage()
+
+
+def _collect_less_garbage() -> None:
+    """Spare later collections the imported modules, such as torch. In a forked child, they would copy that memory."""
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Start the fork server, once for all workers."""
     if sys.platform != "linux" or hasattr(config, "workerinput"):
@@ -178,7 +189,7 @@ def serve(listener: socket.socket) -> list[str] | None:
         with connection:
             for module in PRELOADED_MODULES:
                 importlib.import_module(module)
-            gc.freeze()  # or each child's first garbage collection copies these modules' memory
+            _collect_less_garbage()
             if not os.fork():
                 return fork(connection)
     reap_children()
