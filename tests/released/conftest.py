@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tarfile
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -116,12 +116,16 @@ def released_state(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 def current_aggregator(
     released_state: Release, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Deployment, Aggregator]]:
-    """The current aggregator, on a copy of the released one's store. All tests share it, in any order.
+    """An `upgraded` aggregator that several tests share, in any order."""
+    with upgraded(released_state, tmp_path_factory.mktemp("today")) as running:
+        yield running
 
-    Every upload triggers a merge, as in released versions.
-    """
+
+@contextmanager
+def upgraded(release: Release, folder: Path) -> Iterator[tuple[Deployment, Aggregator]]:
+    """Run the current aggregator on a copy of a release's store. Every upload triggers a merge, as it did then."""
     with ExitStack() as exit_stack:
-        deployment = copy_deployment(released_state.deployment, tmp_path_factory.mktemp("today"), exit_stack)
+        deployment = copy_deployment(release.deployment, folder, exit_stack)
         yield deployment, deployment.start_aggregator(ROOT, trigger={**POLICY["trigger"], "together": 1})
 
 

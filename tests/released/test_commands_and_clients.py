@@ -30,13 +30,14 @@ MAY_FAIL = {
 }
 
 
-def test_released_commands_and_flags_are_still_accepted(checkouts: list[Path], tmp_path: Path):
+def test_released_commands_and_flags_are_still_accepted(checkouts: list[Path], tmp_path: Path, monkeypatch):
     output = tmp_path / "commands.json"
     commands = []
     for checkout in checkouts:
         assert start("command_tree", code=checkout, output=output, environment=ENVIRONMENT, folder=HERE).wait() == 0
         commands += [command for command in json.loads(output.read_text()) if command not in commands]
     app = command_line()
+    monkeypatch.setattr("typer.rich_utils.rich_format_help", lambda **_: None)  # rendering takes most of the time
     rejected = set()
 
     def is_accepted(*words: str) -> bool:

@@ -13,25 +13,21 @@ from pathlib import Path
 import pytest
 
 from datavector.backbones.factory import build_model
-from datavector.pki.authority import issue_hospital
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.graph_cache import write_graph_cached
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
-from tests.released.conftest import COLOURS, HOSPITALS, Release, await_version_with, write_synthetic_images
+from tests.released.conftest import COLOURS, Release, await_version_with, upgraded
 from tests.released.deployment import Deployment, stored_resources
 
 NO_VISITS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
 
 
 def test_released_agent_uploads_evaluates_and_withdraws_at_current_aggregator(
-    checkouts: list[Path], current_aggregator: tuple[Deployment, Aggregator]
+    checkouts: list[Path], released_state: Release, tmp_path: Path
 ):
-    deployment, aggregator = current_aggregator
-    for seed, checkout in enumerate(checkouts, start=len(HOSPITALS)):
-        name = f"clinic{seed}"
-        write_synthetic_images(deployment.shared / "data" / name, seed)
-        issue_hospital(deployment.shared / "certs", name)
-        upload_evaluate_and_withdraw(checkout, name, deployment, aggregator)
+    for checkout in checkouts:
+        with upgraded(released_state, tmp_path / checkout.name) as (deployment, aggregator):
+            upload_evaluate_and_withdraw(checkout, "centre", deployment, aggregator)
 
 
 def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployment, aggregator: Aggregator) -> None:

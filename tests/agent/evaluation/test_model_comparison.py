@@ -244,10 +244,10 @@ def test_baselines_run_local_and_base_model(base, vector, tmp_path):
 
 
 def test_baselines_run_again_only_for_other_images_or_another_vector(base, vector, tmp_path):
-    own = Path(shutil.copy(vector, tmp_path))
+    copied = Path(shutil.copy(vector, tmp_path))
 
     def run(images):
-        logits = run_baselines(base, own, images, (), tmp_path / "cache", "cpu")
+        logits = run_baselines(base, copied, images, (), tmp_path / "cache", "cpu")
         (cached,) = (tmp_path / "cache").iterdir()
         assert cached.stat().st_mode & 0o777 == 0o600
         return logits
@@ -256,7 +256,7 @@ def test_baselines_run_again_only_for_other_images_or_another_vector(base, vecto
     with patch("agent.evaluation.baselines.build_model", side_effect=AssertionError):
         np.testing.assert_equal(run(IMAGES.images), first)
     assert not np.array_equal(run(255 - IMAGES.images)[LOCAL], first[LOCAL])
-    write_vector(own, base, export_tensors(build_model(base)))
+    write_vector(copied, base, export_tensors(build_model(base)))
     untrained = run(255 - IMAGES.images)
     np.testing.assert_array_equal(untrained[LOCAL], untrained[BASE])
 
