@@ -45,7 +45,7 @@ class OtherHeadFederation(Federation):
         self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None
     ) -> Path:
         def solve(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
-            with base.open_weights(previous.weights if previous else base.path / BASE_WEIGHTS_FILE) as file:
+            with base.open_weights(base.path / BASE_WEIGHTS_FILE) as file:
                 head = self.initial_head(LinearHead.read(file, base), features, probe)
             return {key: np.float32(base.recipe.head_scale) * tensor for key, tensor in head.tensors(base).items()}
 
