@@ -132,15 +132,15 @@ class Data(SectionWithAliases):
         gt=0,
         lt=1,
         description="Fraction of the training images held out to select the epoch, unless the data define splits. "
-        "With a base model from 0.15.0 on, only a hospital without a test split holds them out.",
+        "With full fine-tuning, only a hospital without a test split holds them out.",
     )
     test: float = Field(
         default=0.2,
         ge=0,
         lt=1,
         description="Fraction of the patients held out from all training to evaluate releases, unless the data define "
-        "splits. A class that would have fewer than 5 test patients keeps all for training. With a base model from "
-        "0.15.0 on, a large hospital holds out only what the report needs.",
+        "splits. A class that would have fewer than 5 test patients keeps all for training. With full "
+        "fine-tuning, a large hospital holds out only what the report needs.",
     )
     max_corrupt: float = Field(
         default=0.05, ge=0, le=1, description="Fraction of unreadable images above which the agent stops."

@@ -55,12 +55,12 @@ data:
   # Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists only positive
   # findings. By default all findings that it lists for any image.
   known: []
-  # Fraction of the training images held out to select the epoch, unless the data define splits. With a base model from
-  # 0.15.0 on, only a hospital without a test split holds them out.
+  # Fraction of the training images held out to select the epoch, unless the data define splits. With full fine-tuning,
+  # only a hospital without a test split holds them out.
   validation: 0.15
   # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. A class
-  # that would have fewer than 5 test patients keeps all for training. With a base model from 0.15.0 on, a large
-  # hospital holds out only what the report needs.
+  # that would have fewer than 5 test patients keeps all for training. With full fine-tuning, a large hospital holds out
+  # only what the report needs.
   test: 0.2
   # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05

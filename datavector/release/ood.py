@@ -16,7 +16,7 @@ from datavector.artifacts.training_recipe import Recipe
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
-# The threshold, in standard deviations above the mean distance. docs/benchmarks.md#guards has the error rates.
+# The threshold, in standard deviations above the mean distance. bench/README.md has the error rates.
 THRESHOLD_STDS = 3.0
 # Full fine-tuning spreads the classes apart, so foreign images stand out less: with DINOv2, 3.0 missed up to half.
 FULL_FINE_TUNING_THRESHOLD_STDS = 2.5
