@@ -1,4 +1,4 @@
-"""Refits the linear head of a merged model by ridge regression, in two stages.
+"""Refits the linear head of a merged model in closed form, in two stages.
 
 1. The *provisional* head is fitted on the reference set, shrunk towards the *merged head*, which results from merging
    the vectors. If hospitals keep their heads (`BaseModel.keeps_heads_local`), it is shrunk towards zero.
@@ -26,6 +26,7 @@ from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector
 from datavector.evaluation.classification import balanced_accuracy, mean_accuracy_margins
 from datavector.evaluation.patient_counts import EvaluationResults
+from datavector.head.discriminant import average_with_discriminant
 from datavector.head.linear import LinearHead, is_one_vs_rest, one_vs_rest_classes
 from datavector.head.nested_statistics import allowed_dimensions, impute_missing_dimensions, without_padding
 from datavector.head.private_statistics import ClippingFrame, GuestStatistics, effective_statistics_by_guest
@@ -34,6 +35,7 @@ from datavector.head.ridge import (
     cap_participant_weights,
     choose_projection,
     is_solvable,
+    pool_balanced,
     pool_statistics,
 )
 from datavector.labels import count_images
@@ -324,9 +326,7 @@ class MergedModel:
         penalty = CASE_LEVEL_RIDGE_PENALTY if self._has_older_case_rules else self.recipe.head_ridge
         if any(statistics[name].dimensions < len(projection) for name in accepted):
             penalty = max(penalty, IMPUTED_RIDGE_PENALTY)
-        head = projected_head.refit(pooled, penalty=penalty, prior_bias_fraction=self.bias_retention).project(
-            projection
-        )
+        head = self.solve_final_head(projected_head, weighted, penalty).project(projection)
         # In the order of `contributions`. The last share, that of the reference set, is not reported.
         shares = [round(float(sums.counts.sum() / pooled.counts.sum()), 3) for sums in weighted]
         report = HeadReport(
@@ -337,6 +337,15 @@ class MergedModel:
             note=note,
         )
         return head, report
+
+    def solve_final_head(
+        self, prior: LinearHead, participants: Sequence[FeatureStatistics], penalty: float
+    ) -> LinearHead:
+        """Solve the head in the projection. Multi-label and case-level heads are binary, and gain nothing from LDA."""
+        if self.recipe.mode.is_legacy or one_vs_rest_classes(prior.classes).is_multilabel:
+            return prior.refit(pool_statistics(participants), penalty=penalty, prior_bias_fraction=self.bias_retention)
+        balanced = pool_balanced(participants)
+        return average_with_discriminant(prior.refit(balanced, penalty=penalty), balanced)
 
 
 def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:

@@ -18,8 +18,8 @@ from datavector.head.ridge import (
     cap_participant_weights,
     class_means,
     pool_statistics,
+    within_covariance,
 )
-from datavector.merge.vector_set import DoubleArray
 
 IMAGES_PER_SQUARED_DIMENSION = 4
 MIN_IMAGES_PER_DIMENSION = 8  # The default of a further, linear limit, and the only one that older agents apply.
@@ -81,7 +81,7 @@ def _extend(known: FeatureStatistics, donors: FeatureStatistics) -> FeatureStati
     """Predict the dimensions that only `donors` have, by their regression on the class and the `known` dimensions."""
     old = slice(None, known.dimensions)
     new = slice(known.dimensions, None)
-    donor_covariance = _within_covariance(donors)
+    donor_covariance = within_covariance(donors)
     slopes = donor_covariance[new, old] @ np.linalg.pinv(donor_covariance[old, old], hermitian=True)
     donor_means = class_means(donors)
     intercepts = donor_means[:, new] - donor_means[:, old] @ slopes.T
@@ -93,14 +93,7 @@ def _extend(known: FeatureStatistics, donors: FeatureStatistics) -> FeatureStati
     extension = np.concatenate([np.eye(known.dimensions), slopes])
     means = class_means(known) @ extension.T
     means[:, new] += intercepts
-    covariance = extension @ _within_covariance(known) @ extension.T
+    covariance = extension @ within_covariance(known) @ extension.T
     covariance[new, new] += donor_covariance[new, new] - slopes @ donor_covariance[old, new]
     second = known.counts.sum() * covariance + (means.T * known.counts) @ means
     return FeatureStatistics(known.counts, known.counts[:, None] * means, second)
-
-
-def _within_covariance(statistics: FeatureStatistics) -> DoubleArray:
-    means = class_means(statistics)
-    scatter = statistics.second - (means.T * statistics.counts) @ means
-    covariance: DoubleArray = scatter / max(statistics.counts.sum(), 1)
-    return covariance

@@ -96,6 +96,14 @@ def class_means(statistics: FeatureStatistics) -> DoubleArray:
     return statistics.sums / np.maximum(statistics.counts, 1)[:, None]
 
 
+def within_covariance(statistics: FeatureStatistics) -> DoubleArray:
+    """Return the covariance of the features around their class means, `(num_features, num_features)`."""
+    means = class_means(statistics)
+    scatter = statistics.second - (means.T * statistics.counts) @ means
+    covariance: DoubleArray = scatter / max(statistics.counts.sum(), 1)
+    return covariance
+
+
 def cap_participant_weights(participants: Sequence[FeatureStatistics], softmax_size: int) -> list[FeatureStatistics]:
     """Scale the participants' statistics down so that none outweighs all the others together.
 
@@ -128,6 +136,16 @@ def pool_statistics(participants: Sequence[FeatureStatistics]) -> FeatureStatist
         sums=np.asarray(sum(statistics.sums for statistics in participants)),
         second=np.asarray(sum(statistics.second for statistics in participants)),
     )
+
+
+def pool_balanced(participants: Sequence[FeatureStatistics]) -> FeatureStatistics:
+    """Pool statistics as if every observed class were as large as the largest. The class means stay as they are.
+
+    Otherwise, the within-class covariance would be that of the hospital with the most samples of a common class.
+    """
+    counts = pool_statistics(participants).counts
+    class_weights = counts.max() / np.maximum(counts, 1)
+    return pool_statistics([_scale_counts(statistics, class_weights) for statistics in participants])
 
 
 # --- Projection --------------------------------------------------------------------------------------------------
@@ -206,12 +224,12 @@ def solve_head_by_group(
     """
     counts = statistics.counts[:, None]
     means = class_means(statistics)
-    within_covariance = (statistics.second - means.T @ (counts * means)) / max(counts.sum(), 1)
+    within = (statistics.second - means.T @ (counts * means)) / max(counts.sum(), 1)
     weight = prior_weight.copy()
     bias = prior_bias.copy()
     for start in range(0, len(counts), softmax_size):
         group = slice(start, start + softmax_size)
-        second_moment = counts[group].sum() * within_covariance + means[group].T @ (counts[group] * means[group])
+        second_moment = counts[group].sum() * within + means[group].T @ (counts[group] * means[group])
         group_statistics = FeatureStatistics(statistics.counts[group], statistics.sums[group], second_moment)
         if is_solvable(group_statistics, softmax_size):
             weight[group], bias[group] = solve_ridge_head(
@@ -310,11 +328,11 @@ def _balanced_moments(
     means = statistics.sums[observed] / counts[:, None]
     centroid = means.mean(axis=0)
     centred_means = means - centroid  # They sum to zero, and so do the fitted logits.
-    within_covariance = (statistics.second - means.T @ (counts[:, None] * means)) / counts.sum()
+    within = (statistics.second - means.T @ (counts[:, None] * means)) / counts.sum()
     between_covariance = centred_means.T @ centred_means / num_observed
     # Cancellation leaves rounding errors of this size. Adding it keeps the variance of constant features positive.
     jitter = np.finfo(np.float64).eps * np.trace(statistics.second) / counts.sum()
-    covariance = within_covariance + between_covariance + jitter * np.eye(len(centroid))
+    covariance = within + between_covariance + jitter * np.eye(len(centroid))
     return centroid, covariance, centred_means / num_observed
 
 
