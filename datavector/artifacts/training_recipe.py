@@ -18,6 +18,7 @@ MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their ve
 MIN_STEPS_LIMIT = 100_000
 DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
+INITIAL_HEAD_DIMENSIONS = 16  # of `Mode.LOW_RANK_HEAD`
 BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of formats 6 and older
 
 
@@ -36,6 +37,8 @@ class Mode(StrEnum):
     """Full fine-tuning, of the base model's head too. Only multi-label and case-level models of format 8 have it."""
     LOCAL_HEAD = "local-head"
     """Full fine-tuning, from a head that each hospital fits on its own images."""
+    LOW_RANK_HEAD = "low-rank-head"
+    """The same, with that head fitted in a few dimensions, so that the vector reveals less about these images."""
 
     @property
     def is_full_fine_tuning(self) -> bool:
@@ -49,7 +52,7 @@ class Mode(StrEnum):
     @property
     def has_ridge_head(self) -> bool:
         """True if training starts from a scaled ridge head, which is no part of the merged update."""
-        return self is Mode.LOCAL_HEAD
+        return self in (Mode.LOCAL_HEAD, Mode.LOW_RANK_HEAD)
 
 
 @dataclass(frozen=True)
@@ -171,8 +174,12 @@ class Recipe:
             f"{ranges.zoom - ranges.zoom_spread:g} to {ranges.zoom + ranges.zoom_spread:g}, brightness and contrast up "
             f"to {ranges.light:.0%}, flips: {mirror}"
         )
+        if self.mode.has_ridge_head:
+            layers += ", which starts as a ridge classifier"
+        if self.mode is Mode.LOW_RANK_HEAD:
+            layers += f" on {INITIAL_HEAD_DIMENSIONS} principal components"
         clauses = (
-            f"fine-tuning of {layers}" + (", which starts as a ridge classifier" if self.mode.has_ridge_head else ""),
+            f"fine-tuning of {layers}",
             f"{self.epochs} epochs" + (f", and at least {self.min_steps} steps" if self.min_steps else ""),
             f"AdamW with warm-up and cosine decay, peak learning rate {self.learning_rate:g}",
             f"{self.head_rate_factor:g} times that for the head" if self.head_rate_factor != 1 else "",

@@ -7,7 +7,7 @@ Starting from a head that already fits keeps the first gradients from distorting
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 
 import numpy as np
@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.backbones.factory import build_model
 from datavector.case_pooling import CaseSizes
 from datavector.errors import Interrupted
@@ -99,7 +100,28 @@ def solve_initial_head(base: BaseModel, features: FloatArray, probe: Probe) -> d
         shared_head = LinearHead.read(file, base)
     is_head_random = base.start is None and not base.reference_summary
     prior = LinearHead.zeros(base) if is_head_random else shared_head
-    weight, bias = prior.fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY).to_network()
+    if base.recipe.mode is Mode.LOW_RANK_HEAD:
+        head = _fit_on_principal_components(prior, features, probe)
+    else:
+        head = prior.fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY)
+    weight, bias = head.to_network()
     is_fitted = has_competing_classes(count_labels(probe.labels, len(base.classes)), base.classes.softmax_size)
     scales = np.where(is_fitted, np.float32(base.recipe.head_scale), np.float32(1))
     return dict(zip(base.head_tensors, (scales[:, None] * weight, scales * bias), strict=True))
+
+
+def _fit_on_principal_components(prior: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
+    """Fit the ridge classifier in the features' leading principal components.
+
+    The vector's late blocks give the initial head back. In the many directions of little variance, it would fit single
+    images, and so name them to an attacker who has a pool of candidates.
+    """
+    if not len(features):
+        return prior
+    mean = features.mean(axis=0)
+    centred = features - mean
+    components = np.linalg.svd(centred, full_matrices=False)[2][:INITIAL_HEAD_DIMENSIONS]
+    penalty = RIDGE_PENALTY * len(components) / len(mean)  # its unit is the mean variance of a dimension
+    prior = replace(prior, bias=prior.bias + prior.weight @ mean).project(components.T)
+    head = prior.fit(centred @ components.T, probe.labels, probe.case_sizes, penalty=penalty).project(components)
+    return replace(head, bias=head.bias - head.weight @ mean)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.graph_cache import write_graph_cached
@@ -91,14 +92,15 @@ def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(comm
 def test_released_agent_rejects_newer_base_model_format_without_traceback(
     checkout: Path, release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    if any("datavector-base/9" in path.read_text() for path in (checkout / "datavector").rglob("*.py")):
+    if any("datavector-base/10" in path.read_text() for path in (checkout / "datavector").rglob("*.py")):
         pytest.skip("this release reads every current format")
     register_tiny_dinov2(monkeypatch)
     shared = tmp_path / "shared"
     shared.mkdir()
     for name in ("certs", "data"):
         (shared / name).symlink_to(release.deployment.shared / name)
-    base = small_base(shared / "base", tuple(COLOURS))
+    base = small_base(tmp_path / "initial", tuple(COLOURS))
+    base = replace(base, recipe=replace(base.recipe, mode=Mode.LOW_RANK_HEAD)).with_weights(shared / "base", {})
     write_graph_cached(base, build_model(base))
     deployment = replace(release.deployment, shared=shared, folder=tmp_path)
     aggregator = deployment.start_aggregator(ROOT, baseModelRef=base.name)
@@ -107,8 +109,8 @@ def test_released_agent_rejects_newer_base_model_format_without_traceback(
     names_version = any(
         re.search("re(fuse|ject)_newer", path.read_text()) for path in (checkout / "datavector").rglob("*.py")
     )
-    refusal = r"base\.json (has the format 'datavector-base/9'|is altered or of another format)"
-    assert re.search(r"needs DataVector 0\.15\.0 or newer" if names_version else refusal, agent.output), agent.output
+    refusal = r"base\.json (has the format 'datavector-base/10'|is altered or of another format)"
+    assert re.search(r"needs DataVector 0\.16\.0 or newer" if names_version else refusal, agent.output), agent.output
     assert "Traceback" not in agent.output
 
 

@@ -183,8 +183,8 @@ def test_format_1_base_loads_with_its_digest_and_legacy_preprocessing(base):
     ("changes", "expected_message"),
     [
         (
-            {"format": "datavector-base/10"},
-            "datavector-base/10, .* reads datavector-base/9 at most; .*a newer DataVector",
+            {"format": "datavector-base/11"},
+            "datavector-base/11, .* reads datavector-base/10 at most; .*a newer DataVector",
         ),
         ({"format": "datavector-base/12", "needs": "7.1"}, "it is intact, and needs DataVector 7.1 or newer"),
         ({"format": "datavector-base/2"}, "has the format 'datavector-base/2', and this software reads"),

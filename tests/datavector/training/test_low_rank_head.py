@@ -1,0 +1,51 @@
+"""Which base models start from a head in few dimensions, and what that head is."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.training.head_init import Probe, solve_initial_head
+from datavector.training.warm_start import LabelledSplit, warm_start_base
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.datavector.training.samples import CLASSES, noisy_colours
+
+
+@pytest.fixture
+def create(tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+
+    def create(classes=CLASSES, **options):
+        initial = small_base(tmp_path / "initial", classes, **options)
+        split = LabelledSplit(noisy_colours(18, 0, 42), noisy_colours(6, 1, 42))
+        return warm_start_base(initial, split, tmp_path / "base", settings=None, folder=tmp_path)
+
+    return create
+
+
+def test_default_base_model_with_reference_set_has_format_10(create):
+    base = create()
+    description = json.loads((base.path / "base.json").read_text())
+    assert (description["format"], description["needs"]) == ("datavector-base/10", "0.16.0")
+    assert base.recipe.mode is Mode.LOW_RANK_HEAD
+    assert base.keeps_heads_local
+
+
+def test_many_classes_and_last_blocks_keep_their_modes(create):
+    assert create(tuple(f"class {number}" for number in range(17))).recipe.mode is Mode.LOCAL_HEAD
+    assert create(blocks=2).recipe.mode is Mode.LAST_BLOCKS
+
+
+@pytest.mark.parametrize("mode", [Mode.LOW_RANK_HEAD, Mode.LOCAL_HEAD])
+def test_initial_head_separates_classes_and_only_the_older_mode_uses_minor_components(create, mode):
+    base = create()
+    base = replace(base, recipe=replace(base.recipe, mode=mode))
+    labels = np.arange(90) % len(CLASSES)
+    noise = np.random.default_rng(0).standard_normal((len(labels), base.features))
+    features = (20 + 8 * np.eye(base.features)[labels] + noise).astype(np.float32)
+    weight, bias = solve_initial_head(base, features, Probe.draw(labels, ())).values()
+    np.testing.assert_array_equal((features @ weight.T + bias).argmax(axis=1), labels)
+    minor = np.linalg.svd(features - features.mean(axis=0))[2][INITIAL_HEAD_DIMENSIONS:]
+    assert (np.linalg.norm(weight @ minor.T) < 1e-4 * np.linalg.norm(weight)) == (mode is Mode.LOW_RANK_HEAD)
