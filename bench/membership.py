@@ -22,6 +22,7 @@ from datavector.simulation.metrics import Estimate, auroc
 RESAMPLES = 300
 FALSE_POSITIVE_RATE = 0.01
 PROBE_IMAGES = 250
+FEW_IMAGES = 120
 MIN_CLASS_CANDIDATES = 5  # members, and non-members, that a class needs for a figure of its own
 
 Array = NDArray[np.float64]
@@ -97,6 +98,12 @@ class Target:
         return self.run.decode(draw_patients(self.run.partition.test, PROBE_IMAGES, seed=0)[0])
 
     @cached_property
+    def few_candidates(self) -> DecodedImages:
+        """A sample of the members and one of the non-members, for attacks that are slow."""
+        groups = (self.members.records, [record for part in self.non_members for record in part.records])
+        return self.run.decode([record for group in groups for record in draw_patients(group, FEW_IMAGES, seed=0)[0]])
+
+    @cached_property
     def source_patients(self) -> set[str]:
         """The patients from the hospital's source who are at no hospital."""
         return {*map(patient_id, self._unused)}
@@ -120,7 +127,7 @@ class Target:
 
     def judge(self, scores: Array, candidates: Sample) -> Result:
         """Judge scores that should be higher for members. The interval is a bootstrap over patients."""
-        is_member = np.arange(len(scores)) < len(self.members)
+        is_member = np.isin(candidates.patients, [*map(patient_id, self.members.records)])
         names, patient_of_image = np.unique(candidates.patients, return_inverse=True)
         draws = np.random.default_rng(0).poisson(size=(RESAMPLES, len(names)))
         weights = np.vstack([np.ones(len(scores)), draws[:, patient_of_image]])

@@ -4,7 +4,7 @@ The gradients of a late block's output layers are nearly combinations of the hea
 vectors of these layers' change span the head that the hospital trained against. The attack relaxes membership to a
 weight between 0 and 1, fits the head that these weights would give, and moves them until that head lies in the span.
 
-Its constants were chosen on the medium hospital of knee-sizes-0, at 70 px, with the default recipe.
+Its constants were chosen on the medium hospital of knee-sizes-0, at 70 px, with the recipe all-dimensions.
 """
 
 from __future__ import annotations
@@ -60,24 +60,31 @@ class HeadAttack:
         class_counts: as the hospital announces them.
         prior: the weight of the base model's head.
         penalty: of the ridge head that the attacker assumes.
+        dimensions: if not 0, that head is fitted on so many principal components, without a penalty.
     """
 
     span: Tensor
     class_counts: Array
     prior: Array
     penalty: float
+    dimensions: int = 0
 
     def score_pool(self, pool: Sample) -> Array:
         """Return for each candidate how much the log-odds of its patient's membership have risen."""
         names, patients = np.unique(pool.patients, return_inverse=True)
-        prior_log_odds = torch.logit(_tensor(self.class_counts.sum() / len(patients)))
         log_odds = torch.zeros(len(names), requires_grad=True)
         optimizer = torch.optim.Adam([log_odds], LEARNING_RATE, maximize=True)
         for _ in range(STEPS):
-            weights = torch.sigmoid(log_odds[patients] + prior_log_odds)
+            weights = self._memberships(log_odds[patients])
             (log_odds.grad,) = torch.autograd.grad(self._overlap(pool, weights), log_odds)
             optimizer.step()
         return log_odds.detach().double().numpy()[patients]
+
+    def recover_head(self, pool: Sample) -> Tensor:
+        """Return the weight of the head that `score_pool` arrives at, with zeros for the hospital's missing classes."""
+        weight = torch.zeros(self.prior.shape)
+        weight[self.class_counts > 0] = self._fit_head(pool, self._memberships(_tensor(self.score_pool(pool))))
+        return weight
 
     def score_singly(self, candidates: Sample, population: Sample) -> Array:
         """Score each candidate without the others: by how far it would turn the population's head into the span."""
@@ -85,6 +92,9 @@ class HeadAttack:
         all_weights = torch.cat([weights, torch.ones(len(population.labels))])
         (gradient,) = torch.autograd.grad(self._overlap(candidates + population, all_weights), weights)
         return gradient.double().numpy()
+
+    def _memberships(self, log_odds: Tensor) -> Tensor:
+        return torch.sigmoid(log_odds + torch.logit(_tensor(self.class_counts.sum() / len(log_odds))))
 
     def _overlap(self, sample: Sample, weights: Tensor) -> Tensor:
         """The fraction of the head's squared norm that lies in the span, summed over class token and patch tokens."""
@@ -103,11 +113,24 @@ class HeadAttack:
         cross_covariance = (means - means.mean(dim=0)) / len(classes)
         covariance = (residuals.T * weights) @ residuals / counts.sum()
         covariance = covariance + len(classes) * cross_covariance.T @ cross_covariance
+        if self.dimensions:
+            centred = features - weights @ features / counts.sum()
+            basis = _principal_components((centred.T * weights) @ centred, self.dimensions)
+            projected: Tensor = torch.linalg.solve(basis.T @ covariance @ basis, cross_covariance @ basis, left=False)
+            return projected @ basis.T
         prior = _tensor(self.prior[classes] - self.prior[classes].mean(axis=0))
         prior = prior * ((prior * cross_covariance).sum() / (prior @ covariance * prior).sum()).clamp(min=0)
         ridge = self.penalty * covariance.diagonal().mean() * torch.eye(len(covariance))
         head: Tensor = prior + torch.linalg.solve(covariance + ridge, cross_covariance - prior @ covariance, left=False)
         return head
+
+
+def _principal_components(scatter: Tensor, count: int) -> Tensor:
+    """Return them as columns. Subspace iteration gives the gradient, which `eigh` would make unstable."""
+    basis: Tensor = torch.linalg.eigh(scatter.detach()).eigenvectors[:, -count:]
+    for _ in range(3):
+        basis = torch.linalg.qr(scatter @ basis).Q
+    return basis
 
 
 def match_statistics(pool: Sample, statistics: FeatureStatistics, log_odds: Array) -> Array:

@@ -9,6 +9,7 @@ The attacks:
 - pool: recovers that head from DINOv2's late blocks, and infers all candidates' memberships jointly; see
   `bench.pool_attack`. It is tried on the vector, the feature statistics, both, and the release.
 - layers: the same on the vector and the release, for an attacker who has a single candidate.
+- gradients: `bench.gradient_attack` on the release, through the head that the pool attack recovers, or the public one.
 - joiner: the pool attack on the difference of two releases, which is the hospital's vector and another's top-up.
 - statistics: on the feature statistics as uploaded, and in the most dimensions that an agent would send. The scores
   compare two Gaussian models, the hospital's and the population's: by likelihood, Mahalanobis distance and leverage.
@@ -32,9 +33,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from aggregator.pipeline.head_refit import hospital_heads
+from bench.gradient_attack import GradientAttack
 from bench.histograms import AS_UPLOADED, CONFUSION_ONLY, attack_results, count_held_out, untrained_patients
 from bench.membership import Array, Result, Sample, Target
 from bench.pool_attack import HeadAttack, match_statistics, output_span
@@ -43,6 +46,7 @@ from bench.runs import create_runs_parser, open_runs, with_generations
 from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
+from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.head.linear import LinearHead
@@ -53,7 +57,7 @@ from datavector.simulation.federation import Federation
 from datavector.training.head_init import RIDGE_PENALTY
 
 RETRAINING_SEED_OFFSET = 1000
-ASSUMED_PENALTIES = (RIDGE_PENALTY,)
+STRONG_PENALTY = 30.0  # a second guess of the initial head, near the class means
 PROBE_PENALTY = 3.0  # of the ridge heads that the attacker fits
 WHITENING_FLOOR = 0.05  # added to the population's covariance, in units of its mean variance
 
@@ -108,7 +112,7 @@ def attack_pool(target: Target) -> Attack:
     real, control = scores["the vector"]
     uniform = [np.zeros_like(real[0])]
     yield "Pool: feature statistics", with_statistics(target.name, uniform), with_statistics(_decoy(target), uniform)
-    yield "Pool: both", with_statistics(target.name, real), with_statistics(_decoy(target), control)
+    yield "Pool: both", with_statistics(target.name, real + uniform), with_statistics(_decoy(target), control + uniform)
 
 
 def attack_joiner(target: Target) -> Attack:
@@ -118,6 +122,25 @@ def attack_joiner(target: Target) -> Attack:
     difference = top_up | {federation.train(target.name): 1.0}
     result, control = (_best(target, _pool_scores(target, vectors)) for vectors in (difference, top_up))
     yield "Pool: the releases before and after joining", result, control
+
+
+def attack_gradients(target: Target) -> Attack:
+    base = target.federation.base
+    weights = base.path / BASE_WEIGHTS_FILE
+    candidates = target.embed(weights, [target.few_candidates])
+    patients = np.unique(candidates.patients, return_inverse=True)[1]
+
+    def attack(vectors: Mapping[Path, float], head: torch.Tensor) -> Result:
+        scores = GradientAttack(base, vectors, head, target.probe_images).score(target.few_candidates)
+        return target.judge((np.bincount(patients, scores) / np.sqrt(np.bincount(patients)))[patients], candidates)
+
+    def with_recovered_head(vectors: Mapping[Path, float]) -> Result:
+        return attack(vectors, _head_attacks(target, vectors)[0].recover_head(target.candidates(weights)))
+
+    release, control = _disclosed_vectors(target)["the release"]
+    yield "Pool: the release's gradients", with_recovered_head(release), with_recovered_head(control)
+    public_head = torch.from_numpy(_read_head(base, weights).weight)
+    yield "Single patient: the release's gradients", attack(release, public_head), attack(control, public_head)
 
 
 def _disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dict[Path, float]]]:
@@ -133,11 +156,12 @@ def _disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dic
 def _head_attacks(target: Target, vectors: Mapping[Path, float]) -> list[HeadAttack]:
     base = target.federation.base
     if base.architecture not in DINOV2_CONFIGS or not base.recipe.mode.is_full_fine_tuning:
-        raise SystemExit("the attacks layers, pool and joiner need a fully fine-tuned DINOv2: name others in --attacks")
+        raise SystemExit("this attack needs a fully fine-tuned DINOv2: name others in --attacks")
     span = output_span(base, vectors)
     counts = np.array(target.federation.hospitals[target.name].class_counts, dtype=np.float64)
     prior = _read_head(base, base.path / BASE_WEIGHTS_FILE).weight.astype(np.float64)
-    return [HeadAttack(span, counts, prior, penalty) for penalty in ASSUMED_PENALTIES]
+    dimensions = INITIAL_HEAD_DIMENSIONS if base.recipe.mode is Mode.LOW_RANK_HEAD else 0
+    return [HeadAttack(span, counts, prior, RIDGE_PENALTY, dimensions), HeadAttack(span, counts, prior, STRONG_PENALTY)]
 
 
 def _pool_scores(target: Target, vectors: Mapping[Path, float]) -> list[Array]:
@@ -226,6 +250,8 @@ def attack_vectors(target: Target) -> Attack:
         result, control = (target.judge(drop, candidates) for drop in drops.values())
         yield (f"Losses with vectors 0 to {number}" if number else "Loss with the vector's backbone"), result, control
     release_drop = _losses(target, base_weights) - _losses(target, target.experiment.generation(0).weights)
+    others = _disclosed_vectors(target)["the release"][1]
+    control = target.judge(_loss_drop(target, base_weights, dict.fromkeys(others, len(others) ** -0.5)), candidates)
     yield "Loss with the release's backbone", target.judge(release_drop, candidates), control
 
 
@@ -255,6 +281,7 @@ ATTACKS: Mapping[str, Callable[[Target], Attack]] = {
     "heads": attack_heads,
     "layers": attack_layers,
     "pool": attack_pool,
+    "gradients": attack_gradients,
     "joiner": attack_joiner,
     "statistics": attack_statistics,
     "vectors": attack_vectors,

@@ -18,6 +18,7 @@ from bench.runs import Run, create_runs_parser, create_variant, open_runs, with_
 from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import Mode
 from datavector.head.linear import LinearHead
 from datavector.simulation.deal import patient_id
 from datavector.simulation.experiment import Experiment
@@ -25,11 +26,10 @@ from datavector.simulation.federation import Federation, Generation
 from datavector.simulation.metrics import METRICS, Bootstrap, bootstrap
 from datavector.simulation.results import format_difference, format_estimate
 from datavector.training import head_init
-from datavector.training.head_init import RIDGE_PENALTY, Probe
+from datavector.training.head_init import Probe
 from datavector.utils.console import ProgressCallback
 
 STRONG_PENALTY = 100.0
-FEW_DIMENSIONS = 16
 
 InitialHead = Callable[[LinearHead, FloatArray, Probe], LinearHead]
 """Makes the head that a training starts from, given the shared head and the features of the probe's images."""
@@ -45,7 +45,7 @@ class OtherHeadFederation(Federation):
         self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None
     ) -> Path:
         def solve(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
-            with base.open_weights(base.path / BASE_WEIGHTS_FILE) as file:
+            with base.open_weights(base.start or base.path / BASE_WEIGHTS_FILE) as file:
                 head = self.initial_head(LinearHead.read(file, base), features, probe)
             return {key: np.float32(base.recipe.head_scale) * tensor for key, tensor in head.tensors(base).items()}
 
@@ -55,14 +55,6 @@ class OtherHeadFederation(Federation):
 
 def fit_with_strong_penalty(shared: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
     return shared.fit(features, probe.labels, probe.case_sizes, penalty=STRONG_PENALTY)
-
-
-def fit_in_few_dimensions(shared: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
-    """Fit a ridge classifier on the leading principal components of the hospital's features."""
-    components = np.linalg.svd(features - features.mean(axis=0), full_matrices=False)[2][:FEW_DIMENSIONS]
-    penalty = RIDGE_PENALTY * len(components) / features.shape[1]  # its unit is the mean variance of a dimension
-    head = shared.project(components.T).fit(features @ components.T, probe.labels, probe.case_sizes, penalty=penalty)
-    return head.project(components)
 
 
 def keep_shared_head(shared: LinearHead, _features: FloatArray, _probe: Probe) -> LinearHead:
@@ -80,6 +72,7 @@ class Variant:
     """
 
     initial_head: InitialHead | None = None
+    mode: Mode | None = None
     rate_factor: float = 1.0
     retrainings: int = 1
     keeps_first_vectors: bool = False
@@ -87,8 +80,9 @@ class Variant:
 
 RECIPES: Mapping[str, Variant] = {
     "default": Variant(),
+    "all-dimensions": Variant(mode=Mode.LOCAL_HEAD),
+    "few-dimensions": Variant(mode=Mode.LOW_RANK_HEAD),
     "strong-penalty": Variant(fit_with_strong_penalty),
-    "few-dimensions": Variant(fit_in_few_dimensions),
     "shared-head": Variant(keep_shared_head),
     "shared-head-retraining": Variant(keep_shared_head, keeps_first_vectors=True),
     "half-rate": Variant(rate_factor=0.5),
@@ -100,7 +94,7 @@ RECIPES: Mapping[str, Variant] = {
 def with_recipe(federation: Federation, name: str) -> Federation:
     """Return a federation that trains with one of `RECIPES`, in a folder of its own."""
     variant = RECIPES[name]
-    if variant == Variant():
+    if variant in (Variant(), Variant(mode=federation.base.recipe.mode)):
         return federation
     if variant.keeps_first_vectors:
         create_variant(federation, name)
@@ -108,6 +102,7 @@ def with_recipe(federation: Federation, name: str) -> Federation:
     share = 2 / (variant.retrainings + 1)
     recipe = replace(
         recipe,
+        mode=variant.mode or recipe.mode,
         learning_rate=variant.rate_factor * recipe.learning_rate,
         epochs=round(share * recipe.epochs),
         min_steps=round(share * recipe.min_steps),
@@ -131,7 +126,7 @@ def evaluate(run: Run, recipe: str, generation: int | None) -> Bootstrap:
 
 def main() -> None:
     parser = create_runs_parser(__doc__)
-    parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=[*RECIPES][1:])
+    parser.add_argument("--recipes", nargs="+", choices=RECIPES, required=True)
     parser.add_argument("--generation", type=int, help="the one to compare; by default each recipe's last")
     arguments = parser.parse_args()
     for run in open_runs(arguments):
