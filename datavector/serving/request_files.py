@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import sys
@@ -18,6 +19,7 @@ from datavector.data import detect_extension, extension, is_hidden_or_system_pat
 from datavector.errors import DataVectorError, NotReady, UnreadableData, UsageError
 from datavector.serving.memory_budget import MEBIBYTE
 
+MFD_CLOEXEC = 1  # from <sys/mman.h>
 MAX_FILES_PER_REQUEST = 5000  # each takes a file descriptor while it is read
 ZIP_ENTRY_SIGNATURE = b"PK\x01\x02"  # begins each entry of a zip's central directory
 ZIP_SIGNATURES = (b"PK\x03\x04", b"PK\x05\x06")  # the second begins an empty zip
@@ -131,7 +133,7 @@ def as_file(content: bytes | bytearray) -> Iterator[Path]:
     with ExitStack() as stack:
         try:
             if sys.platform == "linux":
-                file: Any = stack.enter_context(os.fdopen(os.memfd_create("image"), "wb"))
+                file: Any = stack.enter_context(os.fdopen(_create_memory_file(), "wb"))
                 path = Path(f"/proc/self/fd/{file.fileno()}")
             else:
                 file = stack.enter_context(tempfile.NamedTemporaryFile())
@@ -141,6 +143,14 @@ def as_file(content: bytes | bytearray) -> Iterator[Path]:
         except OSError as error:
             raise _no_space_error(error) from error
         yield path
+
+
+def _create_memory_file() -> int:
+    """Call the C library's memfd_create. Portable builds of Python, such as conda's, lack `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"image", MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def _no_space_error(error: OSError) -> NotReady:
