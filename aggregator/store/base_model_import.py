@@ -94,8 +94,14 @@ class _StrictTarInfo(tarfile.TarInfo):
 
     @classmethod
     def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
+        return cls._frombuf(buf, encoding, errors)
+
+    @classmethod
+    def _frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str, **options: bool) -> Self:
+        """Parse a header. Newer patch releases of Python call this instead of `frombuf`."""
+        parse = getattr(super(), "_frombuf", super().frombuf)
         try:
-            member = super().frombuf(buf, encoding, errors)
+            member: Self = parse(buf, encoding, errors, **options)
         except tarfile.HeaderError as error:
             if buf == bytes(tarfile.BLOCKSIZE):  # the end marker
                 raise
