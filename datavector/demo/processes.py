@@ -36,6 +36,8 @@ def start_fork_server() -> None:
         with chdir(sys.prefix):
             forkserver.ensure_running()
         signal.signal(signal.SIGINT, handler)
+    else:
+        os.environ["PYTHONSAFEPATH"] = "1"  # nor must a spawned interpreter import it
 
 
 @contextmanager

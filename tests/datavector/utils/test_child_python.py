@@ -58,6 +58,27 @@ def test_child_python_omits_safe_path_flag_in_a_source_checkout(monkeypatch: pyt
 
 
 def test_only_child_python_module_starts_interpreters_without_safe_path_flag():
-    unsafe = re.compile(r'sys\.executable(?!, "-P")|multiprocessing|ProcessPoolExecutor')
+    unsafe = re.compile(
+        r'sys\.executable(?!, "-P")|multiprocessing(?!\.process import BaseProcess)|ProcessPoolExecutor'
+    )
     sources = [path for package in ("agent", "aggregator", "datavector") for path in (ROOT / package).rglob("*.py")]
-    assert {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))} == {"child_python.py"}
+    starters = {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))}
+    assert starters == {"child_python.py", "processes.py"}  # the next test covers the demo's
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forks", [True, False])
+def test_demo_processes_ignore_modules_in_working_directory(tmp_path, forks):
+    for name in ("random", "socket"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('shadowed')")
+    script = f"""
+from pathlib import Path
+from datavector.demo import processes
+processes.USES_FORK_SERVER = {forks}
+processes.PRELOADED_MODULES = ["random"]
+processes.start_fork_server()
+with processes.running(["--version"], Path("log"), 1) as process:
+    process.join()
+"""
+    subprocess.run([sys.executable, "-P", "-c", script], cwd=tmp_path, check=True)
+    assert (tmp_path / "log").read_text().startswith("datavector ")
