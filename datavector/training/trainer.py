@@ -358,6 +358,8 @@ class _Trainer:
         """Load the matching checkpoint, if there is one."""
         checkpoint = _load_checkpoint(self.run, self.checkpoint_key)
         if checkpoint is None:
+            if (self.run.folder / CHECKPOINT_FILE).exists():  # Another run's must not stay beside this run's weights.
+                self.checkpoint_time = -math.inf
             return
         _load_partial_state(self.model, checkpoint["network"])  # Frozen tensors are not saved.
         for group in checkpoint["optimizer"]["param_groups"]:

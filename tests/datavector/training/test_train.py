@@ -121,6 +121,16 @@ def test_large_network_is_checkpointed_by_time_and_when_stopped(
     assert resumed.weights.read_bytes() == whole.weights.read_bytes()
 
 
+def test_first_epoch_of_large_network_replaces_another_runs_checkpoint(base, train_set, val_set, tmp_path, monkeypatch):
+    monkeypatch.setattr(trainer, "LARGE_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr(trainer, "LARGE_CHECKPOINT_INTERVAL_SECONDS", 1e9)
+    path = tmp_path / training.CHECKPOINT_FILE
+    torch.save({"key": "another run", "progress": {"best": 0}}, path)
+    keys = []
+    train(base, train_set, val_set, ONE_EPOCH, tmp_path, on_epoch=lambda _: keys.append(torch.load(path)["key"]))
+    assert keys[0] != "another run"
+
+
 def test_checkpoint_and_weights_files_have_mode_0600(base, train_set, val_set, tmp_path, reference_result):
     stop = threading.Event()
     with pytest.raises(Interrupted):
