@@ -37,6 +37,8 @@ def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -
 
 def _is_written(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> bool:
     try:
+        if path.stat().st_mode & 0o077:  # others may read it, as after a volume's fsGroup was applied
+            return False
         with open_vector(path, base) as file:
             pairs = zip(file.layout.tensors, _weight_deltas(base, tuned), strict=True)
             return all(file.read(spec.name).tobytes() == delta.tobytes() for spec, delta in pairs)

@@ -123,3 +123,13 @@ def test_images_of_suppressed_class_do_not_change_vector(without_reference, tmp_
     assert (first.class_counts[2] == 0) == is_suppressed
     assert (first.sha256 == second.sha256) == is_suppressed
     assert ("not training on bright" in capsys.readouterr().out) == is_suppressed
+
+
+def test_restart_rewrites_an_unchanged_vector_only_to_make_it_private(with_reference, tmp_path):
+    vector = train_hospital(tmp_path, with_reference)[0].state.vector
+    inode = vector.stat().st_ino
+    train_hospital(tmp_path, with_reference)
+    assert vector.stat().st_ino == inode
+    vector.chmod(0o660)
+    train_hospital(tmp_path, with_reference)
+    assert vector.stat().st_mode & 0o777 == 0o600
