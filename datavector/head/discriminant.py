@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from datavector.head.linear import LinearHead
-from datavector.head.ridge import TINY, FeatureStatistics, class_means, within_covariance
+from datavector.head.ridge import TINY, FeatureStatistics, class_means, logit_variance, within_covariance
 
 SHRINKAGE = 0.1  # the weight of the covariance's isotropic part
 
@@ -32,7 +32,8 @@ def average_with_discriminant(ridge: LinearHead, statistics: FeatureStatistics) 
     bias = centroid_logits - centroid_logits.mean() - weight @ centroid
 
     covariance = within + centred_means.T @ centred_means / len(means)
-    ridge_variance, variance = (np.sum(rows @ covariance * rows) for rows in (ridge.weight[observed], weight))
+    ridge_variance = logit_variance(ridge.weight[observed].astype(np.float64), covariance)
+    variance = logit_variance(weight, covariance)
     if not (np.trace(within) > 0 and min(ridge_variance, variance) > TINY):
         return ridge
     scale = np.sqrt(ridge_variance / variance)

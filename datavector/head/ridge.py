@@ -296,8 +296,8 @@ def solve_ridge_head(
     solution *= num_observed * _least_squares_scale(solution, cross_covariance, covariance)
 
     # Unobserved classes: the prior's rows, at the scale of the solution.
-    prior_variance = _logit_variance(centred_prior[observed], covariance)
-    solution_variance = _logit_variance(solution, covariance)
+    prior_variance = logit_variance(centred_prior[observed], covariance)
+    solution_variance = logit_variance(solution, covariance)
     scale = np.sqrt(solution_variance / prior_variance) if prior_variance > 0 else 1.0
     full_weight = scale * centred_prior
     full_weight[observed] = solution
@@ -338,10 +338,10 @@ def _balanced_moments(
 
 def _least_squares_scale(weight: DoubleArray, cross_covariance: DoubleArray, covariance: DoubleArray) -> float:
     """Return the factor with which the weight's logits best fit the one-hot labels, or 0 if they are constant."""
-    variance = _logit_variance(weight, covariance)
+    variance = logit_variance(weight, covariance)
     return float(np.sum(weight * cross_covariance) / variance) if variance > 0 else 0.0
 
 
-def _logit_variance(weight: DoubleArray, covariance: DoubleArray) -> float:
+def logit_variance(weight: DoubleArray, covariance: DoubleArray) -> float:
     """Return the variance of the logits, summed over classes: trace(W C Wᵀ)."""
     return float(np.sum((weight @ covariance) * weight))
