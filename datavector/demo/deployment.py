@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -15,7 +14,7 @@ from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from aggregator.store.inbox import Inbox
-from datavector.demo.processes import running
+from datavector.demo.processes import Process, running
 from datavector.errors import DataError, DataVectorError, NotReady
 from datavector.utils.cpu_memory import available_cores
 
@@ -90,7 +89,7 @@ class LocalDeployment:
         for first in range(0, len(hospitals), MAX_CONCURRENT_AGENTS):
             self._run_concurrently(hospitals[first : first + MAX_CONCURRENT_AGENTS], command)
 
-    def start(self, hospital: str, command: Sequence[str], threads: int) -> AbstractContextManager[BaseProcess]:
+    def start(self, hospital: str, command: Sequence[str], threads: int) -> AbstractContextManager[Process]:
         """Run a hospital's `datavector` command while the block runs."""
         config = self.folder / hospital / "agent.toml"
         return running([*command, "--config", str(config)], self.log(hospital), threads)
@@ -220,7 +219,7 @@ def write_toml(path: Path, content: Mapping[str, Any]) -> None:
     path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
-def _wait_for_address(process: BaseProcess, log: Path) -> str:
+def _wait_for_address(process: Process, log: Path) -> str:
     deadline = time.monotonic() + MAX_START_SECONDS
     while time.monotonic() < deadline and process.is_alive():
         for line in log.read_text(encoding="utf-8").splitlines():

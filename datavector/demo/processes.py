@@ -26,6 +26,8 @@ PROGRAM: Sequence[str] = ("datavector",)  # a module and its first arguments
 PRELOADED_MODULES = ["torchvision.models", "cryptography.x509", "grpc", "jinja2", "onnx", "pydantic.main", "typer"]
 USES_FORK_SERVER = sys.platform == "linux"
 
+Process = BaseProcess
+
 
 def start_fork_server() -> None:
     """Let the server import in the background. Without this call, each process imports for itself."""
@@ -41,7 +43,7 @@ def start_fork_server() -> None:
 
 
 @contextmanager
-def running(arguments: Sequence[str], log: Path, threads: int) -> Iterator[BaseProcess]:
+def running(arguments: Sequence[str], log: Path, threads: int) -> Iterator[Process]:
     """Run a command while the block runs, and stop it afterwards. Its output is appended to `log`."""
     context = multiprocessing.get_context("forkserver") if USES_FORK_SERVER else multiprocessing.get_context("spawn")
     process = context.Process(target=_run, args=([*PROGRAM, *arguments], log, threads))

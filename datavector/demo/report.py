@@ -58,10 +58,13 @@ def compare_models(
             return evaluator.row(kind, name, evaluator.test_logits(weights))
 
         # Much of the control's merge uses one core, so a CPU evaluates the other models meanwhile.
-        with ThreadPoolExecutor(1) as pool:
+        pool = ThreadPoolExecutor(1)
+        try:
             evaluations = pool.map(evaluate, models) if evaluator.device.type == "cpu" else map(evaluate, models)
             control = Experiment(federation).run([RowKind.ZERO])
             rows = [*evaluations]
+        finally:
+            pool.shutdown(cancel_futures=True)  # or Ctrl-C would wait for every model
     return evaluator.result([*rows, *control.rows], control.notes)
 
 

@@ -58,9 +58,7 @@ def test_child_python_omits_safe_path_flag_in_a_source_checkout(monkeypatch: pyt
 
 
 def test_only_child_python_module_starts_interpreters_without_safe_path_flag():
-    unsafe = re.compile(
-        r'sys\.executable(?!, "-P")|multiprocessing(?!\.process import BaseProcess)|ProcessPoolExecutor'
-    )
+    unsafe = re.compile(r'sys\.executable(?!, "-P")|multiprocessing|ProcessPoolExecutor')
     sources = [path for package in ("agent", "aggregator", "datavector") for path in (ROOT / package).rglob("*.py")]
     starters = {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))}
     assert starters == {"child_python.py", "processes.py"}  # the next test covers the demo's
