@@ -56,6 +56,7 @@ from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation
 from datavector.training.head_init import RIDGE_PENALTY
 
+DINOV2_ATTACKS = ("layers", "pool", "gradients", "joiner")
 RETRAINING_SEED_OFFSET = 1000
 STRONG_PENALTY = 30.0  # a second guess of the initial head, near the class means
 PROBE_PENALTY = 3.0  # of the ridge heads that the attacker fits
@@ -155,8 +156,6 @@ def _disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dic
 
 def _head_attacks(target: Target, vectors: Mapping[Path, float]) -> list[HeadAttack]:
     base = target.federation.base
-    if base.architecture not in DINOV2_CONFIGS or not base.recipe.mode.is_full_fine_tuning:
-        raise SystemExit("this attack needs a fully fine-tuned DINOv2: name others in --attacks")
     span = output_span(base, vectors)
     counts = np.array(target.federation.hospitals[target.name].class_counts, dtype=np.float64)
     prior = _read_head(base, base.path / BASE_WEIGHTS_FILE).weight.astype(np.float64)
@@ -359,9 +358,14 @@ def _write_combination(target: Target, start: Path, coefficients: Mapping[Path, 
 
 
 def print_attacks(target: Target, recipe: str, attacks: Iterable[str]) -> None:
-    classes = target.federation.base.classes
+    base = target.federation.base
+    classes = base.classes
+    is_fully_tuned_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.mode.is_full_fine_tuning
     rows = {}
     for attack in attacks:
+        if attack in DINOV2_ATTACKS and not is_fully_tuned_dinov2:
+            print(f"skipped: the attack {attack} needs a fully fine-tuned DINOv2")
+            continue
         for title, result, control in ATTACKS[attack](target):
             figures = [result.true_positive_rate, control.overall.value, control.true_positive_rate]
             figures += [result.by_class.get(label, np.nan) for label in range(len(classes))]
