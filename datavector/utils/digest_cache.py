@@ -19,7 +19,7 @@ class _Entry:
 def cached_sha256(path: Path) -> str:
     """Return a file's SHA-256, which is computed again whenever the file was written or replaced.
 
-    Silent damage by the disk goes unnoticed, so use this to announce or sign a digest, and `sha256_file` to verify one.
+    Silent damage by the disk goes unnoticed, so whoever uses the content must verify it with `sha256_file`.
     """
     stat = path.stat()
     if stat.st_size < IO_BLOCK_BYTES:  # a small file may be written twice within a tick of the file system's clock
