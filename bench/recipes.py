@@ -25,7 +25,6 @@ from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation, Generation
 from datavector.simulation.metrics import METRICS, Bootstrap, bootstrap
 from datavector.simulation.results import format_difference, format_estimate
-from datavector.training import head_init
 from datavector.training.head_init import Probe
 from datavector.utils.console import ProgressCallback
 
@@ -49,7 +48,7 @@ class OtherHeadFederation(Federation):
                 head = self.initial_head(LinearHead.read(file, base), features, probe)
             return {key: np.float32(base.recipe.head_scale) * tensor for key, tensor in head.tensors(base).items()}
 
-        with patch.object(head_init, "solve_initial_head", solve):
+        with patch("datavector.training.train.solve_initial_head", solve):
             return super().train(name, previous, on_step)
 
 

@@ -13,11 +13,11 @@ from itertools import compress
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import nn
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
-from datavector.backbones.factory import build_model
 from datavector.case_pooling import CaseSizes
 from datavector.errors import Interrupted
 from datavector.head.linear import LinearHead
@@ -55,35 +55,34 @@ class Probe:
         return cls(image_indices, labels[is_drawn], tuple(compress(case_sizes, is_drawn)))
 
 
-def fit_initial_head(
+def embed_probe(
+    model: nn.Module,
     base: BaseModel,
     images: torch.Tensor,
     probe: Probe,
     device: torch.device,
     *,
     dtype: torch.dtype,
-    on_step: ProgressCallback,
+    on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event,
-) -> dict[str, torch.Tensor]:
-    """Fit the head on the probe's part of a hospital's images, and return its tensors by name.
+) -> FloatArray:
+    """Return the features of the probe's part of a hospital's images.
 
     Args:
         images: uint8 `(num_images, 3, size, size)`.
         dtype: Type of the forward passes.
         on_step: Called with the completed and the total number of batches.
     """
-    model = build_model(base)
     indices = probe.image_indices
     batch_size = inference_batch_size(device)
     batches = [indices[start : start + batch_size] for start in range(0, len(indices), batch_size)]
     features = [torch.empty((0, base.features))]
     for step, batch in enumerate(batches, start=1):
         if stop.is_set():
-            raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
+            raise Interrupted("training stopped while fitting the head", remedy=RESUME_REMEDY)
         features.append(run_inference(model, base, images[batch], device=device, dtype=dtype).features)
         on_step(step, len(batches))
-    head = solve_initial_head(base, torch.cat(features).numpy(), probe)
-    return {name: torch.from_numpy(tensor) for name, tensor in head.items()}
+    return torch.cat(features).numpy()
 
 
 def solve_initial_head(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:

@@ -15,20 +15,23 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model, load_weights
 from datavector.case_pooling import CaseSizes
 from datavector.data import DecodedImages
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
+from datavector.head.linear import LinearHead
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, with_cached_activations
 from datavector.training.device import choose_device, count_processes, release_gpu_memory, translate_device_errors
 from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
 from datavector.training.distributed import fit_distributed
-from datavector.training.head_init import Probe, fit_initial_head
+from datavector.training.head_init import RIDGE_PENALTY, Probe, embed_probe, solve_initial_head
 from datavector.training.inference import recompute_batchnorm_statistics, run_inference
 from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
@@ -142,7 +145,7 @@ def train(
         state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)
     else:
         state = fit(run, checkpoint_key, DistributedContext(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
-    return _finalize(run, fingerprint, state, device)
+    return _finalize(run, fingerprint, state, device, stop)
 
 
 def _resolve_settings(
@@ -192,19 +195,25 @@ def _precompute(
         probe = Probe.draw(run.labels.numpy(), run.case_sizes)
         num_batches = count_batches(len(probe.image_indices), device)
         dtype = feature_dtype(device, run.base, run.settings.precision)
-        head = fit_initial_head(run.base, run.images, probe, device, dtype=dtype, on_step=on_batch, stop=stop)
-        run = replace(run, initial_head=head)
+        model = build_model(run.base)
+        features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, on_step=on_batch, stop=stop)
+        run = replace(run, initial_head=_to_torch(solve_initial_head(run.base, features, probe)))
     return run, on_train_step
 
 
-def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device) -> TrainResult:
-    """Recompute the BatchNorm statistics of the best epoch, write the result, and delete the checkpoint and cache."""
+def _finalize(
+    run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device, stop: threading.Event
+) -> TrainResult:
+    """Complete the model of the best epoch, write the result, and delete the checkpoint and cache."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
     model = build_model(run.base).to(device)
     load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
     recompute_batchnorm_statistics(model, run.base, run.images, device=device)
+    refits_head = run.base.recipe.mode is Mode.LOW_RANK_HEAD and run.base.keeps_heads_local and run.base.start is None
+    if refits_head:
+        _refit_own_head(model, run, device, stop)
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
-    if run.base.batchnorm_layers:
+    if run.base.batchnorm_layers or refits_head:
         write_weights(weights_path, run.base, model)
     else:
         link_or_copy(run.folder / BEST_WEIGHTS_FILE, weights_path)
@@ -228,6 +237,23 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
     ):
         path.unlink(missing_ok=True)
     return _parse_result(weights_path, record)
+
+
+def _refit_own_head(model: nn.Module, run: TrainingRun, device: torch.device, stop: threading.Event) -> None:
+    """Refit the trained head in all dimensions. It stays at the hospital, and no longer shapes the vector.
+
+    A low-rank head would weaken the hospital's own model, and so flatter every release that is compared with it.
+    """
+    probe = Probe.draw(run.labels.numpy(), run.case_sizes)
+    dtype = feature_dtype(device, run.base, run.settings.precision)
+    features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, stop=stop)
+    with run.base.open_weights(run.folder / BEST_WEIGHTS_FILE) as file:
+        head = LinearHead.read(file, run.base).fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY)
+    model.load_state_dict(_to_torch(head.tensors(run.base)), strict=False)
+
+
+def _to_torch(tensors: Mapping[str, FloatArray]) -> dict[str, torch.Tensor]:
+    return {name: torch.from_numpy(tensor) for name, tensor in tensors.items()}
 
 
 def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> TrainResult | None:

@@ -2,12 +2,16 @@
 
 import json
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
+from datavector.artifacts.local_layers import read_local_layers, write_vector_for_upload
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.training.head_init import Probe, solve_initial_head
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
 from datavector.training.warm_start import LabelledSplit, warm_start_base
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
@@ -49,3 +53,18 @@ def test_initial_head_separates_classes_and_only_the_older_mode_uses_minor_compo
     np.testing.assert_array_equal((features @ weight.T + bias).argmax(axis=1), labels)
     minor = np.linalg.svd(features - features.mean(axis=0))[2][INITIAL_HEAD_DIMENSIONS:]
     assert (np.linalg.norm(weight @ minor.T) < 1e-4 * np.linalg.norm(weight)) == (mode is Mode.LOW_RANK_HEAD)
+
+
+def test_refit_of_own_head_changes_the_local_model_and_not_the_vector(create, tmp_path):
+    base = create()
+
+    def train_vector(name):
+        result = train(base, noisy_colours(48, 2, 42), None, TrainSettings(epochs=1), tmp_path / name)
+        vector = tmp_path / f"{name}.safetensors"
+        return write_vector_for_upload(vector, base, result.tensors(base)), read_local_layers(vector, base)
+
+    digest, layers = train_vector("refitted")
+    with patch("datavector.training.train._refit_own_head"):
+        control_digest, control_layers = train_vector("control")
+    assert digest == control_digest
+    assert {name for name in layers if not np.array_equal(layers[name], control_layers[name])} == {*base.head_tensors}
