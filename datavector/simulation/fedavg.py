@@ -102,7 +102,9 @@ class FedAvg:
             **shared, round_index=round_ - 1, rounds=self.rounds, steps_per_round=self.steps_per_round(name)
         )
         is_first = round_ == 1
-        base = self.federation.base if is_first else self.federation.base.starting_from(self.weights(round_ - 1))
+        base = self.federation.baseline_base
+        if not is_first:
+            base = base.starting_from(self.weights(round_ - 1))
         folder = self.folder / "clients" / f"{name}.{round_}"
         with prefix_data_errors(name):
             return train(

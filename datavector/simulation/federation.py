@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.training_recipe import Mode
 from datavector.artifacts.vector import write_vector
 from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
@@ -128,6 +129,13 @@ class Federation:
     def total_epochs(self) -> int:
         """The epochs of all generations together, which the baselines get too."""
         return (self.last_generation + 1) * self.settings.training.with_recipe_defaults(self.base.recipe).epochs
+
+    @property
+    def baseline_base(self) -> BaseModel:
+        """The base model for FedAvg and pooled training. They share their heads, so a low rank would hide nothing."""
+        if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
+            return self.base
+        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.LOCAL_HEAD))
 
     # --- Hospitals
 

@@ -69,7 +69,7 @@ class PooledTraining:
 
     def _base(self) -> BaseModel:
         """The model that is trained: the base model, with the epochs and minimum steps of all generations."""
-        base = self.federation.base
+        base = self.federation.baseline_base
         min_steps = min((self.federation.last_generation + 1) * base.recipe.min_steps, MIN_STEPS_LIMIT)
         return replace(base, recipe=replace(base.recipe, epochs=self.federation.total_epochs, min_steps=min_steps))
 

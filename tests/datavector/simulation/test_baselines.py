@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from datavector.artifacts.training_recipe import Mode
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.simulation import fedavg
 from datavector.simulation.curves import load_curve
@@ -139,3 +140,14 @@ def test_pooled_training_has_the_epochs_of_all_generations_and_a_refitted_head(f
     logits = federation.evaluator.outputs(pooled.weights, images).logits.numpy()
     assert logits.mean(axis=0) == pytest.approx(0, abs=1e-4)  # a ridge head is centred on the balanced classes
     assert np.mean(logits.argmax(axis=1) == images.labels.numpy()) > 0.9
+
+
+def test_baselines_are_not_weakened_by_a_low_rank_head(federation, tmp_path):
+    def train_baselines(mode):
+        base = replace(federation.base, recipe=replace(federation.base.recipe, mode=mode))
+        variant = replace(federation, base=base, folder=tmp_path / mode)
+        pooled = PooledTraining(variant)
+        pooled.run()
+        return pooled.weights.read_bytes(), FedAvg(variant, FedAvgOptions(rounds=1)).run().read_bytes()
+
+    assert train_baselines(Mode.LOW_RANK_HEAD) == train_baselines(Mode.LOCAL_HEAD)
