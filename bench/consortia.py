@@ -202,7 +202,7 @@ CONSORTIA = {
     "skin": SKIN,
     "brain-16-hospitals": replace(BRAIN, hospitals=16),
     "brain-100-images": replace(BRAIN, max_images=100),
-    "knee-sizes": replace(KNEE, sizes={"large": 900, "medium": 300, "small": 150}),
+    "knee-sizes": replace(KNEE, sizes={"large": 758, "medium": 254, "small": 122}),
     "knee-224px": replace(KNEE, network={**KNEE.network, "size": 224}),
     "small-brain": SMALL_BRAIN,
     "small-skin": SMALL_SKIN,
