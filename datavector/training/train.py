@@ -109,7 +109,8 @@ def train(
         stop: When set, training stops before the next step.
 
     Raises:
-        Interrupted: `stop` was set. The same call resumes at the same step.
+        Interrupted: `stop` was set. The same call resumes at the same step, or from the last checkpoint if the
+            trained head was being refitted.
         GpuBusy: The same call resumes from the last checkpoint.
     """
     if len(train_set) < 2:
@@ -242,7 +243,7 @@ def _finalize(
 def _refit_own_head(model: nn.Module, run: TrainingRun, device: torch.device, stop: threading.Event) -> None:
     """Refit the trained head in all dimensions. It stays at the hospital, and no longer shapes the vector.
 
-    A low-rank head would weaken the hospital's own model, and so flatter every release that is compared with it.
+    Releases are compared with this model. It can still be weaker than one that started from a head in all dimensions.
     """
     probe = Probe.draw(run.labels.numpy(), run.case_sizes)
     dtype = feature_dtype(device, run.base, run.settings.precision)
