@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD, degrees_of_freedom, missing_statistics_reason
-from aggregator.pipeline.reference_set import ReferenceSet
+from aggregator.pipeline.reference_set import ReferenceSet, embed_for_screening
 from aggregator.pipeline.screening import find_contradicting_hospitals
 from aggregator.pipeline.untrained_classes import find_untrained, suppress
 from aggregator.resources.version import HeadReport
@@ -360,10 +360,8 @@ def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
 def evaluate_start_model(base: BaseModel) -> EvaluationResults:
     """Evaluate the model that training started from, for screening. There must be a reference set."""
     weights = base.start or base.path / BASE_WEIGHTS_FILE
-    reference = ReferenceSet.load(base, weights)
-    assert reference  # noqa: S101
     with base.open_weights(weights) as file:
-        return reference.for_screening(base.recipe).evaluate(LinearHead.read(file, base))
+        return embed_for_screening(base, weights).evaluate(LinearHead.read(file, base))
 
 
 def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[LinearHead]:

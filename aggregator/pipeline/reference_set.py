@@ -41,6 +41,12 @@ class ReferenceSplit:
     case_sizes: NDArray[np.int64]
     classes: Classes
 
+    @classmethod
+    def embed(cls, base: BaseModel, weights: Path, reference: ReferenceImages) -> ReferenceSplit:
+        """Run a backbone on reference images. If the base model caches activations, these must be all of them."""
+        features = extract_features(base, weights, _backbone_inputs(base, reference))
+        return cls(features, reference.labels, reference.sizes, base.classes)
+
     def subset(self, mask: NDArray[np.bool_]) -> ReferenceSplit:
         """Return the samples that `mask` selects."""
         if not len(self.case_sizes):
@@ -100,8 +106,7 @@ class ReferenceSet(NamedTuple):
         reference = load_reference(base)
         if reference is None:
             return None
-        features = extract_features(base, weights, _backbone_inputs(base, reference))
-        full = ReferenceSplit(features, reference.labels, reference.sizes, base.classes)
+        full = ReferenceSplit.embed(base, weights, reference)
         return cls(full, full.subset(~reference.held_out), full.subset(reference.held_out))
 
     def for_screening(self, recipe: Recipe) -> ReferenceSplit:
@@ -111,6 +116,15 @@ class ReferenceSet(NamedTuple):
         would seem far better than any honest merged model.
         """
         return self.held_out if recipe.mode.is_full_fine_tuning else self.full
+
+
+def embed_for_screening(base: BaseModel, weights: Path) -> ReferenceSplit:
+    """Embed only the samples of `ReferenceSet.for_screening`. There must be a reference set."""
+    reference = load_reference(base)
+    assert reference  # noqa: S101
+    if base.recipe.mode.is_full_fine_tuning:
+        reference = reference.subset(np.flatnonzero(reference.held_out))
+    return ReferenceSplit.embed(base, weights, reference)
 
 
 def _backbone_inputs(base: BaseModel, reference: ReferenceImages) -> BackboneInput:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from aggregator.pipeline.head_refit import HeadRefit, MergedModel, fit_head
+from aggregator.pipeline import reference_set
+from aggregator.pipeline.head_refit import HeadRefit, MergedModel, evaluate_start_model, fit_head
 from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
 from aggregator.pipeline.untrained_classes import suppress
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
@@ -70,6 +72,17 @@ def test_class_missing_from_reference_set_has_varying_logit_and_is_never_predict
     logits = suppress(merged.fit_provisional_head()[0], ["missing"]).logits(features)
     assert logits.std(axis=0).min() > 0.01
     assert set(logits.argmax(axis=1)) == {0, 2}
+
+
+def test_screening_embeds_only_the_held_out_images_for_the_start_model(base, monkeypatch):
+    weights = base.path / BASE_WEIGHTS_FILE
+    held_out = ReferenceSet.load(base, weights).held_out
+    with base.open_weights(weights) as file:
+        expected = held_out.evaluate(LinearHead.read(file, base))
+    embed = Mock(wraps=extract_features)
+    monkeypatch.setattr(reference_set, "extract_features", embed)
+    np.testing.assert_array_equal(evaluate_start_model(base).confusion, expected.confusion)
+    assert [len(call.args[2]) for call in embed.call_args_list] == [len(held_out.labels)]
 
 
 def test_small_hospital_does_not_reduce_projection_dimensions(base):
