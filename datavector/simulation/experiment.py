@@ -206,9 +206,12 @@ class Experiment:
         visit_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
         if RowKind.BASE in kinds:
             yield replace(self._evaluation(RowKind.BASE, BASE, self._base_model), uploads=lambda: NO_UPLOADS)
-        if set(kinds) & {RowKind.ALONE, RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM}:
+        needs_vectors = bool(set(kinds) & {RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM})
+        if needs_vectors:
             yield from (self._training(name, 0) for name in federation.hospitals)
         for name in federation.hospitals if RowKind.ALONE in kinds else ():
+            if not (needs_vectors and federation.alone is federation):
+                yield self._training_alone(name)
             step = self._evaluation(RowKind.ALONE, alone_name(name), partial(self._local_model, name))
             yield replace(step, label=alone_name(self._title(name)), hospital=name, uploads=lambda: NO_UPLOADS)
         if RowKind.FIRST in kinds:
@@ -250,6 +253,12 @@ class Experiment:
         cost = _training_cost(federation, federation.hospitals[name])
         curve = federation.curve_path(name, generation)
         return Step(label, cost, federation.vector_path(name, generation), run, curves=[curve])
+
+    def _training_alone(self, name: str) -> Step:
+        alone = self.federation.alone
+        cost = _training_cost(alone, alone.hospitals[name])
+        label = f"Training: {alone_name(self._title(name))}"
+        return Step(label, cost, alone.vector_path(name), partial(alone.train, name, None))
 
     def _fedavg_steps(self) -> Iterator[Step]:
         fedavg = FedAvg(self.federation, self.fedavg_options)
@@ -308,7 +317,8 @@ class Experiment:
         return base.path / BASE_WEIGHTS_FILE, notes
 
     def _local_model(self, name: str) -> WeightsWithNotes:
-        return self.federation.local_model(self.federation.train(name)), []
+        alone = self.federation.alone
+        return alone.local_model(alone.train(name)), []
 
     def _first_release(self) -> WeightsWithNotes:
         generation = self.generation(0)

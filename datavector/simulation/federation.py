@@ -132,10 +132,16 @@ class Federation:
 
     @property
     def baseline_base(self) -> BaseModel:
-        """The base model for FedAvg and pooled training. They share their heads, so a low rank would hide nothing."""
+        """The base model of the baselines. A low-rank initial head would weaken them, and hide nothing."""
         if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
             return self.base
         return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.LOCAL_HEAD))
+
+    @property
+    def alone(self) -> Federation:
+        """The same hospitals, training for themselves. Unless the recipes differ, these are their first trainings."""
+        base = self.baseline_base
+        return self if base is self.base else replace(self, base=base, folder=self.folder / "alone")
 
     # --- Hospitals
 

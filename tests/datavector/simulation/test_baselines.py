@@ -1,4 +1,4 @@
-"""FedAvg and pooled training: their budgets, their aggregation and their heads."""
+"""Hospitals alone, FedAvg and pooled training: their budgets, their aggregation and their heads."""
 
 from dataclasses import replace
 
@@ -11,10 +11,11 @@ from datavector.data import ImageDataset, ManifestOptions
 from datavector.simulation import fedavg
 from datavector.simulation.curves import load_curve
 from datavector.simulation.evaluator import Evaluator
+from datavector.simulation.experiment import Experiment
 from datavector.simulation.fedavg import FedAvg, average_weights
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital
-from datavector.simulation.options import FedAvgOptions, PolicyOptions, load_agent_settings
+from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
 from datavector.simulation.pooled import PooledTraining
 from datavector.training.lr_schedule import BatchSchedule, warmup_cosine_lr
 from datavector.training.settings import RoundSettings, TrainSettings
@@ -148,6 +149,9 @@ def test_baselines_are_not_weakened_by_a_low_rank_head(federation, tmp_path):
         variant = replace(federation, base=base, folder=tmp_path / mode)
         pooled = PooledTraining(variant)
         pooled.run()
-        return pooled.weights.read_bytes(), FedAvg(variant, FedAvgOptions(rounds=1)).run().read_bytes()
+        Experiment(variant).run([RowKind.ALONE])
+        logits = [path.read_bytes() for path in sorted(variant.folder.glob("logits/* alone.npy"))]
+        assert len(logits) == len(SIZES)
+        return logits, pooled.weights.read_bytes(), FedAvg(variant, FedAvgOptions(rounds=1)).run().read_bytes()
 
     assert train_baselines(Mode.LOW_RANK_HEAD) == train_baselines(Mode.LOCAL_HEAD)
