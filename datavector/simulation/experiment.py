@@ -206,11 +206,14 @@ class Experiment:
         visit_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
         if RowKind.BASE in kinds:
             yield replace(self._evaluation(RowKind.BASE, BASE, self._base_model), uploads=lambda: NO_UPLOADS)
-        needs_vectors = bool(set(kinds) & {RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM})
-        if needs_vectors:
+        trains_alone_separately = federation.alone is not federation
+        rows_from_vectors = {RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM}
+        if not trains_alone_separately:
+            rows_from_vectors.add(RowKind.ALONE)
+        if set(kinds) & rows_from_vectors:
             yield from (self._training(name, 0) for name in federation.hospitals)
         for name in federation.hospitals if RowKind.ALONE in kinds else ():
-            if not (needs_vectors and federation.alone is federation):
+            if trains_alone_separately:
                 yield self._training_alone(name)
             step = self._evaluation(RowKind.ALONE, alone_name(name), partial(self._local_model, name))
             yield replace(step, label=alone_name(self._title(name)), hospital=name, uploads=lambda: NO_UPLOADS)

@@ -127,7 +127,7 @@ class Federation:
 
     @property
     def total_epochs(self) -> int:
-        """The epochs of all generations together, which the baselines get too."""
+        """The epochs of all generations together, which FedAvg and pooled training get too."""
         return (self.last_generation + 1) * self.settings.training.with_recipe_defaults(self.base.recipe).epochs
 
     @property
