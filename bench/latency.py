@@ -31,7 +31,7 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 HOSPITALS = ("east", "north", "south", "west")
 REFERENCE_IMAGES = 120
 HOSPITAL_IMAGES = 100
-QUIET_SECONDS = 1.0  # the aggregator waits this long for more vectors, so that it does not merge the first two alone
+QUIET_SECONDS = 5.0  # longer than an upload takes, so that the aggregator does not merge the first two vectors alone
 REPEATS = 3
 
 

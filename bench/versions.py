@@ -21,11 +21,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from bench.cli import create_parser
+from bench.latency import QUIET_SECONDS
 from bench.tables import print_table
 
 ROOT = Path(__file__).parent.parent
 SAMPLING_SECONDS = 1.0
 SECTOR_BYTES = 512
+LATENCY = f"from bench import latency; latency.QUIET_SECONDS = {QUIET_SECONDS}; latency.main()"  # the same for both
 
 
 def main() -> None:
@@ -44,7 +46,7 @@ def main() -> None:
             rows[f"This checkout, seed {seed}"] = [f"{value:.1f} ({value / before:.2f})" for value, before in pairs]
         print_table("The demo", ("Seconds", "Written, GB", "Peak memory, GB"), rows)
         for title, checkout in ((arguments.commit, other), ("This checkout", ROOT)):
-            print(f"\n{title}:\n{_run(checkout, sys.executable, '-m', 'bench.latency').decode()}", flush=True)
+            print(f"\n{title}:\n{_run(checkout, sys.executable, '-c', LATENCY).decode()}", flush=True)
 
 
 def measure_demo(checkout: Path, seed: int) -> tuple[float, float, float]:
