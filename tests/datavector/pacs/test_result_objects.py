@@ -17,8 +17,9 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
-from datavector.pacs.result_page import describe_thresholds
+from datavector.pacs.result_page import Block, _block_lines, describe_thresholds
 from datavector.release.predict import predict
+from datavector.release.prevalence import Prevalence
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.release.samples import CLASSES, INPUT
 
@@ -118,3 +119,16 @@ def test_result_objects_are_excluded_from_model_input(sample: SamplePrediction, 
     dataset = ImageDataset.from_case_files([folder], Classes(CLASSES, pictures=5))
     assert sorted(dataset.image_refs) == sorted(sample.images)
     assert dataset.case_notes == ["Left out: 2 model predictions."]
+
+
+@pytest.mark.parametrize("label", CLASSES[:2])
+def test_page_names_prediction_of_local_head(sample: SamplePrediction, label: str):
+    prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), "")
+
+    def page_text(**changes: Any) -> str:
+        prediction = prevalence.adjust({**sample.prediction, "unfamiliar": False, **changes})
+        return " ".join(part.text for line in _block_lines(Block(prediction, None, "")) for part in line)
+
+    local = {name: float(name == label) for name in CLASSES}
+    assert f"Adapted to this hospital's patients, the model predicts: {label}." in page_text(local_probabilities=local)
+    assert "Adapted" not in page_text()
