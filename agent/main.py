@@ -373,21 +373,27 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
     fetched = fetched_releases(agent.state)
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
+    trains = settings.accepts_retraining and agent.can_train
+    versions = {*fetched}
+    # Otherwise the poll could pass for that of `release fetch`, which confirms no restore. Bundles carry few versions.
+    if trains and not settings.offline_dir:
+        versions |= agent.state.local_head_versions()
     message = agent.client.begin_visit(
         policy,
-        fetched,
+        sorted(versions),
         as_guest=settings.visits.as_guest,
-        trains=settings.accepts_retraining and agent.can_train,
+        trains=trains,
         repeats_withdrawals=not settings.offline_dir,
     )
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
-    if set(poll.revoked) != agent.revoked:
-        agent.revoked = set(poll.revoked)
-        agent.metrics.revoked_releases.set(len(agent.revoked))
-        log_revoked(poll.revoked, fetched)
-        delete_local_heads(agent.state, poll.revoked)
+    delete_local_heads(agent.state, set(poll.revoked) - agent.revoked)
+    revoked_releases = fetched.keys() & poll.revoked
+    if revoked_releases != agent.revoked:
+        agent.revoked = revoked_releases
+        agent.metrics.revoked_releases.set(len(revoked_releases))
+        log_revoked(sorted(revoked_releases), fetched)
     ledger = agent.client.ledger
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):

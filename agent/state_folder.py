@@ -73,6 +73,10 @@ class StateFolder:
         """The file of a release's local head. The aggregator chooses the version, but not the folder."""
         return self.local_heads / f"{Path(version).name}.npz"
 
+    def local_head_versions(self) -> set[str]:
+        """The versions that have a local head."""
+        return {path.stem for path in self.local_heads.glob("*.npz")}
+
     def require_exists(self) -> None:
         """Raise UsageError if the folder is missing."""
         if not self.root.is_dir():

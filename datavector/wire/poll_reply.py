@@ -68,7 +68,7 @@ class PollReply:
         clipping_frame: for `from_frame_message`; None unless the aggregator sends a DP query.
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
-        revoked: the revoked or unknown versions among those that the hospital has fetched.
+        revoked: the revoked or unknown versions among those that the poll named.
         withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the aggregator
             does not say, as older ones do not; an empty set means that it knows of no withdrawal.
         poll_seconds: the time until the next poll.

@@ -351,3 +351,17 @@ def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
     south.client.withdraw("")
     until(lambda: poll_aggregator(north, base.name).revoked, "the revocation")
     assert not any(file.exists() for file in files)
+
+
+def test_local_head_of_a_release_that_was_never_fetched_is_revoked_without_alarm(receiver, contribute, base):
+    north, inputs, info = contribute("north")
+    south, _, _ = contribute("south")
+    head = north.state.local_head(receiver.release().name)
+    poll_releases(north, inputs, info, once=True)
+    poll_aggregator(north, base.name)
+    assert head.exists()
+
+    south.client.withdraw("")
+    until(lambda: poll_aggregator(north, base.name).revoked, "the revocation")
+    assert not head.exists()
+    assert not north.revoked
