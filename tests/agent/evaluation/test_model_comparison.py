@@ -190,6 +190,13 @@ def test_page_shows_models_subgroups_and_misclassified_images(tmp_path: Path):
     assert page.count("data:image/png;base64,") == 3
 
 
+@pytest.mark.parametrize("baseline", ["local", "base"])
+def test_page_warns_of_weak_own_model_only_if_there_is_one(tmp_path: Path, baseline: str):
+    make_comparison(release=confident_logits(87), **{baseline: confident_logits(60)}).write(tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text(encoding="utf-8")
+    assert ("may favour the release" in page) == (baseline == "local")
+
+
 def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     index = np.arange(90)
     labels = np.stack([index % 2, np.where(index < 30, index % 3 == 0, -1)], axis=1)
