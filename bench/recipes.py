@@ -66,7 +66,7 @@ class Variant:
 
     Attributes:
         rate_factor: on the learning rate.
-        retrainings: all trainings share the steps of the default's two.
+        retrainings: all trainings share the steps of the default's two; only roughly if epochs set their number.
         keeps_first_vectors: only the retraining differs.
     """
 
