@@ -375,7 +375,8 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and agent.can_train
     versions = {*fetched}
-    # Otherwise the poll could pass for that of `release fetch`, which confirms no restore. Bundles carry few versions.
+    # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
+    # In offline bundles, further versions could crowd out the fetched ones.
     if trains and not settings.offline_dir:
         versions |= agent.state.local_head_versions()
     message = agent.client.begin_visit(
