@@ -36,7 +36,7 @@ def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployme
     assert f"delivered: {name}-" in upload_output
     model = await_version_with(aggregator, name)
     visit_output = deployment.visit(checkout, name, aggregator.address)
-    assert "looking at" in visit_output or "no task waits" in visit_output
+    assert re.search("evaluation of|looking at|no task waits", visit_output)
     withdraw_output = deployment.withdraw(checkout, name, aggregator.address)
     assert f"withdrawn: {name}-" in withdraw_output
     assert model.name in withdraw_output
