@@ -19,10 +19,10 @@ from bench.datasets.builder import build
 from bench.datasets.chest import CHEST
 from bench.datasets.knee import KNEE
 from bench.datasets.repository import GITHUB
-from bench.datasets.skin import SKIN
+from bench.datasets.skin import SKIN, SKIN_224
 from datavector.errors import DataVectorError
 
-DATASETS = {dataset.name: dataset for dataset in (BRAIN, KNEE, SKIN, CHEST)}
+DATASETS = {dataset.name: dataset for dataset in (BRAIN, KNEE, SKIN, SKIN_224, CHEST)}
 
 
 def main(argv: Sequence[str] | None = None) -> int:

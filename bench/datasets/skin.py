@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from bench.datasets.dataset import MANIFEST, Dataset, Manifests, Sample
 from bench.datasets.repository import Repository, Source
@@ -80,3 +81,4 @@ SKIN = Dataset(
     longest_side=128,
     credits=CREDITS,
 )
+SKIN_224 = replace(SKIN, name="skin-sites-224", longest_side=224)  # the same images and splits, at the source's size

@@ -128,13 +128,15 @@ def mirrors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mirrors]:
     with pytest.MonkeyPatch.context() as patch:
         for variable, value in GIT_ENVIRONMENT.items():
             patch.setenv(variable, value)
-        for name, dataset in DATASETS.items():
+        for name in SOURCES:
+            dataset = DATASETS[name]
             sources = []
             for source, files in zip(dataset.sources, SOURCES[name](), strict=True):
                 commit(folder / source.name, {"README.md": b"not needed"})
                 sources.append(replace(source, commit=commit(folder / source.name, files)))
                 commit(folder / source.name, {next(iter(files)): b"changed later"})
             patch.setitem(DATASETS, name, replace(dataset, sources=sources))
+        patch.setitem(DATASETS, "skin-sites-224", replace(skin.SKIN_224, sources=DATASETS["skin-sites"].sources))
         patch.setitem(knee.PATIENTS_BY_SPLIT, "train", 15)
         patch.setattr(repository, "FILES_PER_FETCH", 20)
         yield Mirrors(folder)
@@ -194,6 +196,10 @@ def test_skin_has_one_image_per_lesion_and_a_reference_set_from_one_clinic(data:
         ("test", "vidir-modern"): 2,
     }
     assert {str(Path(row["file"]).parent) for row in rows if row["split"] == "val"} == {"rosendahl/mel", "rosendahl/nv"}
+
+
+def test_skin_has_the_same_manifest_at_both_sizes(data: Path):
+    assert read_rows(data / "skin-sites-224/manifest.csv") == read_rows(data / "skin-sites/manifest.csv")
 
 
 def test_chest_keeps_eight_findings_and_eight_images_of_one_detector(data: Path):
