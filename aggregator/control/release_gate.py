@@ -20,8 +20,8 @@ from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, at_threshold, auroc, operating_points
-from datavector.release.evaluation import pool_scores
+from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
+from datavector.release.evaluation import pool_scores, stratify_scores
 from datavector.utils.console import format_count, format_list
 
 ResultsByHospital = Mapping[str, EvaluationResults]
@@ -39,6 +39,10 @@ class _ClassScores(NamedTuple):
         scores = (self.results[name].scores for name in hospitals)
         histograms = [by_class[self.class_index] for by_class in scores if by_class is not None]
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
+
+    def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
+        """Return the scores at each of these hospitals, at least one of which must have histograms."""
+        return stratify_scores([self.results[name] for name in sorted(hospitals)])[self.class_index]
 
 
 def missing_thresholds_reason(
@@ -145,45 +149,53 @@ def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _Cl
     `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
     The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
     at the served version's screening (high-sensitivity) threshold, which clients have configured, or if there is none,
-    at the new version's.
+    at the new version's. The AUROC is that within hospitals.
     """
-    histograms = scores.histograms(scores.results)
+    if shortage := _describe_shortage(criterion, scores, scores.results):
+        return f"it was evaluated on {shortage}"
     served_pooled = pool_scores([*served.results.values()]) if served else None
-    if min(histograms.sum(axis=1)) < MIN_PATIENTS:
-        return f"it was evaluated on {_describe_too_few(histograms, criterion.label)}"
     served_points = operating_points(*served_pooled[served.class_index]) if served and served_pooled is not None else {}
-    threshold = (served_points or operating_points(*histograms))["screening"].threshold
+    threshold = (served_points or operating_points(*scores.histograms(scores.results)))["screening"].threshold
     metric_name = f"its {criterion.measure} for {criterion.label}"
+    scope = " within hospitals" if criterion.measure == "auroc" else ""
 
     if criterion.least is not None:
-        value = _compute_metric(criterion, histograms, threshold)
+        value = _compute_metric(criterion, scores, scores.results, threshold)
         if value < criterion.least:
-            return f"{metric_name} is {value:.3f}, but {criterion.least:g} is required"
+            return f"{metric_name} is {value:.3f}{scope}, but {criterion.least:g} is required"
     if criterion.most_below is None or served is None:
         return ""
 
     common_hospitals = scores.results.keys() & served.results.keys()
-    histograms = scores.histograms(common_hospitals)
-    served_histograms = served.histograms(common_hospitals)
-    if min(*histograms.sum(axis=1), *served_histograms.sum(axis=1)) < MIN_PATIENTS:
-        too_few = _describe_too_few(np.minimum(histograms, served_histograms), criterion.label)
-        return f"it can be compared with the served version on {too_few}"
-    value = _compute_metric(criterion, histograms, threshold)
-    served_value = _compute_metric(criterion, served_histograms, threshold)
+    for version_scores in (scores, served):
+        if shortage := _describe_shortage(criterion, version_scores, common_hospitals):
+            return f"it can be compared with the served version on {shortage}"
+    value = _compute_metric(criterion, scores, common_hospitals, threshold)
+    served_value = _compute_metric(criterion, served, common_hospitals, threshold)
     if served_value - value > criterion.most_below:
-        return f"{metric_name} is {value:.3f}, and that of the served version {served_value:.3f} at the same hospitals"
+        comparison = f"that of the served version {served_value:.3f} at the same hospitals"
+        return f"{metric_name} is {value:.3f}{scope}, and {comparison}"
     return ""
 
 
-def _describe_too_few(histograms: ScoreHistograms, label: str) -> str:
-    negatives, positives = histograms.sum(axis=1)
-    return f"only {positives} patients with {label} and {negatives} without it ({MIN_PATIENTS} of each are needed)"
+def _describe_shortage(criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str]) -> str:
+    """Describe the patients of these hospitals if they are too few for a criterion, or return an empty string."""
+    negatives, positives = scores.histograms(hospitals).sum(axis=1)
+    scope = ""
+    if criterion.measure == "auroc" and min(negatives, positives) >= MIN_PATIENTS:
+        negatives, positives = scores.stratified(hospitals).histograms.sum(axis=(0, 2))
+        scope = " at hospitals that have both"
+    if min(negatives, positives) >= MIN_PATIENTS:
+        return ""
+    patients = f"{positives:.0f} patients with {criterion.label} and {negatives:.0f} without it"
+    return f"only {patients}{scope} ({MIN_PATIENTS} of each are needed)"
 
 
-def _compute_metric(criterion: GateCriterion, histograms: ScoreHistograms, threshold: float) -> float:
-    negatives, positives = histograms
+def _compute_metric(
+    criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str], threshold: float
+) -> float:
     if criterion.measure == "auroc":
-        area = auroc(negatives, positives)
-        return area.value if area else 0.0
+        return scores.stratified(hospitals).area
+    negatives, positives = scores.histograms(hospitals)
     point = at_threshold(negatives, positives, threshold)
     return point.sensitivity.value if criterion.measure == "sensitivity" else point.specificity.value

@@ -110,7 +110,8 @@ class GenerationSettings(FrozenModel):
 class GateCriterion(FrozenModel):
     label: str = Field(min_length=1, description="Class of the base model, such as melanoma.")
     measure: Literal["sensitivity", "specificity", "auroc"] = Field(
-        description="Metric. Sensitivity and specificity are measured at the served version's screening threshold."
+        description="Metric. Sensitivity and specificity are measured at the served version's screening threshold. "
+        "The AUROC is that within hospitals: it ranks only pairs of one hospital's patients."
     )
     least: float | None = Field(default=None, ge=0, le=1, description="Minimum value of the metric.")
     most_below: float | None = Field(

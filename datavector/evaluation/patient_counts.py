@@ -24,8 +24,8 @@ from datavector.evaluation.score_noise import ScoreNoise
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
 MAX_SUBGROUPS = 16  # subgroups that a hospital may report
-# `capped_total` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink a
-# large one to its own size.
+# `capped_weights` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink
+# a large one to its own size.
 UNCAPPED_PATIENTS = 200
 MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
 RELIABILITY_GROUP_PATIENTS = 20  # in an uploaded reliability diagram, at least this many share one confidence
@@ -405,15 +405,24 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
     )
 
 
-def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
-    """Sum hospitals' tables, scaled so that no hospital dominates.
+def capped_weights(patients: ArrayLike) -> NDArray[np.float64]:
+    """Return the weight of a patient at each hospital, so that no hospital dominates.
 
     A hospital counts as at most as many patients as all others together, or UNCAPPED_PATIENTS if that is more.
+
+    Args:
+        patients: shape (hospitals,), or (hospitals, columns) to cap every column separately.
+    """
+    capped = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS))
+    return np.asarray(capped / np.maximum(patients, 1))
+
+
+def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
+    """Sum hospitals' tables, with `capped_weights`.
 
     Args:
         tables: confusion matrices or histograms, all of one shape.
         patients: the number of patients of each hospital.
     """
-    weights = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
-    summed: NDArray[np.float64] = np.tensordot(weights, np.array(tables), axes=1)
+    summed: NDArray[np.float64] = np.tensordot(capped_weights(patients), np.array(tables), axes=1)
     return summed

@@ -34,6 +34,9 @@ MIN_PATIENTS = 10  # a metric needs at least this many positives, and as many ne
 MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
 MAX_CALIBRATION_ERROR = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
 MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
+# Over 237 models and classes with 5 to 60 positives, 95% of the AUROC's intervals contained the true value, against 76
+# to 94% without smoothing.
+SMOOTHING_PATIENTS = 0.5
 _Z_95 = 1.96
 _STUDENT_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at 0.975, for 3 to 10 degrees of freedom
 
@@ -79,16 +82,90 @@ def quantize_scores(probabilities: ArrayLike) -> NDArray[np.float64]:
     return np.asarray(BIN_CENTRES[np.searchsorted(BIN_EDGES, probabilities, "right")])
 
 
-def auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> Estimate | None:
-    """Return the area under the ROC curve; None with fewer than MIN_PATIENTS positives or negatives."""
-    if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
+class StratifiedScores(NamedTuple):
+    """A class's scores at several hospitals, for an AUROC that ranks only pairs of one hospital's patients.
+
+    A pooled AUROC also ranks one hospital's positives against another's negatives. Where prevalences differ, that
+    rewards a model for recognising the hospital.
+
+    Attributes:
+        histograms: of the hospitals that have both negatives and positives, shape (hospitals, 2, SCORE_BINS).
+        shares: each hospital's share of all pairs of a negative and a positive, shape (hospitals,).
+    """
+
+    histograms: NDArray[np.float64]
+    shares: NDArray[np.float64]
+
+    @classmethod
+    def from_histograms(cls, hospitals: ArrayLike, patient_weights: ArrayLike = 1) -> StratifiedScores:
+        """Stratify histograms of shape (hospitals, 2, SCORE_BINS). `patient_weights` has a factor for each hospital."""
+        histograms = np.asarray(hospitals, dtype=np.float64)
+        pairs = histograms.sum(axis=2).prod(axis=1) * np.square(patient_weights)
+        return cls(histograms[pairs > 0], pairs[pairs > 0] / pairs.sum())
+
+    @property
+    def has_enough_patients(self) -> bool:
+        return bool(self.histograms.sum(axis=(0, 2)).min() >= MIN_PATIENTS)
+
+    @property
+    def area(self) -> float:
+        """The AUROC. Ties within a bin count half."""
+        negatives, positives = self.histograms.swapaxes(0, 1)
+        areas = (positives * _shares_below(negatives)).sum(axis=1) / positives.sum(axis=1)
+        return float(np.clip(self.shares @ areas, 0, 1))
+
+    def delong(self, smoothing: float = SMOOTHING_PATIENTS) -> tuple[float, float]:
+        """Return the smoothed AUROC and its variance (DeLong, doi 10.2307/2531595).
+
+        Args:
+            smoothing: this many patients with the positives' score distribution are added to the negatives, and vice
+                versa, so that a small sample never has zero variance. Hospitals divide them by their `shares`.
+        """
+        distributions = self.histograms / self.histograms.sum(axis=2, keepdims=True)
+        smoothed = self.histograms + smoothing * self.shares[:, None, None] * distributions[:, ::-1]
+        sizes = smoothed.sum(axis=2)
+        placements = np.stack([1 - _shares_below(smoothed[:, 1]), _shares_below(smoothed[:, 0])], axis=1)
+        areas = (smoothed[:, 1] * placements[:, 1]).sum(axis=1) / sizes[:, 1]
+        squares = (smoothed * (placements - areas[:, None, None]) ** 2).sum(axis=2)
+        variances = (squares / np.maximum(sizes - 1, 1e-12) / sizes).sum(axis=1)
+        return float(self.shares @ areas), float(self.shares**2 @ variances)
+
+
+def stratified_auroc(*classes: StratifiedScores) -> Estimate | None:
+    """Return the AUROC within hospitals of a class, or the mean of several; None if none has enough patients."""
+    scored = [scores for scores in classes if scores.has_enough_patients]
+    if not scored:
         return None
-    logit, variance = _delong_logit_auroc(negatives, positives)
-    negatives_below = np.cumsum(negatives) - negatives / 2  # ties within a bin count half
-    value = float(positives @ negatives_below / (positives.sum() * negatives.sum()))
-    low, high = _logit_interval(logit, _Z_95 * math.sqrt(variance))
+    value = float(np.mean([scores.area for scores in scored]))
+    smoothing = SMOOTHING_PATIENTS * min(1, 2 / len(scored))  # its bias would not average out, as the errors do
+    areas, variances = np.transpose([scores.delong(smoothing) for scores in scored])
+    area = float(areas.mean())
+    low, high = _logit_interval(_logit(area), _Z_95 * error_of_mean(np.sqrt(variances)) / (area * (1 - area)))
     # The interval is computed from smoothed histograms, so it may need widening to contain the value.
     return Estimate(value, min(low, value), max(high, value))
+
+
+def error_of_mean(errors: ArrayLike) -> float:
+    """Combine the standard errors, or margins, of K classes or findings into that of their mean.
+
+    They share their patients, and counts do not show their covariance. A confusion harms two classes, so each is taken
+    to share its errors with one other: a mean correlation of 1 / (K - 1). For two classes this is exact.
+    """
+    values = np.asarray(errors, dtype=np.float64)
+    variances = np.square(values).sum()
+    covariances = (values.sum() ** 2 - variances) / max(len(values) - 1, 1)
+    return math.sqrt(variances + covariances) / len(values)
+
+
+def is_pooled_clearly_higher(pooled: float, within: Sequence[float]) -> bool:
+    """Whether a pooled AUROC is 5 points above the estimate within hospitals, or 2 points and beyond its interval."""
+    value, _, high = within
+    return pooled - value >= 0.05 or (pooled - value >= 0.02 and pooled > high)
+
+
+def auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> Estimate | None:
+    """Return the area under the ROC curve; None with fewer than MIN_PATIENTS positives or negatives."""
+    return stratified_auroc(StratifiedScores.from_histograms(np.array([[negatives, positives]])))
 
 
 def count_auroc_classes(scores: ScoreHistograms) -> int:
@@ -99,13 +176,10 @@ def count_auroc_classes(scores: ScoreHistograms) -> int:
 def mean_auroc(scores: ScoreHistograms) -> Estimate | None:
     """Return the macro-averaged AUROC of the classes that have one; None if no class does.
 
-    The interval bounds are averaged too: the classes share their patients, so their errors are correlated.
-
     Args:
         scores: histograms of negatives and positives, shape (classes, 2, SCORE_BINS).
     """
-    estimates = [estimate for estimate in (auroc(*histograms) for histograms in scores) if estimate]
-    return Estimate(*np.mean(estimates, axis=0).tolist()) if estimates else None
+    return stratified_auroc(*(StratifiedScores.from_histograms([histograms]) for histograms in scores))
 
 
 def wilson_estimate(count: float, total: float) -> Estimate:
@@ -179,7 +253,7 @@ def auroc_prediction_interval(hospitals: Sequence[ScoreHistograms]) -> tuple[flo
     eligible = [histograms for histograms in hospitals if min(histograms.sum(axis=1)) >= MIN_PATIENTS]
     if len(eligible) < 4:
         return None
-    logits = [_delong_logit_auroc(*histograms)[0] for histograms in eligible]
+    logits = [_logit(StratifiedScores.from_histograms([histograms]).delong()[0]) for histograms in eligible]
     degrees_of_freedom = len(eligible) - 1
     # Beyond the table, 1.96 + 2.65 / df approximates Student's t.
     t_quantile = (
@@ -286,25 +360,13 @@ def _logistic(logits: ArrayLike) -> NDArray[np.float64]:
     return np.asarray(1 / (1 + np.exp(-np.asarray(logits, dtype=np.float64))))
 
 
-def _delong_logit_auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> tuple[float, float]:
-    """Return the logit of the AUROC and its variance (DeLong, doi 10.2307/2531595).
+def _shares_below(histograms: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return each histogram's share of patients below the middle of each bin, which gives DeLong's placement values."""
+    return np.asarray((histograms.cumsum(axis=1) - histograms / 2) / histograms.sum(axis=1, keepdims=True))
 
-    Half a patient with the positives' score distribution is added to the negatives, and vice versa, so a small sample
-    never has zero variance. Over 237 models and classes with 5 to 60 positives, 95% of the intervals contained the true
-    value, against 76 to 94% without this smoothing.
-    """
-    smoothed_neg = negatives + positives / positives.sum() / 2
-    smoothed_pos = positives + negatives / negatives.sum() / 2
-    n_pos = smoothed_pos.sum()
-    n_neg = smoothed_neg.sum()
-    pos_placements = (np.cumsum(smoothed_neg) - smoothed_neg / 2) / n_neg  # DeLong's placement values
-    neg_placements = 1 - (np.cumsum(smoothed_pos) - smoothed_pos / 2) / n_pos
-    area = smoothed_pos @ pos_placements / n_pos
-    variance = (
-        smoothed_pos @ (pos_placements - area) ** 2 / (n_pos - 1) / n_pos
-        + smoothed_neg @ (neg_placements - area) ** 2 / (n_neg - 1) / n_neg
-    )
-    return math.log(area / (1 - area)), float(variance / (area * (1 - area)) ** 2)
+
+def _logit(probability: float) -> float:
+    return math.log(probability / (1 - probability))
 
 
 def _logit_interval(logit: float, half_width: float) -> tuple[float, float]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
+from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.population import counted_noun, separation_warning
 from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
 from datavector.release.schema import ReleaseInfo
@@ -28,7 +29,7 @@ class Headline(NamedTuple):
         kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
         title: the result for the class that the operator has declared critical (it must not be overlooked), or else for
             the class with the lowest sensitivity.
-        text: up to three lines: a threshold for that class, the evaluated population, and warnings with advice.
+        text: up to four lines: the AUROC, a threshold for that class, the evaluated population, and other warnings.
     """
 
     kind: str
@@ -39,6 +40,10 @@ class Headline(NamedTuple):
 def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
     summary = _evaluation_headline(release)
+    warning = pooling_warning(release)
+    if auroc := f"{describe_mean_auroc(release)} {warning}".strip():
+        kind = "warn" if warning and summary.kind == "good" else summary.kind
+        summary = Headline(kind, summary.title, f"{auroc}\n{summary.text}")
     untrained = release.get("untrained")
     if not untrained:
         return summary

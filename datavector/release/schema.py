@@ -36,7 +36,8 @@ class ClassResults(TypedDict):
     recognised: int  # true positives of the top-1 prediction
     refused: int | None  # out-of-distribution positives; None if OOD detection was not run
     others: int  # negatives
-    auroc: Interval | None
+    auroc: Interval | None  # pooled, which also rewards recognising the hospital
+    aurocWithin: NotRequired[Interval | None]  # ranks only pairs of one hospital's patients
     elsewhere: list[float] | None  # the prediction interval of the AUROC at a new hospital: [low, high]
     expected: float  # expected positives: the sum of all scores. Equals `patients` if calibrated on average
     calibration: NotRequired[PlattScaling | None]
@@ -82,6 +83,8 @@ class Metrics(TypedDict):
     classes: int  # classes that have patients
     auroc: Interval | None  # macro-averaged
     aurocClasses: int  # classes with enough patients to be in `auroc`
+    aurocWithin: NotRequired[Interval | None]  # only for all hospitals together: the mean of the classes' `aurocWithin`
+    aurocWithinClasses: NotRequired[int]
     refused: NotRequired[int | None]  # out-of-distribution patients, who are in no other metric; None if unknown
     findings: NotRequired[list[list[int]]]  # multi-label only: [negatives, positives] per finding
 
@@ -120,6 +123,8 @@ class SubgroupResults(TypedDict):
     patients: int
     classes: int  # classes with enough patients to be in `auroc`
     auroc: Interval | None
+    aurocWithin: NotRequired[Interval | None]
+    aurocWithinClasses: NotRequired[int]
 
 
 class PooledResults(TypedDict):

@@ -18,6 +18,7 @@ from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_auroc
 from datavector.release.formatting import dataset_metrics, unit, without_aliases
+from datavector.release.leading_auroc import AurocKind, leading_auroc
 from datavector.release.lineage import (
     finding_coverage,
     format_head_weights,
@@ -114,7 +115,8 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield (
         "12e",
         "Measures",
-        "AUROC (DeLong, with half a patient added on each side), sensitivity and specificity (Wilson), "
+        f"{AurocKind.of(release).value} (DeLong, with half a patient added on each side), "
+        "sensitivity and specificity (Wilson), "
         f"by {noun}, with 95 % confidence intervals. Thresholds were chosen on the same {noun}s. "
         "Hospitals resized the images before inference, whereas the model's graph resizes those of clients, "
         "so scores can differ",
@@ -145,8 +147,8 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "22", "Model specification", "1/model.onnx in this folder"
     yield "23a", f"Performance by {label_noun}", _by_class(release)
     if groups := evaluation.get("groups"):
-        subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(entry['auroc'])}" for entry in groups]
-        yield "23a", "AUROC by subgroup", format_list(subgroups, MAX_LISTED)
+        subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(leading_auroc(entry))}" for entry in groups]
+        yield "23a", "AUROC by subgroup", f"Mean {AurocKind.of(release).value}: {format_list(subgroups, MAX_LISTED)}"
     yield "23b", "Performance by hospital", _by_dataset(evaluation)
     yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
     with_detector = "The output `unfamiliar` is 1 or more for many of them, but not for all"
@@ -251,8 +253,9 @@ def _patients(release: ReleaseInfo) -> str:
 
 def _by_class(release: ReleaseInfo) -> str:
     noun = counted_noun(release)
+    title = AurocKind.of(release).value
     entries = [
-        f"{label}: AUROC {format_auroc(results['auroc'])}, {format_count(results['patients'], noun)}"
+        f"{label}: {title} {format_auroc(leading_auroc(results))}, {format_count(results['patients'], noun)}"
         for label, results in results_by_class(release).items()
     ]
     return format_list(entries, MAX_LISTED) or "none yet"

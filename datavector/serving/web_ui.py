@@ -14,6 +14,7 @@ from starlette.responses import FileResponse, HTMLResponse, Response
 from starlette.routing import Route
 
 from datavector.errors import DataVectorError, NotFound, ReleaseError, UnreadableData, UsageError
+from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.lineage import RELEASE_2, read_description
 from datavector.release.population import separation_warning
 from datavector.release.prediction_types import Prediction
@@ -156,14 +157,15 @@ class WebHandlers:
 
 
 def _summarize_release(release: Path) -> str:
-    """Return the headline of a release's report, with its warning on patient separation; "" if it has none."""
+    """Return a release's AUROC and the headline of its report, with their warnings; "" if it has no report."""
     try:
         description = read_description(release)
     except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
         return ""
     if description["format"] == RELEASE_2:
         return ""
-    return f"{headline(description).title}. {separation_warning(description)}"
+    auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
+    return f"{auroc} {headline(description).title}. {separation_warning(description)}"
 
 
 class VersionScore(NamedTuple):

@@ -310,3 +310,36 @@ def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
     state, new = settle(state_with_heads(replace(FULLY_TUNED, classes=Classes("abcdefg")), head="merged"))
     assert new.is_served
     assert "needs a hospital with 144 training images, and the largest has 100" in explain_wait(state, at(1)).message
+
+
+def camera_results(negatives: int, positives: int, *, camera: float = 0, signal: float = 0) -> EvaluationResults:
+    labels = np.repeat([0, 1], [negatives, positives])
+    scores = camera + signal * labels + np.concatenate([np.linspace(-1, 1, negatives), np.linspace(-1, 1, positives)])
+    return evaluate_logits(labels, np.outer(scores, [0, 1]))
+
+
+CAMERA_ONLY = [camera_results(10, 40, camera=3), camera_results(40, 10, camera=-3)]  # the pooled AUROC is 0.8
+
+
+@pytest.mark.parametrize(
+    ("hospitals", "reason"),
+    [
+        (CAMERA_ONLY, "is 0.500 within hospitals"),
+        ([camera_results(0, 40, camera=3), camera_results(40, 0)], "0 without it at hospitals that have both"),
+        ([camera_results(5000, 5000, signal=3), camera_results(100, 100, signal=-3)], "is 0.500 within hospitals"),
+        ([camera_results(5, 5, signal=3), camera_results(5, 5, signal=3, camera=-6)], ""),
+    ],
+    ids=["only the camera", "no hospital has both", "large hospital is capped", "minimum applies to totals"],
+)
+def test_gate_measures_auroc_within_hospitals(hospitals, reason):
+    merge_policy = gated(demands=[{"label": "melanoma", "measure": "auroc", "least": 0.78}])
+    _, new = settle(state_with_candidate(merge_policy, {"new": dict(zip(("north", "south"), hospitals, strict=True))}))
+    assert new.is_served == (not reason)
+    assert reason in new.condition(SERVED).message
+
+
+def test_gate_compares_versions_by_auroc_within_hospitals():
+    merge_policy = gated(demands=[{"label": "melanoma", "measure": "auroc", "mostBelow": 0.05}])
+    old = {"north": camera_results(10, 40, signal=0.5), "south": camera_results(40, 10, signal=0.5)}
+    _, new = settle(state_with_candidate(merge_policy, {"old": old, "new": dict(zip(old, CAMERA_ONLY, strict=True))}))
+    assert "is 0.500 within hospitals, and that of the served version" in new.condition(SERVED).message

@@ -7,11 +7,13 @@ from statistics import NormalDist
 import numpy as np
 import pytest
 
+from datavector.evaluation.patient_counts import evaluate_logits
 from datavector.evaluation.roc import (
     BIN_EDGES,
     MAX_CALIBRATION_ERROR,
     MIN_PATIENTS,
     SCORE_BINS,
+    StratifiedScores,
     apply_calibration,
     at_threshold,
     auroc,
@@ -20,6 +22,7 @@ from datavector.evaluation.roc import (
     mean_auroc,
     operating_points,
     score_histograms,
+    stratified_auroc,
     wilson_estimate,
 )
 
@@ -191,3 +194,27 @@ def test_auroc_prediction_interval_has_95_percent_coverage(num_hospitals: int, s
         assert interval is not None
         covered += interval[0] <= true_aurocs[-1] <= interval[1]
     assert covered > 180
+
+
+def test_auroc_within_hospitals_counts_the_pairs_of_all_hospitals_together():
+    random = np.random.default_rng(0)
+    bins = [(random.integers(60, size=size), random.integers(20, 90, size=30 - size)) for size in (1, 8, 25, 30)]
+    histograms = [[np.bincount(side, minlength=SCORE_BINS) for side in hospital] for hospital in bins]
+    pairs = np.concatenate([np.sign(positives[:, None] - negatives).ravel() for negatives, positives in bins])
+    assert stratified_auroc(StratifiedScores.from_histograms(histograms)).value == pytest.approx((1 + pairs.mean()) / 2)
+
+
+@pytest.mark.parametrize(("classes", "hospitals"), [(2, 1), (5, 1), (8, 1), (2, 12), (5, 4)])
+def test_interval_of_mean_auroc_covers_truth_and_is_not_much_too_wide(classes, hospitals):
+    random = np.random.default_rng(0)
+
+    def estimate(patients):
+        labels = random.integers(classes, size=(hospitals, patients // hospitals))
+        logits = random.normal(1.2 * np.eye(classes)[labels])
+        scores = np.array([evaluate_logits(*hospital).scores for hospital in zip(labels, logits, strict=True)])
+        return stratified_auroc(*map(StratifiedScores.from_histograms, scores.swapaxes(0, 1)))
+
+    truth = estimate(30_000).value
+    values, lows, highs = np.transpose([estimate(300) for _ in range(200)])
+    assert np.mean((lows <= truth) & (truth <= highs)) >= 0.92
+    assert np.mean(highs - lows) < 1.5 * 3.92 * values.std()
