@@ -277,7 +277,7 @@ class Comparison:
         for name in self.logits:
             if name == LOCAL and self.untrained_classes():
                 restricted = self._restrict_to_trained()
-                rows.append((f"{RELEASE}, on your own model's {self.class_nouns[1]}", restricted._count(RELEASE)))
+                rows.append((self._restricted_release, restricted._count(RELEASE)))
                 rows.append((LOCAL, restricted._count(LOCAL)))
             else:
                 rows.append((name, self._count(name)))
@@ -335,15 +335,32 @@ class Comparison:
             return Verdict(
                 "plain", "There is no own model to compare the release with", f"Lowest sensitivity: {weakest}"
             )
+        title = describe_winner(gain)
         text = f"The release has {format_points(gain, 'balanced accuracy')}."
         if untrained := self.untrained_classes():
             remaining = format_count(len(self.classes.output_names) - len(untrained), *self.class_nouns)
-            text += f" Your own model was not trained on {format_list(untrained)}, or on too few patients, and so"
-            text += f" both are compared on the other {remaining}."
+            title = f"Restricted to your {remaining}: {title[0].lower()}{title[1:]}"
+            text = (
+                f"As shipped, the release has a balanced accuracy of {self._format_score(RELEASE)}, and your own model "
+                f"{self._format_score(LOCAL)}. Your own model was not trained on {format_list(untrained)}, or on too "
+                f"few patients. Restricted to the other {remaining}, the release has "
+                f"{self._format_score(self._restricted_release)}: {format_points(gain, 'balanced accuracy')}."
+            )
         if box_style(self.adjusted.gain()) == "bad":
             text += " With both adjusted to your prevalence, your own model is correct more often."
         style = box_style(gain).replace("good", "plain")  # a model that beats another may still miss many patients
-        return Verdict(style, describe_winner(gain), f"{text} Lowest sensitivity: {weakest}")
+        return Verdict(style, title, f"{text} Lowest sensitivity: {weakest}")
+
+    @property
+    def _restricted_release(self) -> str:
+        return f"{RELEASE}, restricted to your {self.class_nouns[1]}"
+
+    def _format_score(self, title: str) -> str:
+        """Format the balanced accuracy in a row of `scores`."""
+        score = dict(self.scores()).get(title)
+        if not score or score["balancedAccuracy"] is None:
+            return "an unknown value"
+        return f"{100 * score['balancedAccuracy']:.1f} % over {format_count(score['classes'], *self.class_nouns)}"
 
     def error_examples(self) -> list[ErrorExample]:
         """List the release's most confident errors. A case is represented by its most influential image."""
@@ -386,10 +403,9 @@ class Comparison:
         return samples[is_wrong], labels[is_wrong], predictions[is_wrong], confidences[is_wrong]
 
     def _count(self, name: str, *, min_patients: int = 1) -> EvaluationResults:
-        """Compute a model's patient-level confusion matrix and score histograms. Only the release abstains."""
-        is_ood = self.is_ood if name in (RELEASE, LOCAL_HEAD) else None
+        """Compute a model's patient-level confusion matrix and score histograms. All omit the release's abstentions."""
         logits = self._model_logits(name)
-        return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=is_ood)
+        return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=self.is_ood)
 
     def _patient_scores(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
         """Yield per class or finding its name, which patients are positive, and the release's probabilities.

@@ -224,10 +224,8 @@ def _version_time(version: ModelVersion) -> datetime:
 
 
 def _describe_score(version: ModelVersion) -> str:
-    """Describe a version's balanced accuracy and where it was measured; empty if it was not evaluated."""
+    """Describe a version's balanced accuracy at hospitals; empty if none has evaluated it."""
     evaluation = version.status.evaluation
     if evaluation and evaluation.all:
         return f"{format_score(evaluation.all)} at {format_count(len(evaluation.hospitals), 'hospital')}"
-    if evaluation and evaluation.site:
-        return f"{format_score(evaluation.site)} on the reference set only"
     return ""
