@@ -153,6 +153,8 @@ def _describe_visit(report: VisitReport, base: BaseModel) -> Iterator[str]:
             f"Patients, rounded up: {flow.taught} in training, {flow.held_out} held out; "
             f"{flow.left_out} of these are in no result."
         )
+        if flow.HasField("evaluated"):
+            yield f"Patients with a prediction: {flow.evaluated}. Below, a patient counts once for each label."
     if report.HasField("validation"):  # results on the held-out patients
         yield f"Images with a patient ID: {parse_patient_ids(report)}. An image without one counts as a patient."
         if report.touched:

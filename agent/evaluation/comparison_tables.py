@@ -53,7 +53,7 @@ def write_tables(comparison: Comparison, page: Path) -> None:
     content = {
         "format": FORMAT,
         "version": comparison.version,
-        "unit": comparison.noun,
+        "unit": comparison.total_noun,
         "notes": [note for note in (comparison.note, comparison.patient_id_warning) if note],
         "own_model_lacks": comparison.untrained_classes(),
         "figures": [figure._asdict() for figure in figures],

@@ -227,7 +227,7 @@ def _print_comparison(comparison: Comparison) -> None:
         table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
     console.print(table)
     if subgroups := comparison.subgroups():
-        table = Table("subgroup", f"{comparison.noun}s", "mean AUROC of the release", f"over {plural}")
+        table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"over {plural}")
         for name, patients, estimate, class_count in subgroups:
             table.add_row(name, str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
         console.print(table)

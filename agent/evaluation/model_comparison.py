@@ -37,6 +37,7 @@ from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
+    count_patients,
     evaluate_logits,
     evaluate_subgroups,
     mask_ood_labels,
@@ -147,6 +148,16 @@ class Comparison:
         """The noun for what the results count: "patient" only if every image has a patient ID."""
         return PatientIds.from_ids(self.patients).noun(self.classes.unit)
 
+    @cached_property
+    def total_noun(self) -> str:
+        """The noun for what totals count. A patient with two labels, as for two knees, is in them twice."""
+        columns = self.images.labels.numpy().reshape(len(self.images), -1).T
+        has_pairs = any(
+            len(PatientIndex.from_labels(labels, self.patients).labels) > count_patients(labels, self.patients)
+            for labels in columns
+        )
+        return f"{self.noun}-label pair" if has_pairs else self.noun
+
     @property
     def patient_id_warning(self) -> str:
         """The consequence of missing patient IDs; "" if none is missing."""
@@ -210,7 +221,10 @@ class Comparison:
             correct = sum(result.true_positives for result in results)
             patients = sum(result.patients for result in results)
             majority = max(results, key=lambda result: result.patients)
-            sentences.append(f"The release is correct for {correct} of {format_count(patients, self.noun)}.")
+            total = format_count(patients, self.total_noun)
+            if self.total_noun != self.noun:
+                total += f" of {format_count(count_patients(self.images.labels, self.patients), self.noun)}"
+            sentences.append(f"The release is correct for {correct} of {total}.")
             sentences.append(f"Always predicting {majority.label} would be correct for {majority.patients}.")
         if absent := [result.label for result in results if not result.patients]:
             sentences.append(f"No evaluated {self.noun} has {format_list(absent)}.")

@@ -17,7 +17,6 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import compress
 from pathlib import Path
 from typing import ClassVar
 
@@ -43,7 +42,6 @@ from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import ReleaseError, UsageError
 from datavector.evaluation.patient_counts import (
     MAX_SUBGROUPS,
-    EvaluationResults,
     PatientEvaluation,
     PatientFlow,
     PatientIndex,
@@ -58,7 +56,7 @@ from datavector.evaluation.score_noise import ScoreNoise
 from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_rest_labels
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
-from datavector.labels import Classes, Labels, count_images, drop_labels, encode_labels, keep_classes
+from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
 from datavector.release.ood import OodDetector
 from datavector.release.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
@@ -255,12 +253,17 @@ class Visitor:
         subgroups = evaluate_subgroups(non_abstained_labels, logits, patients, attributes, min_patients, noise)
         largest_subgroups = sorted(subgroups, key=lambda name: -subgroups[name].sum(axis=(1, 2)).max())[:MAX_SUBGROUPS]
         reported = {name: subgroups[name] for name in largest_subgroups}
+        is_reportable = PatientIndex.from_labels(labels, patients).reportable_classes(logits.shape[1], min_patients)
+        evaluated_labels = keep_classes(non_abstained_labels, is_reportable | (results.rare_classes is not None))
+        # Abstentions are reported too, but not those of suppressed classes.
+        reported_labels = np.where(evaluated_labels == UNKNOWN, keep_classes(labels, is_reportable), evaluated_labels)
         return PatientEvaluation(
             results,
             reported,
             self.about,
             untouched=self._is_test_set_independent,
-            flow=self._patient_flow(results, labels, patients),
+            flow=self._patient_flow(count_patients(reported_labels, patients)),
+            people=count_patients(evaluated_labels, patients),
             patient_ids=PatientIds.from_ids(record.group for record in self.records),
         )
 
@@ -270,14 +273,14 @@ class Visitor:
         has_overlap = any(record.split == "test" and record.group in training_patients for record in self.records)
         return self.held_out == "test" and self.has_complete_history and not has_overlap
 
-    def _patient_flow(self, results: EvaluationResults, labels: Labels, patients: Sequence[str]) -> PatientFlow:
+    def _patient_flow(self, reported: int) -> PatientFlow:
         """Count the patients for a CONSORT-style flow diagram: not held out, held out, and held out but in no result.
 
         The first count includes patients who only served to select the epoch. The first and the last count are rounded
         up to multiples of `smallest_class`, because exact ones could reveal a rare class.
 
         Args:
-            labels, patients: of the images from which `results` was computed.
+            reported: the patients who are in a result, if only as an abstention.
         """
 
         def count(records: Sequence[ImageRecord]) -> int:
@@ -287,15 +290,6 @@ class Visitor:
         min_patients = self.settings.smallest_class
         training_count = count([record for record in self.records if record.split != self.held_out])
         held_out_count = count([record for record in self.records if record.split == self.held_out])
-        # `count_images` totals per-class counts, which here are patients. It allows for several labels per patient.
-        abstentions = 0 if results.ood_patients is None else count_images(results.ood_patients, results.softmax_size)
-        reported = results.patients + abstentions
-        if results.is_multilabel:
-            reportable = PatientIndex.from_labels(labels, patients).reportable_classes(
-                len(self.base.classes), min_patients
-            )
-            has_label, reported_labels = drop_labels(labels, reportable)
-            reported = count_patients(reported_labels, list(compress(patients, has_label)))
         unreported = _round_up(held_out_count - reported, min_patients)
         return PatientFlow(_round_up(training_count, min_patients), reported + unreported, unreported)
 

@@ -124,6 +124,8 @@ class PatientEvaluation:
         untouched: False if the evaluated images may have been used in training, or if the agent is too old to say.
         flow: None from older agents.
         patient_ids: which of the hospital's images have a patient ID. Only with all is the split by patient.
+        people: the patients with a prediction in `counts`, each counted once. None from older agents, whose `flow`
+            counts patient-label pairs too.
     """
 
     counts: EvaluationResults
@@ -132,6 +134,7 @@ class PatientEvaluation:
     untouched: bool = True
     flow: PatientFlow | None = None
     patient_ids: PatientIds = PatientIds.UNKNOWN
+    people: int | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -331,11 +334,9 @@ def _add_negatives(scores: ScoreHistograms | None, negatives: NDArray[np.int64])
 
 
 def count_patients(labels: ArrayLike, patients: Sequence[str] = ()) -> int:
-    """Count the patients with a known label. In multi-class data a patient counts once per distinct label."""
-    index = PatientIndex.from_labels(labels, patients)
-    if not index.is_multilabel:
-        return len(index.labels)
-    return len({(patients[image] if patients else "") or image for image in index.images.tolist()})
+    """Count the people with a known label. An image without a patient ID counts as one."""
+    images, _ = known_labels(labels)
+    return len({(patients[image] if patients else "") or image for image in images.tolist()})
 
 
 def _softmax_size(labels: ArrayLike, logits: ArrayLike) -> int:

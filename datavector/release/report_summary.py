@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
 from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
-from datavector.release.population import counted_noun, separation_warning
+from datavector.release.population import counted_noun, describe_evaluated, person_noun, separation_warning
 from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
@@ -76,7 +76,7 @@ def _evaluation_headline(release: ReleaseInfo) -> Headline:
     featured = next((outcome for outcome in by_class if outcome.label == critical), None) or min(
         present, key=sensitivity
     )
-    noun = counted_noun(release)
+    noun = person_noun(release)
     population, is_external = _describe_population(release, featured.label)
     if separation := separation_warning(release):
         population += f" {separation}"
@@ -110,7 +110,7 @@ def _format_threshold(release: ReleaseInfo, outcome: Outcome) -> str:
     if (reached := at_sensitive_threshold(release, outcome.label)) is None:
         return ""
     noun = counted_noun(release)
-    denominator = f" of the {reached.positives} in-distribution {noun}s" if outcome.ood else ""
+    denominator = f" of the {reached.positives} in-distribution {person_noun(release)}s" if outcome.ood else ""
     return (
         f"At the high-sensitivity threshold ({reached.threshold}) it detects {reached.true_positives}{denominator}, "
         f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s.\n"
@@ -125,14 +125,11 @@ def _describe_population(release: ReleaseInfo, label: str) -> tuple[str, bool]:
     """
     evaluation = release["evaluation"]
     hospitals = evaluation.get("hospitals")
-    noun = f"held-out {counted_noun(release)}"
     if not hospitals or not evaluation["all"]:
         assert evaluation["site"]  # noqa: S101  without hospital results, they are the aggregator's ("site")
-        images = format_count(evaluation["site"]["images"], noun)
+        images = format_count(evaluation["site"]["images"], f"held-out {counted_noun(release)}")
         return f"These are {images} of the aggregator's reference set. No hospital has evaluated the model yet.", False
-    # Despite its name, "images" counts patients. It excludes the out-of-distribution ("refused") ones.
-    patients = evaluation["all"]["images"] + sum(metrics.get("refused") or 0 for metrics in hospitals.values())
-    summary = f"It was evaluated on {format_count(patients, noun)} of {format_list(sorted(hospitals), 5)}."
+    summary = describe_evaluated(release)
     external = [name for name in sorted(hospitals) if hospitals[name]["external"]]
     if not external:
         return f"{summary} These hospitals contributed to it, so it has no external validation.", False

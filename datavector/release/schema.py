@@ -73,7 +73,7 @@ class PatientFlowCounts(TypedDict):
 class Metrics(TypedDict):
     """The overall metrics on one dataset. If multi-label, balanced accuracy and AUROC are means over findings."""
 
-    images: int  # the number of patients; an image without a patient ID counts as one
+    images: int  # the number of patient-label pairs; an image without a patient ID counts as one
     accuracy: float
     margin: float  # the half-width of the accuracy's 95% confidence interval
     balancedAccuracy: float | None  # None with fewer than two classes
@@ -103,6 +103,7 @@ class HospitalMetrics(Metrics):
     byPatient: bool  # for older readers: `patientIds` is "all". Without that key, True says nothing about IDs
     untouched: bool  # False if the evaluated images may have been used in training; see `patientIds` for patients
     patients: PatientFlowCounts | None  # None from older agents
+    countsPeople: NotRequired[bool]  # otherwise `patients` of a single-label model counts patient-label pairs
     byClass: list[HospitalClassResults]
     about: dict[str, str]  # the hospital's description of its images; see `datavector.card_fields`
 

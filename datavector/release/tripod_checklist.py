@@ -26,7 +26,7 @@ from datavector.release.lineage import (
     results_by_class,
     training_hospitals,
 )
-from datavector.release.population import counted_noun, dataset_noun, separation_warning
+from datavector.release.population import counted_noun, person_noun, separation_warning
 from datavector.release.report_summary import headline
 from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
 from datavector.utils.console import format_count, format_list
@@ -177,7 +177,7 @@ def _format_partition(release: ReleaseInfo) -> str:
 def _format_sample_size(release: ReleaseInfo) -> str:
     """Describe how many patients each hospital had, trained on and evaluated."""
     descriptions = [
-        f"{name} had {format_count(flow['had'], dataset_noun(release, name))} "
+        f"{name} had {format_count(flow['had'], person_noun(release, name))} "
         f"({flow['taught']} used in training, {flow['counted']} evaluated)"
         for name, metrics in release["evaluation"]["hospitals"].items()
         if (flow := metrics.get("patients"))
@@ -190,7 +190,7 @@ def _format_missing_data(release: ReleaseInfo) -> str:
     """Describe which patients are excluded, and at which hospitals."""
     hospitals = release["evaluation"]["hospitals"]
     excluded = {name: flow["leftOut"] for name, metrics in hospitals.items() if (flow := metrics.get("patients"))}
-    noun = counted_noun(release)
+    noun = person_noun(release)
     texts = ["Images that cannot be read are excluded; nothing is imputed"]
     if release.get("several"):
         texts.append("An image without a label for a finding is used neither to train nor to evaluate that finding")
@@ -245,14 +245,14 @@ def _thresholds(release: ReleaseInfo) -> str:
 
 def _patients(release: ReleaseInfo) -> str:
     entries = [
-        f"{name}: {format_count(metrics['images'], dataset_noun(release, name))}"
+        f"{name}: {format_count(metrics['images'], counted_noun(release, name))}"
         for name, metrics in dataset_metrics(release["evaluation"])
     ]
     return format_list(entries, MAX_LISTED) or "none yet"
 
 
 def _by_class(release: ReleaseInfo) -> str:
-    noun = counted_noun(release)
+    noun = person_noun(release)
     title = AurocKind.of(release).value
     entries = [
         f"{label}: {title} {format_auroc(leading_auroc(results))}, {format_count(results['patients'], noun)}"

@@ -79,7 +79,7 @@ def write_evaluation(report: VisitReport, evaluation: PatientEvaluation) -> None
             )
         )
     if evaluation.flow:
-        report.patients.MergeFrom(exchange_pb2.Patients(**evaluation.flow._asdict()))
+        report.patients.MergeFrom(exchange_pb2.Patients(**evaluation.flow._asdict(), evaluated=evaluation.people))
     for (trait, value), scores in evaluation.subgroups.items():
         report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
     report.about.update(evaluation.about)
@@ -120,7 +120,7 @@ def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation
     flow = None
     if report.HasField("patients"):
         flow = PatientFlow(report.patients.taught, report.patients.held_out, report.patients.left_out)
-        _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out <= flow.held_out)
+        _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out + report.patients.evaluated <= flow.held_out)
     # Results without score histograms come from older agents, and always count as touched.
     return PatientEvaluation(
         results,
@@ -129,6 +129,7 @@ def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation
         untouched=not report.touched and results.scores is not None,
         flow=flow,
         patient_ids=parse_patient_ids(report),
+        people=report.patients.evaluated if report.patients.HasField("evaluated") else None,
     )
 
 

@@ -316,14 +316,16 @@ class GuestSums(_message.Message):
     def __init__(self, counts: _Optional[_Iterable[int]] = ..., sums: _Optional[_Iterable[int]] = ..., noise: _Optional[int] = ...) -> None: ...
 
 class Patients(_message.Message):
-    __slots__ = ("taught", "held_out", "left_out")
+    __slots__ = ("taught", "held_out", "left_out", "evaluated")
     TAUGHT_FIELD_NUMBER: _ClassVar[int]
     HELD_OUT_FIELD_NUMBER: _ClassVar[int]
     LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+    EVALUATED_FIELD_NUMBER: _ClassVar[int]
     taught: int
     held_out: int
     left_out: int
-    def __init__(self, taught: _Optional[int] = ..., held_out: _Optional[int] = ..., left_out: _Optional[int] = ...) -> None: ...
+    evaluated: int
+    def __init__(self, taught: _Optional[int] = ..., held_out: _Optional[int] = ..., left_out: _Optional[int] = ..., evaluated: _Optional[int] = ...) -> None: ...
 
 class Counts(_message.Message):
     __slots__ = ("labels", "predictions", "images", "bin_images", "bin_recognised", "bin_confidence", "scores", "rest", "refused")

@@ -279,3 +279,24 @@ def test_json_and_csv_have_the_figures_of_the_page(tmp_path: Path):
     rows = csv.DictReader(csv_path.read_text(encoding="utf-8-sig").splitlines())
     assert [float(row["value"]) for row in rows] == pytest.approx([row["value"] for row in figures], abs=1e-4)
     assert {path.stat().st_mode & 0o777 for path in (json_path, csv_path)} == {0o600}
+
+
+def test_summary_tells_people_from_patient_label_pairs():
+    records = tuple(replace(record, group=f"p{index // 2}") for index, record in enumerate(IMAGES.records))
+    comparison = replace(make_comparison(release=confident_logits(90)), images=replace(IMAGES, records=records))
+    assert comparison.overall_sentences()[0].endswith("90 of 90 patient-label pairs of 45 patients.")
+
+
+def test_verdict_begins_with_the_release_as_shipped_if_own_model_lacks_a_class():
+    release = confident_logits(90)
+    release[:45, 2] = 20
+    verdict = replace(make_comparison(release=release, local=confident_logits(90)), training_counts=(9, 9, 0)).verdict()
+    assert verdict.title.startswith("Restricted to your 2 classes: ")
+    assert re.findall(r"[+\d]+\.\d", verdict.text)[:4] == ["66.7", "100.0", "100.0", "+0.0"]
+
+
+def test_headline_gain_is_the_difference_in_the_table_despite_abstentions():
+    comparison = make_comparison(release=confident_logits(90), local=confident_logits(60))
+    comparison = replace(comparison, is_ood=np.arange(90) >= 75)
+    release, local = (score["balancedAccuracy"] for _, score in comparison.scores())
+    assert comparison.gain()[0] == pytest.approx(release - local)

@@ -128,6 +128,13 @@ def test_patient_ids_of_training_and_held_out_images_are_reported(
     assert aggregator.receiver.store.load_evaluations(VERSION)["north"].patient_ids == expected
 
 
+def test_patient_flow_counts_a_patient_with_several_labels_once(aggregator, evaluate):
+    records = tuple(replace(record, group=f"p{index // 3}") for index, record in enumerate(VALIDATION.records))
+    evaluate(aggregator.release(), validation=replace(VALIDATION, records=records))
+    evaluation = aggregator.receiver.store.load_evaluations(VERSION)["north"]
+    assert (evaluation.counts.patients, evaluation.people, evaluation.flow.held_out) == (9, 3, 3)
+
+
 def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, evaluate):
     offer = aggregator.release()
     network = build_model(aggregator.base)
