@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from datavector.data.checks.confounding import require_no_series_confounding
+from datavector.data.checks.confounding import check_device_confounding, require_no_series_confounding
 from datavector.data.checks.ignored_files_and_headers import check_files
 from datavector.data.checks.patient_leakage import check_patients
 from datavector.data.checks.remark_type import Remark
@@ -129,6 +129,7 @@ def summarise(
         *(Remark.from_error(fault, "classes") for fault in faults),
         *warnings,
         *check_patients(records, effective_classes),
+        *check_device_confounding(records, effective_classes),
     )
     if counts.keys() == {"train"} and all(record.split for record in records):
         text = (

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from datavector.data import ImageRecord
+from datavector.data import ImageDataset, ImageRecord
 from datavector.data.checks.confounding import require_no_series_confounding
 from datavector.errors import DataError
-from datavector.labels import Classes
+from datavector.labels import Classes, multilabel_classes
 
 
 def make_cases(*kinds: tuple[str, str, int]) -> list[ImageRecord]:
@@ -54,3 +54,22 @@ def test_series_confounding_is_detected_for_multilabel_finding() -> None:
 )
 def test_unconfounded_or_inconclusive_series_kinds_are_accepted(cases: list[ImageRecord]) -> None:
     require_no_series_confounding(cases, Classes("ab", pictures=8))
+
+
+@pytest.mark.parametrize("classes", [Classes(("covid", "normal")), multilabel_classes(["covid"])])
+@pytest.mark.parametrize(
+    ("devices", "patients", "severities"),
+    [("ab", 80, ["warning"]), ("aabb", 80, []), ("aA", 80, []), (("a", "n/a"), 80, []), ("ab", 4, [])],
+)
+def test_device_that_predicts_class_gives_a_warning(classes, devices, patients, severities):
+    records = [
+        ImageRecord(
+            Path(f"{number}.png"),
+            (classes[number % 2],),
+            group=f"p{number % patients}",
+            subgroups={"device": devices[number % len(devices)]},
+        )
+        for number in range(80)
+    ]
+    remarks = ImageDataset(records, classes).summary().remarks
+    assert [remark.severity for remark in remarks if remark.kind == "device"] == severities
