@@ -176,7 +176,12 @@ class Visitor:
             # The outputs of the frozen layers are computed once, for the release and for the two baseline models.
             inputs = compute_shared_activations(self.base, held_out_images.images, weights_file.parent, self.device)
             outputs = run_inference(
-                network, self.base, inputs, case_sizes=held_out_images.case_sizes, device=self.device
+                network,
+                self.base,
+                inputs,
+                case_sizes=held_out_images.case_sizes,
+                device=self.device,
+                block=ood_detector.block if ood_detector else 0,
             )
             is_ood = self._detect_ood(outputs, held_out_images, ood_detector) if ood_detector else None
             if evaluation := self._evaluate(held_out_images, outputs.logits.numpy(), is_ood):
@@ -228,7 +233,8 @@ class Visitor:
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
-        is_far = detector.distances(outputs.features.numpy()) >= 1  # distances are scaled so that 1 is the threshold
+        features = outputs.features if outputs.block_features is None else outputs.block_features
+        is_far = detector.distances(features.numpy()) >= 1  # distances are scaled so that 1 is the threshold
         image_logits = outputs.image_logits.numpy()
         return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
 
@@ -335,7 +341,7 @@ def read_ood_detector(poll: PollReply, base: BaseModel) -> OodDetector | None:
         VisitDeclined: the detector does not match the base model's features.
     """
     try:
-        return OodDetector.unpack(poll.ood_detector, base.features) if poll.ood_detector else None
+        return OodDetector.unpack(poll.ood_detector, base, poll.ood_block) if poll.ood_detector else None
     except ReleaseError as error:
         raise VisitDeclined(error.message, remedy=error.remedy) from error
 

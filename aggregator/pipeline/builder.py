@@ -15,6 +15,7 @@ from typing import Any, cast
 import numpy as np
 
 from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, fit_head, hospital_heads
+from aggregator.pipeline.ood_check import fit_and_check_detector
 from aggregator.pipeline.screening import find_harmful_vectors
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
@@ -32,7 +33,6 @@ from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.release.evaluation import evaluate_reference_set
-from datavector.release.ood import OodDetector, threshold_stds_for
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.cpu_memory import thread_map
@@ -235,10 +235,10 @@ class VersionBuilder:
         }
         if refit.untrained:
             report["untrained"] = [*refit.untrained]
-        threshold_stds = threshold_stds_for(self.base.recipe)
-        detector = None if refit.features is None else OodDetector.fit(refit.features, threshold_stds)
-        if detector:
-            store.save_ood_detector(name, detector.pack())
+        detector, ood_test = fit_and_check_detector(self.base, self.weights_path, refit.features)
+        if ood_test:
+            report["oodTest"] = ood_test
+        store.save_ood_detector(name, detector)
         write_release(
             store.release(name),
             base=self.base,

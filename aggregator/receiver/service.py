@@ -484,7 +484,12 @@ class Receiver:
             return
         # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects
         # features before statistics are computed.
-        reply.familiar = self.store.load_ood_detector(version.name)
+        detector, block = self.store.load_ood_detector(version.name)
+        if block:
+            reply.block_detector.detector = detector
+            reply.block_detector.block = block
+        else:
+            reply.familiar = detector
         projection = visits.requested_projection(hospital, version) if version is newest else None
         if projection is not None:
             reply.directions = projection.astype("<f4").tobytes()

@@ -24,7 +24,7 @@ from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import OOD_SCORE
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import OodDetector
+from datavector.release.ood import LAYER_AFTER_BLOCK, OodDetector
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.extras import install_remedy
@@ -96,35 +96,42 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
     )
 
 
-def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput) -> NDArray[np.float32]:
+def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput, block: int = 0) -> NDArray[np.float32]:
     """Compute the features that the head takes as input, with the trainable weights from a file.
 
     Args:
         inputs: images, uint8 of shape (images, size, size, 3); or the output of `embed` for them.
+        block: compute the mean patch token after this many of DINOv2's blocks instead.
     Returns:
         float32, shape (images, features).
     """
     model = fill_graph(base, weights)
-    features = feature_tensor_name(model, base)
+    features = _expose_features(model, base, block)
     if inputs.dtype == np.uint8:
         return _run_subgraph(model, PIXELS, features, inputs.transpose(0, 3, 1, 2))
     return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
 
 
-def feature_tensor_name(model: onnx.ModelProto, base: BaseModel) -> str:
-    """Return the name of the head's input tensor."""
-    return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
+def _expose_features(model: onnx.ModelProto, base: BaseModel, block: int) -> str:
+    """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
+    if not block:
+        return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
+    tokens = _input_of(model, {f"{WEIGHT_PREFIX}{LAYER_AFTER_BLOCK.format(block)}.weight"})
+    one, end, patches, mean = (f"{OOD_SCORE}.{name}" for name in ("one", "end", "patches", "features"))
+    for name, value in ((one, 1), (end, np.iinfo(np.int32).max)):
+        model.graph.initializer.append(numpy_helper.from_array(np.array([value], dtype=np.int64), name))
+    model.graph.node.append(helper.make_node("Slice", [tokens, one, end, one], [patches], name=patches))  # [:, 1:]
+    model.graph.node.append(helper.make_node("ReduceMean", [patches, one], [mean], name=mean, keepdims=0))
+    return mean
 
 
-def add_ood_score(model: onnx.ModelProto, features: str, detector: OodDetector) -> None:
+def add_ood_score(model: onnx.ModelProto, base: BaseModel, detector: OodDetector) -> None:
     """Add the out-of-distribution score to a graph: float32, shape (batch, 1).
 
     For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)). The tensor names are part of
     the released file format; do not rename them.
-
-    Args:
-        features: the name of the head's input tensor, of shape (batch, features).
     """
+    features = _expose_features(model, base, detector.block)
     prefix = f"{OOD_SCORE}."
     constants: dict[str, NDArray[Any]] = {
         "mean": detector.mean,

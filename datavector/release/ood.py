@@ -3,28 +3,52 @@
 A classifier gives any image a diagnosis, even a photograph of a house, but the features of such an image are far from
 those of the reference set (arXiv 1807.03888). One mean and covariance are shared by all classes: that detects as well
 as per-class means, and needs no minimum number of images per class.
+
+Full fine-tuning reduces the head's inputs to what separates the classes, so that foreign images no longer stand out.
+DINOv2's detector therefore reads an early block. Throughout, `block` counts the blocks before the features, which are
+the mean patch token; 0 stands for the head's inputs.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
+from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
-from datavector.artifacts.training_recipe import Recipe
 from datavector.errors import ReleaseError
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
-# The threshold, in standard deviations above the mean distance. bench/README.md has the error rates.
-THRESHOLD_STDS = 3.0
-# Full fine-tuning spreads the classes apart, so foreign images stand out less: with DINOv2, 3.0 missed up to half.
-FULL_FINE_TUNING_THRESHOLD_STDS = 2.5
+# A DINOv2 layer whose input is the output of this many blocks.
+LAYER_AFTER_BLOCK = "encoder.layers.encoder_layer_{}.ln_1"
+EARLY_BLOCK = 4  # 6 is about as good; 2 and 9 miss more
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about
 # the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
 IMAGES_PER_COMPONENT = 16
 FOLDS = 5  # of the cross-validation that sets the threshold
+
+
+class OodOptions(NamedTuple):
+    """Which features a detector reads, and its threshold. bench/README.md has the error rates.
+
+    Attributes:
+        threshold_stds: the threshold, in standard deviations above the reference set's mean distance.
+        margin: a factor on that threshold. An early block also tells hospitals' scanners apart, which must pass.
+    """
+
+    block: int = 0
+    threshold_stds: float = 3.0
+    margin: float = 1.0
+
+    @classmethod
+    def for_base(cls, base: BaseModel) -> OodOptions:
+        if not base.recipe.mode.is_full_fine_tuning:
+            return cls()
+        block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
+        return cls(block, threshold_stds=2.5, margin=1.3 if block else 1.0)
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,27 +68,28 @@ class OodDetector:
     mean: FloatArray
     components: FloatArray
     scale: float
+    block: int = 0
 
     @classmethod
-    def fit(cls, features: FloatArray, threshold_stds: float = THRESHOLD_STDS) -> OodDetector | None:
+    def fit(cls, features: FloatArray, options: OodOptions) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
         Images that were used for fitting get smaller distances than new images, so the threshold is cross-validated.
 
         Args:
-            features: the head's inputs for the reference set, shape (images, features).
-            threshold_stds: the threshold, in standard deviations above the mean distance.
+            features: those of the reference set, shape (images, features).
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
         folds = np.arange(len(features)) % FOLDS
         distances = [_fit(features[folds != fold]).distances(features[folds == fold]) for fold in range(FOLDS)]
         held_out = np.concatenate(distances).astype(np.float64)
-        threshold = float(held_out.mean() + threshold_stds * held_out.std())
+        threshold = options.margin * float(held_out.mean() + options.threshold_stds * held_out.std())
         if not 0 < threshold < np.inf:
             return None
         detector = _fit(features)
-        return cls(detector.mean, (detector.components / threshold).astype(FLOAT), detector.scale / threshold**2)
+        components = (detector.components / threshold).astype(FLOAT)
+        return cls(detector.mean, components, detector.scale / threshold**2, options.block)
 
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
@@ -78,25 +103,29 @@ class OodDetector:
         return np.concatenate([[self.scale], self.mean, self.components.ravel()]).astype("<f4").tobytes()
 
     @classmethod
-    def unpack(cls, packed: bytes, features: int) -> OodDetector:
-        """Deserialise the output of `pack`, for a network whose feature dimension is `features`.
+    def unpack(cls, packed: bytes, base: BaseModel, block: int = 0) -> OodDetector:
+        """Deserialise the output of `pack`, for the features after a block of this base model.
 
         Raises:
             ReleaseError: the size does not match, or a value is not finite.
         """
+        features = _count_features(base, block)
         row_bytes = FLOAT.itemsize * max(features, 1)
         # A valid size is one float (the scale) plus whole rows. Any other size gives no values, and fails below.
         values = np.frombuffer(packed, dtype=FLOAT) if len(packed) % row_bytes == FLOAT.itemsize else np.empty(0, FLOAT)
-        if len(values) <= features or not np.isfinite(values).all():
+        if not 0 < features < len(values) or not np.isfinite(values).all():
             raise ReleaseError(
                 "the release's out-of-distribution detector is damaged", remedy="contact the aggregator's operator"
             )
-        return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]))
+        return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]), block)
 
 
-def threshold_stds_for(recipe: Recipe) -> float:
-    """Return the threshold for releases of a base model with this recipe."""
-    return FULL_FINE_TUNING_THRESHOLD_STDS if recipe.mode.is_full_fine_tuning else THRESHOLD_STDS
+def _count_features(base: BaseModel, block: int) -> int:
+    """Return the dimension of the features after a block; 0 if the network has no such features."""
+    if not block:
+        return base.features
+    layer = base.trainable_layout.by_name.get(f"{LAYER_AFTER_BLOCK.format(block)}.weight")
+    return layer.elements if layer else 0
 
 
 def _fit(features: FloatArray) -> OodDetector:

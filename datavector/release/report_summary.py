@@ -59,6 +59,15 @@ def describe_untrained(labels: Sequence[str]) -> str:
     return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
 
 
+def _describe_failed_detector(release: ReleaseInfo) -> str:
+    """Say that the out-of-distribution detector has failed its test; "" if it has passed, or was never fitted."""
+    test = release.get("oodTest")
+    if test is None or release.get("unfamiliar"):
+        return ""
+    flagged = f"{test['flagged']} of {test['images']}"
+    return f"It has no out-of-distribution detector: the fitted one flagged only {flagged} synthetic foreign images. "
+
+
 def _evaluation_headline(release: ReleaseInfo) -> Headline:
     critical = release.get("about", {}).get("critical", "")
     by_class = outcomes(release)
@@ -89,9 +98,8 @@ def _evaluation_headline(release: ReleaseInfo) -> Headline:
     head_warning = "" if release["head"]["kind"] == "hospitals" else PROVISIONAL_WARNING
     is_sensitive = sensitivity(featured) >= MIN_GOOD_SENSITIVITY
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
-    text = (
-        f"{_format_threshold(release, featured)}{population}\n{head_warning}{baseline_warning}{absent_warning}{ADVICE}"
-    )
+    warnings = f"{head_warning}{baseline_warning}{absent_warning}{_describe_failed_detector(release)}"
+    text = f"{_format_threshold(release, featured)}{population}\n{warnings}{ADVICE}"
     return Headline(kind, _format_title(featured, noun, is_worst=not critical), text)
 
 

@@ -181,6 +181,13 @@ class VectorSimilarity(TypedDict):
     cosine: list[list[float]]
 
 
+class OodTest(TypedDict):
+    """How many synthetic foreign images the out-of-distribution detector flags. With too few, it is not released."""
+
+    images: int
+    flagged: int
+
+
 class Lineage(TypedDict):
     """The part of `release.json` that the aggregator supplies: how the version was built and evaluated."""
 
@@ -195,6 +202,7 @@ class Lineage(TypedDict):
     untrained: NotRequired[list[str]]  # the classes or findings that had too few examples, and are never predicted
     cohort: VectorSimilarity  # despite its name, not about patients
     evaluation: Evaluation
+    oodTest: NotRequired[OodTest]
     # Multi-label only: [negative, positive] training images by hospital and finding; 0 if unlabelled or suppressed.
     taught: NotRequired[dict[str, list[list[int]]]]
 

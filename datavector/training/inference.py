@@ -18,6 +18,7 @@ from datavector.case_pooling import CaseSizes, pool_logits
 from datavector.errors import GpuBusy
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import evaluate_logits
+from datavector.release.ood import LAYER_AFTER_BLOCK
 from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import CPU, move_model, translate_device_errors
 from datavector.training.precision import autocast
@@ -59,11 +60,13 @@ class ModelOutputs:
         logits: `(num_samples, num_classes)`: one row per image, or per case for a case-level model.
         features: Input of the head, `(num_images, num_features)`. Has no columns if the head is not linear.
         image_logits: `(num_images, num_classes)`: the logits before they are pooled over each case.
+        block_features: `(num_images, width)`: the mean patch token after a block, if one was requested.
     """
 
     logits: torch.Tensor
     features: torch.Tensor
     image_logits: torch.Tensor
+    block_features: torch.Tensor | None = None
 
     def confusion(self, labels: torch.Tensor) -> Confusion:
         """Compute the confusion matrix: int64 `(num_classes, num_classes)`, indexed by true and predicted class."""
@@ -84,6 +87,7 @@ def run_inference(
     device: torch.device | str = CPU,
     dtype: torch.dtype = torch.float32,
     batch_size: int = 0,
+    block: int = 0,
 ) -> ModelOutputs:
     """Run a model on images. The model is left on `device` and in eval mode.
 
@@ -92,15 +96,20 @@ def run_inference(
         case_sizes: Number of images in each case. Empty if every image has its own label.
         dtype: Type of the matrix products. Figures for a signed report need float32, in which releases are served.
         batch_size: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
+        block: Also record the features after this many of DINOv2's blocks, for an out-of-distribution detector.
     """
     device = torch.device(device)
     move_model(model.eval(), device)
     batch_size = batch_size or inference_batch_size(device)
     logit_batches = [torch.empty((0, len(base.classes)))]
     feature_batches = [torch.empty((0, base.features))]
+    block_batches: list[torch.Tensor] = []
 
     def record_features(_head: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
         feature_batches[len(logit_batches) :] = [inputs[0].float().cpu()]  # replaces those of a failed batch
+
+    def record_block(_layer: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
+        block_batches[len(logit_batches) - 1 :] = [inputs[0][:, 1:].mean(dim=1).float().cpu()]
 
     def forward(batch: torch.Tensor) -> torch.Tensor:
         logits: torch.Tensor = model(preprocess(batch.to(device), base.input))
@@ -110,11 +119,15 @@ def run_inference(
         if base.head:
             hook = model.get_submodule(base.head).register_forward_pre_hook(record_features)
             stack.callback(hook.remove)
+        if block:
+            hook = model.get_submodule(LAYER_AFTER_BLOCK.format(block)).register_forward_pre_hook(record_block)
+            stack.callback(hook.remove)
         for logits in forward_in_batches(forward, images, batch_size):
             logit_batches.append(logits)
     image_logits = torch.cat(logit_batches)
     pooled_logits = pool_logits(image_logits.numpy(), case_sizes, is_multilabel=base.classes.is_multilabel)
-    return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits)
+    block_features = torch.cat(block_batches) if block_batches else None
+    return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits, block_features)
 
 
 def build_on_device(base: BaseModel, device: torch.device) -> nn.Module:

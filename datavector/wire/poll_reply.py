@@ -65,6 +65,7 @@ class PollReply:
         weights: the file of its weights.
         projection: the matrix for the feature statistics, as row-major float32; empty if none are requested.
         ood_detector: the release's out-of-distribution detector, for `OodDetector.unpack`; empty if it has none.
+        ood_block: the block whose features that detector reads; 0 for the head's inputs.
         clipping_frame: for `from_frame_message`; None unless the aggregator sends a DP query.
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
@@ -79,6 +80,7 @@ class PollReply:
     weights: FileInfo
     projection: bytes
     ood_detector: bytes
+    ood_block: int
     clipping_frame: Frame | None
     retraining: RetrainingRequest | None
     awaits_cohort: bool
@@ -98,7 +100,8 @@ class PollReply:
             base_digest=message.base_digest,
             weights=message.weights,
             projection=message.directions,
-            ood_detector=message.familiar,
+            ood_detector=message.block_detector.detector or message.familiar,
+            ood_block=message.block_detector.block,
             clipping_frame=message.frame if message.HasField("frame") else None,
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,

@@ -211,7 +211,7 @@ class BeginVisitRequest(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -224,6 +224,7 @@ class BeginVisitReply(_message.Message):
     FRAME_FIELD_NUMBER: _ClassVar[int]
     FAMILIAR_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_DETECTOR_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -236,7 +237,16 @@ class BeginVisitReply(_message.Message):
     frame: Frame
     familiar: bytes
     alone: bool
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ...) -> None: ...
+    block_detector: BlockDetector
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ...) -> None: ...
+
+class BlockDetector(_message.Message):
+    __slots__ = ("detector", "block")
+    DETECTOR_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
+    detector: bytes
+    block: int
+    def __init__(self, detector: _Optional[bytes] = ..., block: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("centre", "length")

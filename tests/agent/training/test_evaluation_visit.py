@@ -21,7 +21,7 @@ from datavector.data import DecodedImages
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.head.ridge import compute_feature_statistics
 from datavector.release.ood import OodDetector
-from datavector.training.inference import ModelOutputs, run_inference
+from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector
@@ -151,13 +151,20 @@ def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, e
     in_distribution = ~is_ood
     np.testing.assert_array_equal(
         counts.confusion,
-        ModelOutputs(*(values[in_distribution] for values in vars(outputs).values())).confusion(
-            VALIDATION.labels[in_distribution]
-        ),
+        replace(outputs, logits=outputs.logits[in_distribution]).confusion(VALIDATION.labels[in_distribution]),
     )
     assert aggregator.receiver.store.load_evaluations(VERSION)["north"].flow == PatientFlow(
         taught=27, held_out=9, left_out=0
     )
+
+
+def test_detector_of_a_block_is_hidden_from_older_agents_and_refused_if_the_network_lacks_it(aggregator, evaluate):
+    zeros = np.zeros((1, aggregator.base.features), FLOAT)
+    for block in (0, 4):  # a version is rebuilt after an upgrade
+        aggregator.receiver.store.save_ood_detector(VERSION, OodDetector(zeros[0], zeros, 1, block))
+    offer = aggregator.release()
+    assert (offer.familiar, offer.block_detector.block) == (b"", 4)
+    assert "detector is damaged" in refusal_reason(aggregator, evaluate(offer))
 
 
 def test_corrupt_ood_detector_is_refused(aggregator, evaluate):

@@ -7,18 +7,24 @@ from pathlib import Path
 import numpy as np
 import onnx
 import pytest
+import torch
 
-from datavector.artifacts.base_model import BaseModel
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, full_fine_tuning_recipe
+from aggregator.pipeline.ood_check import draw_foreign_images, fit_and_check_detector
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.reference_images import ReferenceImages, save_reference
+from datavector.backbones.factory import build_model
 from datavector.release import MODEL_FILE, OOD_OUTPUT_DECLARATION, OOD_SCORE
 from datavector.release.onnx_graph import extract_features
 from datavector.release.onnx_session import open_model
-from datavector.release.ood import MIN_IMAGES, OodDetector, threshold_stds_for
+from datavector.release.ood import MIN_IMAGES, OodDetector, OodOptions
 from datavector.release.parity_probes import generate_probes
 from datavector.release.predict import Model
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
+from datavector.training.inference import run_inference
 from tests.datavector.release.samples import INPUT, lineage
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.graph_cache import write_graph_cached
 
 
 def sample_features(count: int, seed: int, shift: float = 0) -> np.ndarray:
@@ -28,22 +34,22 @@ def sample_features(count: int, seed: int, shift: float = 0) -> np.ndarray:
 
 
 def test_ood_detector_accepts_in_distribution_and_flags_shifted_features():
-    detector = OodDetector.fit(sample_features(60, 0))
+    detector = OodDetector.fit(sample_features(60, 0), OodOptions())
     assert detector
     assert np.mean(detector.distances(sample_features(500, 1)) >= 1) < 0.02
     assert (detector.distances(sample_features(500, 2, shift=1)) >= 1).all()
 
 
 def test_ood_detector_is_not_fitted_on_too_few_or_identical_images():
-    assert OodDetector.fit(sample_features(MIN_IMAGES, 0))
-    assert OodDetector.fit(sample_features(MIN_IMAGES - 1, 0)) is None
-    assert OodDetector.fit(np.ones((50, 8), np.float32)) is None
+    assert OodDetector.fit(sample_features(MIN_IMAGES, 0), OodOptions())
+    assert OodDetector.fit(sample_features(MIN_IMAGES - 1, 0), OodOptions()) is None
+    assert OodDetector.fit(np.ones((50, 8), np.float32), OodOptions()) is None
 
 
 @pytest.fixture(scope="module")
 def ood_detector(base: BaseModel, weights: Path) -> OodDetector:
     pixels = np.random.default_rng(0).integers(100, 156, (40, INPUT.size, INPUT.size, 3), dtype=np.uint8)
-    detector = OodDetector.fit(extract_features(base, weights, pixels))
+    detector = OodDetector.fit(extract_features(base, weights, pixels), OodOptions())
     assert detector
     return detector
 
@@ -87,6 +93,29 @@ def test_ood_score_is_finite_and_leaves_predictions_unchanged(release: Path, tin
             np.testing.assert_allclose(actual, expected, atol=1e-6)
 
 
-def test_ood_threshold_is_lower_for_full_fine_tuning_than_for_last_blocks():
-    assert threshold_stds_for(full_fine_tuning_recipe(any_orientation=False)) == 2.5
-    assert threshold_stds_for(LAST_BLOCKS_RECIPE) == 3.0
+def test_detector_of_last_blocks_reads_the_heads_inputs(tmp_path: Path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    assert OodOptions.for_base(small_base(tmp_path / "base", ("a", "b"), blocks=2)) == (0, 3.0, 1.0)
+
+
+@pytest.mark.slow
+def test_agent_and_release_agree_on_a_blocks_detector_and_a_blind_one_is_dropped(tmp_path: Path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    base = small_base(tmp_path / "initial", ("a", "b")).with_weights(tmp_path / "base", {}, reference_summary={"a": 1})
+    network = build_model(base)
+    write_graph_cached(base, network)
+    weights = base.path / BASE_WEIGHTS_FILE
+
+    def fit(images):
+        save_reference(base.path, ReferenceImages(images, np.arange(40) % 2, np.zeros(40, bool)))
+        return fit_and_check_detector(base, weights, extract_features(base, weights, images))
+
+    foreign = draw_foreign_images(base.input)
+    assert fit(np.concatenate([foreign, foreign[::-1]])) == (None, {"images": 20, "flagged": 0})
+
+    detector, test = fit(np.random.default_rng(0).integers((200, 0, 0), (220, 20, 20), (40, 42, 42, 3), np.uint8))
+    assert (detector.block, test["flagged"]) == (2, 20)
+    release = write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage(), ood_detector=detector)
+    outputs = run_inference(network, base, torch.from_numpy(foreign).permute(0, 3, 1, 2), block=2)
+    at_agent = OodDetector.unpack(detector.pack(), base, 2).distances(outputs.block_features.numpy())
+    np.testing.assert_allclose(Model.open(release, None).run(foreign)[OOD_SCORE][:, 0], at_agent, rtol=1e-3)

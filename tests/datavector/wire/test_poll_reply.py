@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from datavector.wire.poll_reply import PollReply, RetrainingRequest
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network, SentVector, Withdrawn
+from datavector.wire.v1.exchange_pb2 import (
+    BeginVisitReply,
+    BlockDetector,
+    FileInfo,
+    Frame,
+    Network,
+    SentVector,
+    Withdrawn,
+)
 
 
 def test_every_field_is_translated():
@@ -18,7 +26,8 @@ def test_every_field_is_translated():
         withdrawn=Withdrawn(vectors=[SentVector(base_digest="sha256:base", sha256="vector")]),
         anew=Network(last_sequence=4),  # `network` takes precedence
         frame=Frame(length=5.0),
-        familiar=b"detector",
+        familiar=b"older",
+        block_detector=BlockDetector(detector=b"detector", block=4),
         alone=True,
     )
     assert {field.name for field, _ in message.ListFields()} == set(BeginVisitReply.DESCRIPTOR.fields_by_name)
@@ -28,6 +37,7 @@ def test_every_field_is_translated():
         weights=FileInfo(name="release"),
         projection=b"projection",
         ood_detector=b"detector",
+        ood_block=4,
         clipping_frame=Frame(length=5.0),
         retraining=RetrainingRequest("skin-1", FileInfo(name="start"), generation=2, last_sequence=3),
         awaits_cohort=True,
