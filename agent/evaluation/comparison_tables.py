@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -11,7 +9,8 @@ from typing import NamedTuple
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, LOCAL_HEAD, RELEASE, interval
 from datavector.evaluation.roc import wilson_estimate
-from datavector.utils.fs import atomic_write, write_json
+from datavector.utils.csv_text import write_private_csv
+from datavector.utils.fs import write_json
 
 FORMAT = "datavector-evaluation/1"
 MODEL_KEYS = {RELEASE: "release", LOCAL_HEAD: "local_head", LOCAL: "own", BASE: "base"}
@@ -59,10 +58,9 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "figures": [figure._asdict() for figure in figures],
     }
     write_json(json_path, content, mode=0o600)
-    text = io.StringIO()
-    csv.writer(text).writerows([Figure._fields, *(map(_format_cell, figure) for figure in figures)])
-    with atomic_write(csv_path, mode=0o600) as file:
-        file.write(text.getvalue().encode("utf-8-sig"))
+    write_private_csv(
+        csv_path, [Figure._fields, *(map(_format_cell, figure) for figure in figures)], encoding="utf-8-sig"
+    )
 
 
 def _overall(comparison: Comparison) -> Iterator[Figure]:
@@ -123,6 +121,4 @@ def _proportion(name: str, metric: str, count: int, total: int, label: str = "")
 
 
 def _format_cell(value: object) -> object:
-    if isinstance(value, str) and value.startswith(("=", "+", "-", "@")):
-        return f" {value}"  # a spreadsheet would compute it
     return round(value, 4) if isinstance(value, float) else value

@@ -16,18 +16,20 @@ from numpy.typing import NDArray
 from rich.table import Table
 
 from agent.evaluation.baselines import run_baselines
-from agent.evaluation.comparison_tables import table_paths, write_tables
+from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.evaluation.splits import assign_splits
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.evaluation.training_history import TrainingHistory
+from agent.identity import Identity
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset
 from datavector.data.decode import decode
+from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_percent_interval
@@ -98,8 +100,17 @@ def evaluate(
     comparison.write(page)
     write_tables(comparison, page)
     print("{} and {}: the figures".format(*table_paths(page)))
+    _write_predictions(comparison, settings.hospital or Identity.read(state).hospital, page)
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
     return comparison
+
+
+def _write_predictions(comparison: Comparison, hospital: str, page: Path) -> None:
+    path = page.with_suffix(f".{PREDICTIONS_FILE}")
+    records = comparison.images.records
+    logits = {MODEL_KEYS[name]: comparison.model_logits(name) for name in comparison.logits}
+    write_predictions(path, records, [hospital] * len(records), comparison.classes, logits, comparison.is_ood)
+    print(f"{path}: names files and patients, and is for this hospital alone")
 
 
 def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder, device: torch.device) -> Comparison:

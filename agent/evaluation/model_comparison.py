@@ -192,7 +192,7 @@ class Comparison:
     @cached_property
     def adjusted(self) -> AdjustedAccuracy:
         """The accuracy of all models, with and without prevalence adjustment."""
-        logits = {name: self._model_logits(name) for name in self.logits}
+        logits = {name: self.model_logits(name) for name in self.logits}
         return AdjustedAccuracy.compute(
             self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained()
         )
@@ -418,7 +418,7 @@ class Comparison:
 
     def _count(self, name: str, *, min_patients: int = 1) -> EvaluationResults:
         """Compute a model's patient-level confusion matrix and score histograms. All omit the release's abstentions."""
-        logits = self._model_logits(name)
+        logits = self.model_logits(name)
         return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=self.is_ood)
 
     def _patient_scores(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
@@ -441,7 +441,7 @@ class Comparison:
             return np.array(self.training_counts) > 0
         return np.ones(len(self.classes), dtype=np.bool_)
 
-    def _model_logits(self, name: str) -> FloatArray:
+    def model_logits(self, name: str) -> FloatArray:
         """Return a model's logits, for the local model with its untrained classes masked."""
         return self._mask_untrained(self.logits[name]) if name == LOCAL else self.logits[name]
 

@@ -152,8 +152,9 @@ def simulate(
         pictures=pictures,
         **{name: value for name, value in network.items() if value is not None},
     )
-    typer.echo(f"\n{result}\n")
     curves = "; the curves in training.csv and training.png" if result.curves else ""
-    typer.echo(f"Saved in {output}: results.txt, results.json and results.png{curves}")
+    typer.echo(f"\nSaved in {output}: results.txt (all tables), results.json and results.png{curves}")
+    typer.echo("predictions.csv beside them names files and patients: treat it as patient data")
     if result.release is not None:
         typer.echo(f"Use the merged model: datavector predict --unsigned {shlex.quote(str(result.release))} IMAGE")
+    typer.echo(f"\n{result.summary()}")

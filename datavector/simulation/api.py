@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from importlib.metadata import version
@@ -12,6 +12,7 @@ from typing import Any, Literal, Unpack
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import NetworkOptions
+from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
 from datavector.labels import Classes
 from datavector.simulation import workspace
@@ -70,7 +71,7 @@ def simulate(
     Args:
         data: a folder or manifest for each hospital, or a single one that `hospital_column` or `hospitals` divides.
         test: the common test set. By default the images that `data` marks as test, or else 20% of the patients.
-        output: the folder for results.txt, results.json, results.png, the training curves, release/ and work/.
+        output: the folder for the results, predictions.csv, the training curves, release/ and work/.
         hospital_column: the manifest's column that names the hospital; by default "hospital".
         hospitals: deal the patients to this many hospitals.
         skew: the Dirichlet concentration for that deal, by default 0.5; smaller is more unequal.
@@ -154,8 +155,12 @@ def simulate(
                 result = replace(result, timeline=timeline, notes=[*result.notes, *schedule_notes])
         except Exception:
             with suppress(DataVectorError, OSError):  # such as a full disk; the first error is the one to report
-                _save_finished_rows(experiment.result(kinds), notes, folder)
+                if (finished := experiment.result(kinds)).rows:
+                    _save(finished, notes, folder)
+                    _save_predictions(experiment, kinds, folder)
+                    print_line(f"the finished rows are saved in {folder / 'results.txt'}")
             raise
+        _save_predictions(experiment, kinds, folder)
         return _export_release(_save(result, notes, folder), experiment, folder / "release")
 
 
@@ -212,10 +217,11 @@ def _save(result: SimulationResult, input_notes: Sequence[str], folder: Path) ->
     return result
 
 
-def _save_finished_rows(result: SimulationResult, input_notes: Sequence[str], folder: Path) -> None:
-    if result.rows:
-        _save(result, input_notes, folder)
-        print_line(f"the finished rows are saved in {folder / 'results.txt'}")
+def _save_predictions(experiment: Experiment, kinds: Collection[RowKind], folder: Path) -> None:
+    evaluator = experiment.federation.evaluator
+    hospitals = [experiment.titles.get(name, name) for name in evaluator.samples.hospitals]
+    logits = {model.model: model.logits for model in experiment.logits(kinds)}
+    write_predictions(folder / PREDICTIONS_FILE, evaluator.test.records, hospitals, evaluator.base.classes, logits)
 
 
 def _export_release(result: SimulationResult, experiment: Experiment, folder: Path) -> SimulationResult:

@@ -1,17 +1,19 @@
-"""Draw a simulation's results as charts: each model's metrics with their intervals, and the training curves."""
+"""Draw a simulation's results as charts: the cross-site matrix or each model's metrics, and the training curves."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 
+from datavector.simulation.cross_site import CrossSite, Gain, Question
 from datavector.simulation.curves import CurvePoint
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import METRIC_TITLES, Row, SimulationResult
+from datavector.simulation.results import METRIC_TITLES, SimulationResult, format_difference
 
 COLOURS = {RowKind.MERGED: "#1f6f54", RowKind.ALONE: "#3f6f9f", RowKind.FEDAVG: "#8f4f8f", RowKind.POOLED: "#b8791f"}
 BASELINE_COLOUR = "#777777"
@@ -20,14 +22,63 @@ CURVE_TITLES = {"train_loss": "Training loss", "val_balanced_accuracy": "Balance
 
 
 def draw_chart(result: SimulationResult, path: Path) -> None:
+    """Draw the main table: the cross-site matrix with the verdict's intervals, or else the models' metrics."""
+    matrix = result.cross_site
+    labels = {row.model: _legible(row.model, row.ascii_name) for row in result.rows}
+    figure = _cross_site_figure(matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
+    figure.savefig(path, dpi=130)
+
+
+def _cross_site_figure(matrix: CrossSite, labels: Mapping[str, str]) -> Figure:
+    heights = [0.3 * len(matrix.rows), *([0.45 * len(matrix.gains)] if matrix.gains else [])]
+    size = (max(7, 3.5 + 0.8 * len(matrix.sites)), sum(heights) + 1.2 * len(heights) + 0.4)
+    figure = Figure(figsize=size, layout="constrained")
+    panels = figure.subplots(len(heights), height_ratios=heights, squeeze=False)[:, 0]
+    _draw_matrix(panels[0], matrix, labels)
+    if matrix.gains:
+        _draw_gains(panels[1], matrix.gains)
+    return figure
+
+
+def _draw_matrix(axes: Axes, matrix: CrossSite, labels: Mapping[str, str]) -> None:
+    areas = [[*row.aurocs, row.within.value] for row in matrix.rows]
+    axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
+    for position, row in enumerate(matrix.rows):
+        within = f"{100 * row.within.value:.1f}" if matrix.classes else "too few"
+        for column, text in enumerate([*matrix.format_cells(row), within]):
+            axes.text(column, position, text, ha="center", va="center")
+    columns = [*(_legible(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
+    axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)
+    axes.set_yticks(range(len(areas)), [labels.get(row.model, row.model) for row in matrix.rows], parse_math=False)
+    axes.axvline(len(matrix.sites) - 0.5, color="white", linewidth=4)
+    axes.spines[:].set_visible(False)
+    axes.set_title("AUROC in % on each hospital's test set; * at home", fontsize=10)
+
+
+def _draw_gains(axes: Axes, gains: Mapping[Question, Gain]) -> None:
+    for position, gain in enumerate(gains.values()):
+        _draw_interval(axes, position, gain.overall, COLOURS[RowKind.MERGED])
+    labels = [f"{question.heading}\n{format_difference(gain.overall)}" for question, gain in gains.items()]
+    axes.set_yticks(range(len(gains)), labels)
+    axes.set_ylim(len(gains) - 0.4, -0.6)
+    axes.axvline(0, color=BASELINE_COLOUR, linestyle=":", linewidth=1)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.set_title("The merged model minus own models, or pooled training", fontsize=10)
+    axes.set_xlabel("Points of AUROC within hospitals, with 95% intervals")
+
+
+def _draw_interval(axes: Axes, position: int, estimate: Sequence[float], colour: str) -> None:
+    value, low, high = (100 * fraction for fraction in estimate)
+    axes.hlines(position, low, high, color=colour, linewidth=2, alpha=0.5)
+    axes.plot(value, position, "o", color=colour)
+
+
+def _metrics_figure(result: SimulationResult, labels: Mapping[str, str]) -> Figure:
     figure = Figure(figsize=(5.5, len(METRIC_TITLES) * (0.24 * len(result.rows) + 0.7) + 0.5), layout="constrained")
     panels = figure.subplots(len(METRIC_TITLES))  # one below another, so that they are legible on a phone
     for axes, (metric, title) in zip(panels, METRIC_TITLES.items(), strict=True):
         for position, row in enumerate(result.rows):
-            value, low, high = (100 * fraction for fraction in row.bootstrap.estimate(metric))
-            colour = COLOURS.get(row.kind, BASELINE_COLOUR)
-            axes.hlines(position, low, high, color=colour, linewidth=2, alpha=0.5)
-            axes.plot(value, position, "o", color=colour)
+            _draw_interval(axes, position, row.bootstrap.estimate(metric), COLOURS.get(row.kind, BASELINE_COLOUR))
         best = result.best_hospital(metric)
         if best is not None:
             value = 100 * best.bootstrap.estimate(metric).value
@@ -35,17 +86,17 @@ def draw_chart(result: SimulationResult, path: Path) -> None:
         axes.set_xlabel(f"{title}, %")
         axes.grid(axis="x", alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
-        axes.set_yticks(range(len(result.rows)), [_label(row) for row in result.rows], parse_math=False)
+        axes.set_yticks(range(len(result.rows)), [labels[row.model] for row in result.rows], parse_math=False)
         axes.set_ylim(len(result.rows) - 0.4, -0.6)
     legend = "\nThe dotted line is the best hospital alone" if result.best_hospital() else ""
     figure.suptitle(f"{result.test_images:,} test {result.unit}s, with 95% confidence intervals{legend}", fontsize=10)
-    figure.savefig(path, dpi=130)
+    return figure
 
 
-def _label(row: Row) -> str:
-    """The row's name, in ASCII if the font lacks one of its characters."""
+def _legible(name: str, ascii_name: str) -> str:
+    """Return a name, in ASCII if the font lacks one of its characters."""
     font = get_font(findfont(FontProperties()))
-    return row.model if all(font.get_char_index(ord(character)) for character in row.model) else row.ascii_name
+    return name if all(font.get_char_index(ord(character)) for character in name) else ascii_name
 
 
 def draw_curves(points: Sequence[CurvePoint], path: Path) -> None:

@@ -23,6 +23,7 @@ from datavector.simulation.hospital_column import HOSPITAL_COLUMN
 from datavector.simulation.metrics import Bootstrap, bootstrap
 from datavector.simulation.options import RowKind
 from datavector.simulation.results import HospitalGain, Row, SimulationResult
+from datavector.simulation.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, run_inference
 from datavector.utils.fs import atomic_write
@@ -44,9 +45,10 @@ class Evaluator:
     dtype: torch.dtype = torch.float32
 
     @cached_property
-    def test_patients(self) -> list[str]:
-        """The patient of each test image."""
-        return [patient_id(record) for record in self.test.records]
+    def samples(self) -> StratifiedSamples:
+        """The label, patient and hospital of each test image."""
+        hospitals = [record.subgroups.get(HOSPITAL_COLUMN, "") for record in self.test.records]
+        return StratifiedSamples(self.test.labels.numpy(), [*map(patient_id, self.test.records)], hospitals)
 
     def test_logits(self, weights: Path) -> FloatArray:
         return self.outputs(weights, self.test).logits.numpy()
@@ -54,35 +56,37 @@ class Evaluator:
     def result(self, rows: Sequence[Row], notes: Sequence[str] = ()) -> SimulationResult:
         """Collect rows that were made on this test set."""
         patient_ids = PatientIds.from_ids(record.group for record in self.test.records)
-        patients = len(set(self.test_patients))
+        patients = len(set(self.samples.patients))
         return SimulationResult(
             rows, len(self.test), patients, notes, unit=self.base.classes.unit, patient_ids=patient_ids
         )
 
     def row(self, kind: RowKind, model: str, logits: FloatArray) -> Row:
         """Make a row of the table from a model's `test_logits`."""
-        return Row(kind, model, bootstrap(logits, self.test.labels.numpy(), self.test_patients))
+        return Row(kind, model, self.samples.bootstrap_all_metrics(logits))
 
     def hospital_gain(self, name: str, title: str, alone: FloatArray, merged: FloatArray) -> HospitalGain | None:
         """Compare the `test_logits` of a hospital's model and the merged one on its test patients, if it has any."""
         indices = self.test_indices(name)
         if not indices:
             return None
-        return HospitalGain(
-            hospital=title,
-            test_patients=len({self.test_patients[index] for index in indices}),
-            alone=Row(RowKind.ALONE, "alone", self.bootstrap_part(alone, indices)),
-            merged=Row(RowKind.MERGED, "merged", self.bootstrap_part(merged, indices)),
+        part = self.samples.subset(indices)
+        alone_row, merged_row = (
+            Row(
+                kind,
+                kind.value,
+                bootstrap(logits[indices], part.labels, part.patients, min_patients=MIN_SCORED_PATIENTS),
+            )
+            for kind, logits in ((RowKind.ALONE, alone), (RowKind.MERGED, merged))
         )
+        return HospitalGain(title, len(set(part.patients)), alone_row, merged_row)
 
     def test_indices(self, hospital: str) -> list[int]:
         """Return the positions of a hospital's own samples in the test set."""
-        records = enumerate(self.test.records)
-        return [index for index, record in records if record.subgroups.get(HOSPITAL_COLUMN) == hospital]
+        return [index for index, name in enumerate(self.samples.hospitals) if name == hospital]
 
     def bootstrap_part(self, logits: FloatArray, indices: list[int]) -> Bootstrap:
-        patients = [self.test_patients[index] for index in indices]
-        return bootstrap(logits[indices], self.test.labels.numpy()[indices], patients)
+        return self.samples.subset(indices).bootstrap_all_metrics(logits[indices], min_patients=MIN_SCORED_PATIENTS)
 
     def outputs(self, weights: Path, images: DecodedImages) -> ModelOutputs:
         """Compute a network's logits and features.

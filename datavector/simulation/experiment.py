@@ -13,6 +13,7 @@ import numpy as np
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.errors import ArtifactError, DataVectorError
 from datavector.simulation import controls
+from datavector.simulation.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
 from datavector.simulation.curves import load_curve
 from datavector.simulation.fedavg import FedAvg
 from datavector.simulation.federation import Federation, Generation, NoModel
@@ -29,6 +30,7 @@ from datavector.simulation.results import (
     Uploads,
     format_estimate,
 )
+from datavector.simulation.verdict import write_verdict
 from datavector.utils.console import ProgressCallback, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
@@ -125,12 +127,28 @@ class Experiment:
         rows = sorted(map(self._row, finished), key=lambda row: [*RowKind].index(row.kind))
         curves = [point for step in steps for path in step.curves for point in load_curve(path)]
         gains = self._hospital_gains(finished)
-        return replace(
+        samples = self.federation.evaluator.samples
+        result = replace(
             self.federation.evaluator.result(rows, notes),
             hospitals=gains,
             curves=curves,
             adjusted=self._adjusted(finished),
+            cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.hospital_names else None,
         )
+        return replace(result, verdict=write_verdict(result))
+
+    def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
+        """Load the test logits of the finished rows and of the local heads, in the table's order."""
+        models = [
+            ModelLogits(step.label, step.kind, np.load(step.result), step.hospital)
+            for step in self._steps(kinds)
+            if (step.kind or step.result == self._local_heads_file) and step.result.is_file()
+        ]
+        return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
+
+    def pending_cost(self, kinds: Collection[RowKind]) -> float:
+        """The work that `run` has yet to do, in forward passes of one image."""
+        return sum(step.cost for step in self._steps(kinds) if not step.result.is_file())
 
     def generation(self, number: int) -> Generation:
         """The releases of a generation of the default pipeline. One that has failed is not built again."""
@@ -226,8 +244,8 @@ class Experiment:
             step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), visit_cost)
             yield replace(step, uploads=partial(self._uploads, number))
         has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
-        if {RowKind.ALONE, RowKind.MERGED} <= set(kinds) and federation.base.head and has_own_patients:
-            yield Step("Local heads", MERGE_COST, self._local_heads_file, self._fit_local_heads)
+        if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
+            yield Step(LOCAL_HEADS, MERGE_COST, self._local_heads_file, self._fit_local_heads)
         if RowKind.SUM in kinds:
             step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))
             yield replace(step, uploads=partial(self._uploads, 0))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from datavector.errors import UsageError
 from datavector.labels import UNKNOWN, Labels
 
 METRICS = ("accuracy", "balanced_accuracy", "auroc")
+AUROC_WITHIN = "auroc_within"  # a further metric, if the test set names hospitals
 RESAMPLES = 1000
 RESAMPLES_AT_ONCE = 50  # bounds the memory for large test sets
 Z_95 = 1.96
@@ -32,24 +34,26 @@ class Estimate(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Bootstrap:
-    """One model's METRICS on a test set and on its resamples. Models of one test set share the resamples.
+    """One model's metrics on a test set and on its resamples. Models of one test set share the resamples.
 
     Attributes:
         samples: shape (1 + RESAMPLES, metrics). Row 0 is the test set itself.
         unseen_variance: shape (metrics,). It widens the percentile intervals; see `_unseen_variance`.
         unseen_paired_variance: the same for a difference from another model.
         lowest: the least possible value of a metric, or of a difference.
+        metrics: the names of the columns.
     """
 
     samples: Array
     unseen_variance: Array
     unseen_paired_variance: Array
     lowest: float = 0.0
+    metrics: tuple[str, ...] = METRICS
 
     def estimate(self, metric: str) -> Estimate:
-        if metric not in METRICS:
-            raise UsageError(f"there is no metric {metric!r}", remedy=f"give one of: {', '.join(METRICS)}")
-        column = METRICS.index(metric)
+        if metric not in self.metrics:
+            raise UsageError(f"there is no metric {metric!r}", remedy=f"give one of: {', '.join(self.metrics)}")
+        column = self.metrics.index(metric)
         value = float(self.samples[0, column])
         if math.isnan(value):
             return Estimate(value, value, value)
@@ -57,24 +61,52 @@ class Bootstrap:
         below, above = np.sqrt((percentiles - value) ** 2 + Z_95**2 * self.unseen_variance[column])
         return Estimate(value, max(value - float(below), self.lowest), min(value + float(above), 1.0))
 
+    def estimates(self) -> dict[str, Estimate]:
+        return {metric: self.estimate(metric) for metric in self.metrics}
+
     def __sub__(self, other: Bootstrap) -> Bootstrap:
         """The paired differences. Models that agree on a few patients may still disagree on others."""
         variance = (self.unseen_paired_variance + other.unseen_paired_variance) / 2
-        return Bootstrap(self.samples - other.samples, variance, variance, lowest=-1.0)
+        return Bootstrap(self.samples - other.samples, variance, variance, lowest=-1.0, metrics=self.metrics)
 
+    def join(self, other: Bootstrap) -> Bootstrap:
+        """Append further metrics of the same model."""
+        return Bootstrap(
+            np.hstack([self.samples, other.samples]),
+            np.hstack([self.unseen_variance, other.unseen_variance]),
+            np.hstack([self.unseen_paired_variance, other.unseen_paired_variance]),
+            metrics=self.metrics + other.metrics,
+        )
 
-def bootstrap(logits: NDArray[np.floating], labels: Labels, patients: Sequence[str]) -> Bootstrap:
-    """Compute the metrics, and resample them by patient, because the images of one patient are not independent."""
-    blocks = [_scores(logits, labels, weights) for weights in _resamples(patients)]
-    samples = []
-    variances = []
-    for column, patient_counts in enumerate(_count_patients(labels, patients, logits.shape[1])):
-        scores = np.concatenate([block[column] for block in blocks], axis=-1)
+    @classmethod
+    def from_scores(cls, metric: str, scores: Array, patient_counts: Array) -> Bootstrap:
+        """Average the scores of classes into one metric.
+
+        Args:
+            scores: shape (tasks, classes, 1 + RESAMPLES), with NaN where undefined.
+            patient_counts: behind each score, shape (tasks, classes).
+        """
         # A resample that has lost a class takes its score on the test set, so that all are means of the same classes.
         scores = np.where(np.isnan(scores), scores[..., :1], scores)
-        samples.append(_mean_score(scores))
-        variances.append(_unseen_variance(METRICS[column], scores[..., 0], patient_counts))
-    return Bootstrap(np.column_stack(samples), *np.transpose(variances))
+        variance, paired_variance = _unseen_variance(metric, scores[..., 0], patient_counts)
+        return cls(_mean_score(scores)[:, None], np.array([variance]), np.array([paired_variance]), metrics=(metric,))
+
+
+def bootstrap(
+    logits: NDArray[np.floating], labels: Labels, patients: Sequence[str], *, min_patients: int = 1
+) -> Bootstrap:
+    """Compute METRICS, and resample them by patient, because the images of one patient are not independent.
+
+    Args:
+        min_patients: balanced accuracy and AUROC leave out classes with fewer positive or negative patients.
+    """
+    blocks = [_scores(logits, labels, weights) for weights in resample_patients(patients)]
+    accuracies, recalls, areas = (np.concatenate(scores, axis=-1) for scores in zip(*blocks, strict=True))
+    patient_counts = _count_patients(labels, patients, logits.shape[1])
+    is_small = patient_counts[-1] < min_patients
+    areas[is_small] = np.nan
+    recalls[is_small | ((~is_small).sum(axis=1, keepdims=True) < 2)] = np.nan
+    return reduce(Bootstrap.join, map(Bootstrap.from_scores, METRICS, (accuracies, recalls, areas), patient_counts))
 
 
 def _count_patients(labels: Labels, patients: Sequence[str], num_logits: int) -> tuple[Array, Array, Array]:
@@ -108,7 +140,7 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
     variances = proportions * (1 - proportions) / np.maximum(patient_counts, 1)
     is_scored = ~np.isnan(scores)
     widens_difference = is_scored
-    if metric == "auroc":
+    if metric in ("auroc", AUROC_WITHIN):
         areas = (patient_counts * scores + 2) / (patient_counts + 4)
         variances *= 4 * areas * (1 - areas) / 3
         widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
@@ -116,7 +148,7 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
     return float(variances[is_scored].sum()), float(variances[widens_difference].sum())
 
 
-def _resamples(patients: Sequence[str]) -> Iterator[Array]:
+def resample_patients(patients: Sequence[str]) -> Iterator[Array]:
     """Yield how often each image is in each resample, shape (resamples, images); first the test set itself."""
     names, patient_of_image = np.unique(patients, return_inverse=True)
     random = np.random.default_rng(0)
@@ -166,8 +198,8 @@ def _single_label_scores(logits: Array, labels: Labels, weights: Array) -> tuple
     is_correct = logits.argmax(axis=1) == labels
     log_probabilities = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True)
     classes = range(logits.shape[1])
-    accuracy = _ratio(weights @ is_correct, weights.sum(axis=1))
-    recalls = [_ratio(weights @ (is_correct & (labels == label)), weights @ (labels == label)) for label in classes]
+    accuracy = ratio(weights @ is_correct, weights.sum(axis=1))
+    recalls = [ratio(weights @ (is_correct & (labels == label)), weights @ (labels == label)) for label in classes]
     areas = np.array([auroc(log_probabilities[:, label], labels == label, weights) for label in classes])
     if len(classes) == 2:
         areas[0] = np.nan
@@ -176,20 +208,24 @@ def _single_label_scores(logits: Array, labels: Labels, weights: Array) -> tuple
 
 def auroc(scores: NDArray[np.floating], is_positive: NDArray[np.bool_], weights: Array | None = None) -> Array:
     """The probability that a positive scores above a negative, ties counting half, for each weighting of the images."""
-    weights = np.ones((1, len(scores))) if weights is None else weights
+    return ratio(*count_pairs(scores, is_positive, np.ones((1, len(scores))) if weights is None else weights))
+
+
+def count_pairs(scores: NDArray[np.floating], is_positive: NDArray[np.bool_], weights: Array) -> tuple[Array, Array]:
+    """Count the correctly ranked pairs of a positive and a negative, and all such pairs, for each weighting."""
     order = np.argsort(scores, kind="stable")
     _, tie_starts = np.unique(scores[order], return_index=True)
     positives = np.add.reduceat((weights * is_positive)[:, order], tie_starts, axis=1)
     negatives = np.add.reduceat((weights * ~is_positive)[:, order], tie_starts, axis=1)
     negatives_below = negatives.cumsum(axis=1) - negatives / 2
-    return _ratio((positives * negatives_below).sum(axis=1), positives.sum(axis=1) * negatives.sum(axis=1))
+    return (positives * negatives_below).sum(axis=1), positives.sum(axis=1) * negatives.sum(axis=1)
 
 
-def _ratio(numerator: Array, denominator: Array) -> Array:
+def ratio(numerator: Array, denominator: Array) -> Array:
     """Divide, with NaN where the denominator is 0."""
     return np.asarray(np.divide(numerator, denominator, out=np.full(numerator.shape, np.nan), where=denominator > 0))
 
 
 def _mean_score(scores: Array) -> Array:
     """Average the defined scores of all tasks: from shape (tasks, scores, weightings) to (weightings,)."""
-    return _ratio(np.nansum(scores, axis=(0, 1)), (~np.isnan(scores)).sum(axis=(0, 1)))
+    return ratio(np.nansum(scores, axis=(0, 1)), (~np.isnan(scores)).sum(axis=(0, 1)))

@@ -18,7 +18,16 @@ FEW_PATIENTS = 10
 
 
 def notes_on_test_set(federation: Federation) -> list[str]:
-    return [*_notes_on_classes(federation), *_notes_on_copies(federation)]
+    return [*_notes_on_classes(federation), *_notes_on_hospitals(federation), *_notes_on_copies(federation)]
+
+
+def _notes_on_hospitals(federation: Federation) -> Iterator[str]:
+    samples = federation.evaluator.samples
+    unnamed = samples.hospitals.count("")
+    if unnamed and samples.hospital_names:
+        yield f"{unnamed} of the {len(samples.labels)} test images name no hospital, and count only in pooled figures"
+    if outsiders := [name for name in samples.hospital_names if name not in federation.hospitals]:
+        yield f"no own model or local head is trained for the test images of {format_list(outsiders)}"
 
 
 def _notes_on_classes(federation: Federation) -> Iterator[str]:

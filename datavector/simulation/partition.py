@@ -123,6 +123,7 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
         )
     aggregator = _aggregator_images(reference, unassigned)
     names = hospital_names(by_hospital)
+    names = hospital_names(_external_hospitals(test, by_hospital), names)
     hospitals = dict(sorted((names[value], records) for value, records in by_hospital.items()))
     training = [record for records in (aggregator, *hospitals.values()) for record in records if record.split != "test"]
     _require_disjoint(training, test)
@@ -233,6 +234,14 @@ def _hold_out_patients(
     }
 
 
+def _external_hospitals(test: Sequence[ImageRecord], hospitals: Mapping[str, Sequence[ImageRecord]]) -> list[str]:
+    """Return the hospitals that only the test set's hospital column names."""
+    owned = {record.image_refs for records in hospitals.values() for record in records}
+    groups, _ = group_by_hospital(record for record in test if record.image_refs not in owned)
+    known = {"", *map(hospital_key, hospitals)}
+    return [value for value in groups if hospital_key(value) not in known]
+
+
 def _with_hospitals(
     test: Sequence[ImageRecord], hospitals: Mapping[str, Sequence[ImageRecord]], names: Mapping[str, str]
 ) -> Iterator[ImageRecord]:
@@ -286,9 +295,13 @@ def _notes_on_patients(
         yield f"hospitals share {format_count(shared, 'patient ID')}; each ID counts as one person"
 
 
-def hospital_names(values: Iterable[str]) -> dict[str, str]:
-    """Give each value a name that resources and certificates can have: `Site A` becomes site-a, or else site-a-2."""
-    names: dict[str, str] = {}
+def hospital_names(values: Iterable[str], assigned: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Give each value a name that resources and certificates can have: `Site A` becomes site-a, or else site-a-2.
+
+    Args:
+        assigned: an earlier result, which is extended.
+    """
+    names = dict(assigned or {})
     for value in sorted(values, key=lambda value: value != _slug(value)):
         name = _slug(value)
         number = 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -11,14 +12,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.simulation.cross_site import CrossSite
 from datavector.simulation.curves import CurvePoint
-from datavector.simulation.metrics import METRICS, Bootstrap, Estimate
+from datavector.simulation.metrics import AUROC_WITHIN, METRICS, Bootstrap, Estimate
 from datavector.simulation.options import RowKind
 from datavector.simulation.schedule import format_time
 from datavector.simulation.tables import Table, align_columns
+from datavector.simulation.within_hospitals import MIN_SCORED_PATIENTS
 
 FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
+STRATIFIED_TITLES = {AUROC_WITHIN: "AUROC within hospitals", **METRIC_TITLES, "auroc": "Pooled AUROC"}
+TEXT_WIDTH = 116
 BASELINES = (RowKind.ZERO, RowKind.FED3R, RowKind.FEDAVG, RowKind.POOLED)  # subtracted from the merged model
 
 
@@ -56,6 +61,11 @@ class Row:
     def auroc(self) -> Estimate:
         return self.bootstrap.estimate("auroc")
 
+    @property
+    def auroc_within(self) -> Estimate | None:
+        """The AUROC within hospitals; None if the test set names no hospital."""
+        return self.bootstrap.estimate(AUROC_WITHIN) if AUROC_WITHIN in self.bootstrap.metrics else None
+
     def difference(self, other: Row, metric: str = "accuracy") -> Estimate:
         """This model's metric minus another's, with the interval of the paired differences."""
         return (self.bootstrap - other.bootstrap).estimate(metric)
@@ -90,7 +100,7 @@ class AdjustedComparison(NamedTuple):
             "local_head_minus_alone": self.local_head - self.alone,
             "local_head_minus_merged": self.local_head - self.merged,
         }
-        return {name: {metric: row.estimate(metric) for metric in METRICS} for name, row in rows.items()}
+        return {name: row.estimates() for name, row in rows.items()}
 
 
 class TimedRelease(NamedTuple):
@@ -127,7 +137,7 @@ class Timeline:
     hospitals: Sequence[HospitalCost]
     notes: Sequence[str]
 
-    def tables(self) -> list[Table]:
+    def tables(self, metric_titles: Sequence[str]) -> list[Table]:
         releases = [
             [
                 format_time(release.time),
@@ -145,7 +155,7 @@ class Timeline:
         return [
             Table(
                 "Every release of the schedule, with its vectors by generation. In %, with 95% confidence intervals:",
-                ["Time", "Vectors", "Head", "Served", *METRIC_TITLES.values()],
+                ["Time", "Vectors", "Head", "Served", *metric_titles],
                 releases,
             ),
             Table(
@@ -183,6 +193,8 @@ class SimulationResult:
         patient_ids: which of them have one. Each of the others counts as one of `test_patients`.
         timeline: None without a schedule.
         adjusted: like `hospitals`, but with prevalence adjustment and local heads.
+        cross_site: None if the test set names no hospital.
+        verdict: lines that say whether joining helps.
     """
 
     rows: Sequence[Row]
@@ -196,6 +208,8 @@ class SimulationResult:
     patient_ids: PatientIds = PatientIds.UNKNOWN
     timeline: Timeline | None = None
     adjusted: Sequence[AdjustedComparison] = ()
+    cross_site: CrossSite | None = None
+    verdict: Sequence[str] = ()
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -213,19 +227,39 @@ class SimulationResult:
 
     def differences_to_best_hospital(self, row: Row) -> dict[str, Estimate]:
         """The paired differences by metric; empty if no hospital was evaluated alone."""
-        best = {metric: self.best_hospital(metric) for metric in METRICS}
+        best = {metric: self.best_hospital(metric) for metric in row.bootstrap.metrics}
         return {metric: row.difference(hospital, metric) for metric, hospital in best.items() if hospital}
 
+    def summary(self) -> str:
+        """What the command prints: any schedule, the notes, the main table and the verdict."""
+        main_table = self._matrix_table(self.cross_site) if self.cross_site else self._model_table()
+        return _to_text([*self._schedule_tables(), self._note_lines(), main_table, self._verdict_lines()])
+
     def __repr__(self) -> str:
-        paragraphs = [table.to_text() for table in self._tables()]
-        if self.notes:
-            paragraphs.append("\n".join(f"Note: {note}" for note in self.notes))
-        return "\n\n".join(paragraphs)
+        main_table, *details = self._tables()
+        return _to_text([main_table, self._verdict_lines(), *details, self._note_lines()])
 
     def _repr_html_(self) -> str:
-        """The tables and notes, as a notebook shows them."""
-        notes = (f"<p>Note: {escape(note)}</p>" for note in self.notes)
-        return "".join([*(table.to_html() for table in self._tables()), *notes])
+        """The tables, the verdict and the notes, as a notebook shows them."""
+        main_table, *details = (table.to_html() for table in self._tables())
+        verdict, notes = ([f"<p>{escape(line)}</p>" for line in lines] for lines in (self.verdict, self._note_lines()))
+        return "".join([main_table, *verdict, *details, *notes])
+
+    def _note_lines(self) -> list[str]:
+        return [f"Note: {note}" for note in self.notes]
+
+    def _verdict_lines(self) -> list[str]:
+        return [
+            textwrap.fill(line, TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False) for line in self.verdict
+        ]
+
+    @property
+    def _titles(self) -> list[str]:
+        """The titles of the rows' metrics."""
+        return [*(STRATIFIED_TITLES if self.rows and self.rows[0].auroc_within else METRIC_TITLES).values()]
+
+    def _schedule_tables(self) -> list[Table]:
+        return [table for table in self.timeline.tables(self._titles) if table.lines] if self.timeline else []
 
     def _tables(self) -> list[Table]:
         comparisons = [
@@ -234,15 +268,33 @@ class SimulationResult:
             self._hospital_table(),
             self._adjusted_table(),
         ]
-        comparisons += self.timeline.tables() if self.timeline else []
-        return [self._model_table(), *(table for table in comparisons if table.lines)]
+        matrix = [self._matrix_table(self.cross_site)] if self.cross_site else []
+        return [
+            *matrix,
+            self._model_table(),
+            *(table for table in comparisons if table.lines),
+            *self._schedule_tables(),
+        ]
+
+    def _matrix_table(self, matrix: CrossSite) -> Table:
+        sites = matrix.sites
+        samples = f"{self.patient_ids.noun(self.unit)}s"
+        lines = [[row.model, *matrix.format_cells(row), format_estimate(row.within)] for row in matrix.rows]
+        lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
+        lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
+        caption = (
+            f"AUROC in % on each hospital's test {samples}, and within all hospitals with its 95% interval.\n"
+            f"* marks a model at home. A class is scored if {MIN_SCORED_PATIENTS} {samples} have it, and "
+            f"{MIN_SCORED_PATIENTS} do not."
+        )
+        return Table(caption, ["Model", *(site.title for site in sites), "Within hospitals"], lines)
 
     def _model_table(self) -> Table:
         test_set = f"{self.test_images:,} test {self.unit}s"
         if self.patient_ids is PatientIds.ALL:
             test_set += f" of {self.test_patients:,} patients"
         caption = f"{test_set}. In %, with 95% confidence intervals:"
-        header = ["Model", *METRIC_TITLES.values()]
+        header = ["Model", *self._titles]
         lines = [[row.model, *map(format_estimate, _estimates(row).values())] for row in self.rows]
         if any(row.uploads for row in self.rows):
             header += ["Uploads", "MB per hospital"]
@@ -257,7 +309,7 @@ class SimulationResult:
             if row.kind is not RowKind.ALONE and self.best_hospital()
         ]
         caption = "Minus the best hospital alone in each metric. In points, with paired intervals:"
-        return Table(caption, ["Model", *METRIC_TITLES.values()], lines)
+        return Table(caption, ["Model", *self._titles], lines)
 
     def _baseline_table(self) -> Table:
         lines = [
@@ -266,7 +318,7 @@ class SimulationResult:
             if (differences := self._merged_minus(row))
         ]
         caption = "The last merged model minus each baseline. In points, with paired intervals:"
-        return Table(caption, ["Baseline", *METRIC_TITLES.values()], lines)
+        return Table(caption, ["Baseline", *self._titles], lines)
 
     def _hospital_table(self) -> Table:
         lines = []
@@ -287,13 +339,13 @@ class SimulationResult:
             for name, differences in estimates.items():
                 lines.append(["", name.replace("_", " "), *map(format_difference, differences.values())])
         caption = "The same, adjusted to each hospital's prevalence, and with its local head. In % and points:"
-        return Table(caption, ["Hospital", "Model", *METRIC_TITLES.values()], lines)
+        return Table(caption, ["Hospital", "Model", *self._titles], lines)
 
     def _merged_minus(self, row: Row) -> dict[str, Estimate]:
         """The paired differences by metric; empty without a merged model, or if the row is not among BASELINES."""
         if self.merged is None or row.kind not in BASELINES:
             return {}
-        return {metric: self.merged.difference(row, metric) for metric in METRICS}
+        return {metric: self.merged.difference(row, metric) for metric in row.bootstrap.metrics}
 
     def to_dict(self) -> dict[str, Any]:
         """The content of results.json."""
@@ -321,6 +373,9 @@ class SimulationResult:
         ]
         test = {"images": self.test_images, "patients": self.test_patients}
         content = {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
+        content["verdict"] = [*self.verdict]
+        if self.cross_site:
+            content["cross_site"] = _cross_site_to_json(self.cross_site)
         if self.adjusted:
             content["adjusted"] = [
                 {"hospital": entry.hospital, **{name: _to_json(row) for name, row in entry.estimates().items()}}
@@ -330,7 +385,11 @@ class SimulationResult:
 
 
 def _estimates(row: Row) -> dict[str, Estimate]:
-    return {metric: row.bootstrap.estimate(metric) for metric in METRICS}
+    return row.bootstrap.estimates()
+
+
+def _to_text(paragraphs: Iterable[Table | list[str]]) -> str:
+    return "\n\n".join(part.to_text() if isinstance(part, Table) else "\n".join(part) for part in paragraphs if part)
 
 
 def format_estimate(estimate: Estimate) -> str:
@@ -352,6 +411,23 @@ def format_table(titles: Iterable[str], cells_by_model: Mapping[str, Sequence[st
 
 def _to_json(estimates: Mapping[str, Estimate]) -> dict[str, dict[str, float | None]]:
     return {
-        metric: {name: None if math.isnan(value) else round(value, 5) for name, value in estimate._asdict().items()}
+        metric: {name: _rounded(value) for name, value in estimate._asdict().items()}
         for metric, estimate in estimates.items()
     }
+
+
+def _cross_site_to_json(matrix: CrossSite) -> dict[str, Any]:
+    sites = [{"hospital": site.title, "patients": site.patients, "classes": site.classes} for site in matrix.sites]
+    rows = [
+        {"model": row.model, "aurocs": [*map(_rounded, row.aurocs)], **_to_json({AUROC_WITHIN: row.within})}
+        for row in matrix.rows
+    ]
+    gains = {
+        question.value: {**_to_json({"overall": gain.overall}), "by_hospital": _to_json(gain.by_hospital)}
+        for question, gain in matrix.gains.items()
+    }
+    return {"hospitals": sites, "rows": rows, "gains": gains}
+
+
+def _rounded(value: float) -> float | None:
+    return None if math.isnan(value) else round(value, 5)

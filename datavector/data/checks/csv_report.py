@@ -27,6 +27,7 @@ from datavector.data.io.formats import RASTER_EXTENSIONS, extension
 from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, ImageRecord, ImageRef
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.utils.csv_text import as_text
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import short_id
 
@@ -194,10 +195,9 @@ def _file_cells(path: Path, headers: Mapping[Path, DicomInfo]) -> dict[str, obje
     """Return the cells for a file: its path, the ID that messages use for it, and its DICOM fields."""
     cells: dict[str, object] = {"file": path.absolute(), "image": short_id(path)}
     if header := headers.get(path):
-        formula_guard = " " if header.description.startswith(("=", "+", "-", "@")) else ""  # Excel would compute "=..."
         cells |= {
             "header_patient": header.patient,
-            "series": formula_guard + header.description,
+            "series": as_text(header.description),
             "slice": header.instance_number,
         }
     return cells

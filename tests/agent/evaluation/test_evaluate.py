@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 import shutil
@@ -55,6 +56,8 @@ def test_evaluate_matches_predict_and_reports_requested_subgroups(release, agent
     assert "the release" in printed
     assert "too few patients" in printed, "there are only twelve images"
     assert "data:image/png" in page.read_text(encoding="utf-8")
+    rows = csv.DictReader((tmp_path / "page.predictions.csv").read_text(encoding="utf-8").splitlines())
+    assert [max(CLASSES, key=lambda label: float(row[f"release: {label}"])) for row in rows] == expected
 
 
 def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_settings, tmp_path, capsys):

@@ -17,6 +17,7 @@ from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.release.predict import predict
 from datavector.simulation.federation import Federation
 from datavector.utils.fs import sha256_file
+from tests.datavector.simulation.test_metrics import auroc_by_pairs
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
@@ -246,9 +247,21 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
     gain = result.to_dict()["hospitals"][0]["gain"]["accuracy"]["value"]
     assert gain == pytest.approx(accuracy - north.alone.accuracy.value, abs=1e-5)
 
+    with (tmp_path / "out/predictions.csv").open(encoding="utf-8") as file:
+        rows = [row for row in csv.DictReader(file) if row["hospital"] == titles["north"]]
+    assert [(row["file"], row["label"]) for row in rows] == [(str(file), file.parent.name) for file in north_test_files]
+    truth = np.array([row["label"] for row in rows])
+    for model in result.to_dict()["cross_site"]["rows"]:
+        scores = {label: np.array([float(row[f"{model['model']}: {label}"]) for row in rows]) for label in set(truth)}
+        expected = np.mean([auroc_by_pairs(values, truth == label) for label, values in scores.items()])
+        assert model["aurocs"][0] == pytest.approx(expected, abs=1e-5)
+    assert (tmp_path / "out/predictions.csv").stat().st_mode & 0o777 == 0o600
+    assert [*result.cross_site.gains] == ["at_home", "at_home_with_local_head", "at_other_hospitals"]
+    assert result.summary().count("\nModel ") == 1
+
     assert result["b alone"] is result["東京 <b> alone"]
     html = result._repr_html_()
-    assert html.count("<table>") == 4
+    assert html.count("<table>") == 5
     assert "東京 &lt;b&gt; alone" in html
     assert "<b>" not in html
     assert repr(result) == str(result)

@@ -210,7 +210,7 @@ def test_hospital_column_of_a_test_manifest_assigns_its_images(images, tmp_path)
     partition = read_partition(
         Sources([images / "North/scans", images / "south/scans"], test), ManifestOptions(), AGENT_SETTINGS
     )
-    assert [record.subgroups["hospital"] for record in partition.test] == ["north", "south", ""] * 15
+    assert [record.subgroups["hospital"] for record in partition.test] == ["north", "south", "west"] * 15
 
 
 def test_data_test_setting_controls_held_out_fraction(images):

@@ -1,0 +1,76 @@
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from datavector.labels import UNKNOWN
+from datavector.simulation.chart import draw_chart
+from datavector.simulation.cross_site import CrossSite, ModelLogits, Question
+from datavector.simulation.metrics import bootstrap
+from datavector.simulation.options import RowKind
+from datavector.simulation.results import Row, SimulationResult
+from datavector.simulation.verdict import write_verdict
+from datavector.simulation.within_hospitals import StratifiedSamples
+
+LABELS = np.repeat([0, 1, 0, 1], [10, 40, 40, 10])
+TEST = StratifiedSamples(LABELS, [*map(str, range(100))], ["north"] * 50 + ["south"] * 50)
+IS_NORTH = TEST.is_at("north")
+
+
+def model(kind, scores, hospital=""):
+    return ModelLogits(f"{hospital} {kind}".strip(), RowKind(kind), np.outer(scores, [0.0, 1]), hospital)
+
+
+ALONE = [model("alone", LABELS * IS_NORTH, "north"), model("alone", LABELS * ~IS_NORTH, "south")]
+
+
+def compare(models, test=TEST):
+    rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models]
+    matrix = CrossSite.compute(test, models, {}) if test.hospital_names else None
+    result = SimulationResult(rows, 100, 100, cross_site=matrix)
+    return replace(result, verdict=write_verdict(result))
+
+
+def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
+    result = compare([*ALONE, model("merged", LABELS)])
+    assert [row.aurocs for row in result.cross_site.rows] == [[1, 0.5], [0.5, 1], [1, 1]]
+    assert result.verdict[1:] == [
+        "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (+0.0 to +0.0).",
+        "- At home with local head: cannot be answered, as no local heads were fitted.",
+        "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+50.0 to +50.0).",
+        "- Against pooled training: cannot be answered without the row pooled.",
+    ]
+
+
+def test_model_that_knows_only_the_hospital_loses_and_gets_a_warning():
+    result = compare([*ALONE, model("merged", IS_NORTH), model("pooled", LABELS)])
+    assert result.cross_site.gains[Question.POOLED].overall.value == -0.5
+    assert "It loses to the model of north -50.0" in result.verdict[1]
+    assert "pooled AUROC, 80.0, is clearly higher than the 50.0" in result.verdict[-1]
+
+
+def test_without_hospitals_only_pooled_training_and_the_best_hospital_are_compared():
+    result = compare([*ALONE, model("merged", LABELS), model("pooled", LABELS)], TEST.at(()))
+    assert ["name no hospital" in line for line in result.verdict[1:]] == [True, True, True, False, False]
+    assert "better than the best own model (north alone): +10.0" in result.verdict[-1]
+
+
+def test_hospitals_with_one_class_each_give_no_figure(tmp_path):
+    test = replace(TEST, hospitals=[("north", "south")[label] for label in LABELS])
+    result = compare([*ALONE, model("merged", LABELS)], test)
+    assert result.to_dict()["cross_site"]["rows"][0]["aurocs"] == [None, None]
+    assert all("cannot be answered" in line for line in result.verdict[1:])
+    draw_chart(result, tmp_path / "chart.png")
+
+
+def test_class_with_two_patients_does_not_decide_a_hospitals_figure():
+    labels = np.repeat([0, 1, 2], [20, 20, 10])
+    patients = [*map(str, range(40)), *"ab" * 5]
+    logits = np.array([[9.0, 0, 8], [0, 9, 8], [0, 0, -9]])[labels]
+    assert StratifiedSamples(labels, patients, ["north"] * 50).auroc(logits) == 1
+    assert bootstrap(logits, labels, patients, min_patients=5).samples[0].tolist() == [0.8, 1, 1]
+
+
+def test_hospitals_weigh_by_their_pairs_and_unknown_labels_are_skipped():
+    labels = np.where(np.arange(100) < 5, UNKNOWN, LABELS)[:, None]
+    assert replace(TEST, labels=labels).auroc(ALONE[0].logits) == pytest.approx((200 * 1 + 400 * 0.5) / 600)
