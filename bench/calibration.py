@@ -43,7 +43,7 @@ def histograms_by_hospital(run: Run) -> list[ScoreHistograms]:
     evaluator = run.federation.evaluator
     logits = evaluator.test_logits(Experiment(run.federation).generation(0).weights)
     labels = evaluator.test.labels.numpy()
-    patients = np.array(evaluator.test_patients)
+    patients = np.array(evaluator.samples.patients)
     clinics = run.consortium.clinics(run.data, evaluator.test.records)
     hospitals = np.array([clinic or str(index % DEALT_HOSPITALS) for index, clinic in enumerate(clinics)])
     histograms = []

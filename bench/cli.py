@@ -16,7 +16,7 @@ def create_training_parser(docstring: str | None) -> argparse.ArgumentParser:
     parser = create_parser(docstring)
     parser.add_argument("--output", type=Path, required=True, help="results; use one folder per set of options")
     parser.add_argument("--base", help="as --architecture of base create")
-    parser.add_argument("--size", type=int, help="as for base create")
+    parser.add_argument("--size", type=int, help="as for base create, but 126 by default for DINOv2")
     parser.add_argument("--blocks", type=int, help="as for base create")
     parser.add_argument("--base-epochs", type=int, help="as --epochs of base create")
     parser.add_argument("--epochs", type=int, help="as the agents' setting training.epochs")

@@ -29,6 +29,7 @@ from bench.network import BATCH_SIZE, CLASSES, random_images
 from bench.resources import Usage, measure_command
 from bench.tables import print_table
 from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model, create_base
 from datavector.training.device import CPU
 from datavector.training.precision import training_dtype
@@ -103,7 +104,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="dv-bench-") as name:
         folder = options.output or Path(name)
         if options.against is None:
-            base = create_base(folder / "base", classes=CLASSES, weights="random")
+            base = create_base(folder / "base", classes=CLASSES, weights="random", size=CPU_INPUT_PIXELS)
             step, products = measure_step(base, folder / "training")
             cells = [f"{step:.2f}", f"{products:.2f}", f"{step / products:.2f}"]
             print_table("CPU seconds", ("Step", "Its products", "Ratio"), {base.architecture: cells})

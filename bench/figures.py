@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from bench.cli import create_parser
 from bench.tables import print_table
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import DEFAULT, build_model, create_base
 from datavector.data import ImageDataset
 from datavector.data.index.loader import read_records
@@ -173,7 +174,7 @@ def load_features(data: Path, cache: Path) -> tuple[FloatArray, NDArray[np.int64
     classes = collect_classes(records)
     path = cache / "features.npy"
     if not path.is_file():
-        base = create_base(cache / "base", architecture=DEFAULT, classes=classes)
+        base = create_base(cache / "base", architecture=DEFAULT, classes=classes, size=CPU_INPUT_PIXELS)
         images = ImageDataset(records, classes).decode(base.input)
         np.save(path, run_inference(build_model(base), base, images.images).features.numpy())
     labels = np.array([classes.index(record.label) for record in records])

@@ -31,7 +31,7 @@ from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
 NETWORKS: dict[str, NetworkOptions] = {
-    "dinov2_small, 126": {"architecture": "dinov2_small"},
+    "dinov2_small, 224": {"architecture": "dinov2_small"},
     "with --blocks 2": {"architecture": "dinov2_small", "blocks": 2},
     "efficientnet_lite0, 128": {"architecture": "efficientnet_lite0"},
 }

@@ -50,7 +50,7 @@ class LatencyBenchmark:
 
     def __init__(self, folder: Path) -> None:
         images = synthesise(folder / "images", hospitals=1, images=REFERENCE_IMAGES, test_images=0)
-        self.base = create_and_warm_start(folder / "base", images=images, epochs=1, mirror="both")
+        self.base = create_and_warm_start(folder / "base", images=images, epochs=1, mirror="both", size=126)
         self.certificates = folder / "certs"
         init_authority(self.certificates)
         issue_aggregator(self.certificates, server_names=["127.0.0.1"])

@@ -31,10 +31,10 @@ from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
-NETWORKS = {  # architecture and trained blocks, by column
-    "dinov2_small": ("dinov2_small", None),
-    "with --blocks 2": ("dinov2_small", 2),
-    "efficientnet_lite0": ("efficientnet_lite0", None),
+NETWORKS = {  # architecture, input size and trained blocks, by column
+    "dinov2_small": ("dinov2_small", 126, None),
+    "with --blocks 2": ("dinov2_small", 126, 2),
+    "efficientnet_lite0": ("efficientnet_lite0", 128, None),
 }
 CLASSES = ("a", "b", "c", "d")
 TRAINING_IMAGES = 100
@@ -44,10 +44,15 @@ BATCH_SIZE = 16
 
 def main() -> None:
     columns = {}
-    for title, (architecture, blocks) in NETWORKS.items():
+    for title, (architecture, size, blocks) in NETWORKS.items():
         with tempfile.TemporaryDirectory(prefix="dv-bench-") as folder:
             base = create_base(
-                Path(folder, "base"), architecture=architecture, classes=CLASSES, weights="random", blocks=blocks
+                Path(folder, "base"),
+                architecture=architecture,
+                classes=CLASSES,
+                weights="random",
+                size=size,
+                blocks=blocks,
             )
             columns[title] = measure(base, Path(folder))
     print_columns("On the CPU", columns)

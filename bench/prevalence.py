@@ -20,7 +20,7 @@ from datavector.evaluation.patient_counts import softmax
 from datavector.evaluation.roc import operating_points, score_histograms
 from datavector.release.prevalence import Prevalence
 from datavector.simulation.experiment import RANDOM_VECTORS, ZERO_VECTORS, Experiment, alone_name, merged_name
-from datavector.simulation.metrics import Array, _resamples
+from datavector.simulation.metrics import Array, resample_patients
 from datavector.simulation.options import RowKind
 
 LOCAL = "Local model"
@@ -96,7 +96,7 @@ def compute_figures(run: Run) -> dict[str, Array]:
     """Compute FIGURES by model, pooled over hospitals: one row for the test set, and one for each resample."""
     evaluator = run.federation.evaluator
     labels = evaluator.test.labels.numpy()
-    resamples = np.concatenate([*_resamples(evaluator.test_patients)])
+    resamples = np.concatenate([*resample_patients(evaluator.samples.patients)])
     every_image = np.ones(len(labels))
     numerators: dict[str, Array] = {}
     denominators = np.zeros((len(resamples), len(FIGURES)))

@@ -19,7 +19,8 @@ from bench.cli import create_training_parser
 from bench.consortia import CONSORTIA, Consortium
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input
 from datavector.artifacts.local_layers import local_layers_path
-from datavector.backbones.factory import NetworkOptions, build_model, create_base
+from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
+from datavector.backbones.factory import DEFAULT, NetworkOptions, build_model, create_base
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.labels import Classes
@@ -54,6 +55,12 @@ class TrainingOptions:
         if arguments.blocks:
             network["blocks"] = arguments.blocks
         return cls(network, arguments.base_epochs, arguments.epochs)
+
+    @property
+    def sized_network(self) -> NetworkOptions:
+        """The network's options. DINOv2 defaults to the size of the published figures."""
+        is_dinov2 = self.network.get("architecture", DEFAULT) in DINOV2_CONFIGS
+        return NetworkOptions(size=CPU_INPUT_PIXELS) | self.network if is_dinov2 else self.network
 
     def agent_settings(self, seed: int, overrides: Mapping[str, Any] | None = None) -> AgentSettings:
         epochs = {"training.epochs": self.epochs} if self.epochs else {}
@@ -180,7 +187,7 @@ def base_model_from_pixels(
         reference_set: generates the aggregator's images for a network's input format.
     """
     if not (folder / "base" / BASE_GRAPH_FILE).is_file():
-        initial = create_base(folder / "initial", classes=classes, seed=seed, **options.network)
+        initial = create_base(folder / "initial", classes=classes, seed=seed, **options.sized_network)
         settings = warm_start_settings(initial, options.base_epochs, seed)
         split = reference_set(initial.input)
         base = warm_start_base(initial, split, folder / "base", settings=settings, folder=folder / "warm-start")
@@ -196,6 +203,11 @@ def _base_model(folder: Path, partition: Partition, seed: int, options: Training
         write_manifest(images, partition.aggregator, folder=folder)
         classes.write_text("\n".join(partition.classes), encoding="utf-8")
         create_and_warm_start(
-            folder / "base", classes=classes, images=images, seed=seed, epochs=options.base_epochs, **options.network
+            folder / "base",
+            classes=classes,
+            images=images,
+            seed=seed,
+            epochs=options.base_epochs,
+            **options.sized_network,
         )
     return BaseModel.load(folder / "base")

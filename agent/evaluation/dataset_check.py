@@ -32,6 +32,7 @@ from datavector.data.checks.html_report import write_html_report
 from datavector.errors import GpuBusy
 from datavector.labels import Classes, encode_labels, multilabel_classes
 from datavector.training.activation_cache import count_batches
+from datavector.training.cpu_time import LONG_SECONDS, faster_options
 from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
 from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
@@ -176,9 +177,10 @@ def estimate_training_cost(
         model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
     )
     disk += activation_cache_bytes(model, image_count) + retraining_bytes(model)
+    advice = f"; {faster_options(model)}" if device.type == "cpu" and seconds >= LONG_SECONDS else ""
     return (
         f"{format_duration(seconds)} for {passes:.0f} passes of {model.architecture} at {model.input.size} pixels "
-        f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk"
+        f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk{advice}"
     )
 
 

@@ -239,7 +239,7 @@ podSecurityContext:
 resources:
   requests:
     cpu: "1"
-    memory: 2Gi
+    memory: 3Gi
 
 # Size of /dev/shm, which training processes share. What they use of it counts as memory.
 sharedMemory: 1Gi

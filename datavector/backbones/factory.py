@@ -100,7 +100,7 @@ def create_base(
             the published weights of DINOv2, timm's models and EfficientNet-Lite0, and random ones for torchvision's.
         licence: licence of the weights. Default: the one in their model card.
         name: the name by which merge policies refer to the base model. Default: the architecture.
-        size: side of the input images, in pixels. Default: 126 for DINOv2, 128 for EfficientNet-Lite0, and otherwise
+        size: side of the input images, in pixels. Default: 224 for DINOv2, 128 for EfficientNet-Lite0, and otherwise
             the size at which the weights were pretrained.
         blocks: train only this many of DINOv2's last blocks, without augmentation, which agents before 0.15.0 support.
             Default: full fine-tuning, as for all other architectures.

@@ -11,6 +11,7 @@ import torch
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.checkpoints.locate import STANDARD_FILES
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
+from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.load_pretrained import load_pretrained
 from datavector.backbones.pretrained import PREPROCESSOR_FILE, PretrainedWeights, locate_weights, with_folder_metadata
 from datavector.backbones.timm_arguments import parse_architecture, require_allowed
@@ -59,7 +60,7 @@ def load_timm(
 
     Args:
         source: the weights, as for `locate_weights`. Default: those that timm publishes for the architecture and tag.
-        size: side of the input, in pixels. Default: the size in pretraining.
+        size: side of the input, in pixels. Default: the size in pretraining, but for DINOv2 at most 224.
         model_args: arguments of the timm model, which override the configuration's.
     """
     model_args = {name: value for name, value in model_args.items() if name not in IGNORED_ARGUMENTS}
@@ -72,7 +73,7 @@ def load_timm(
 
     arguments = {**config.arguments, **model_args}
     pretraining_size = config.size or max(defaults.input_size[1:])
-    size = size or model_args.get("img_size") or pretraining_size
+    size = size or model_args.get("img_size") or _default_size(architecture, pretraining_size)
     if defaults.fixed_input_size or "img_size" in arguments:
         arguments["img_size"] = size
     # Built before the weights are downloaded, because this checks the size limit.
@@ -99,6 +100,19 @@ def load_timm(
         raise BaseModelError(f"the features of {architecture} are not finite", remedy="use other pretrained weights")
     spec = TimmSpec(import_timm().__version__, arguments, probe_features)
     return PretrainedTimm(network, spec, input_, weights, sha256)
+
+
+def _default_size(architecture: str, pretraining_size: int) -> int:
+    """Choose the input size. Every hospital pays for a large one, so that is never silent."""
+    if pretraining_size <= DEFAULT_INPUT_PIXELS:
+        return pretraining_size
+    cost = f"{(pretraining_size / DEFAULT_INPUT_PIXELS) ** 2:.1f} times the work of {DEFAULT_INPUT_PIXELS}"
+    size = DEFAULT_INPUT_PIXELS if "dinov2" in architecture else pretraining_size
+    print_line(
+        f"note: {architecture} was pretrained at {pretraining_size} pixels, which take {cost}; "
+        f"the input has {size}, and --size chooses another"
+    )
+    return size
 
 
 def describe_head(network: TimmClassifier) -> str:

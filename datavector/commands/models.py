@@ -63,7 +63,10 @@ def base_create(
     model_arg: ModelArgOption = None,
     licence: Annotated[str, typer.Option(help="Licence of the weights. Default: from their model card.")] = "",
     name: Annotated[str | None, typer.Option(help="Name that policies refer to. Default: the architecture.")] = None,
-    size: Annotated[int | None, typer.Option(help="Side of the network's square input, in pixels.")] = None,
+    size: Annotated[
+        int | None,
+        typer.Option(help="Side of the network's square input, in pixels. DINOv2: 224, or give 126 for CPUs."),
+    ] = None,
     values: Annotated[
         PixelValues,
         typer.Option(

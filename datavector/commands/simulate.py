@@ -95,7 +95,9 @@ def simulate(
     architecture: Annotated[str | None, _option(BASE_MODEL, "Network. Default: dinov2_small.")] = None,
     weights: Annotated[str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or hub page.")] = None,
     model_arg: ModelArgOption = None,
-    size: Annotated[int | None, _option(BASE_MODEL, "Side of the square input, in pixels.")] = None,
+    size: Annotated[
+        int | None, _option(BASE_MODEL, "Side of the square input, in pixels. DINOv2: 224, or give 126 for CPUs.")
+    ] = None,
     blocks: Annotated[int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)] = None,
     mirror: Annotated[
         Literal["none", "left-right", "both"] | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")

@@ -8,7 +8,7 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
 from datavector.backbones.factory import DEFAULT
 from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights
 from datavector.data.index.manifest import write_manifest
@@ -19,7 +19,7 @@ from datavector.errors import BaseModelError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.training.create_base import create_and_warm_start
 
-SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 81
+SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
 QUIET_SECONDS = 2
 PURPOSE = "A demonstration on one machine, not for use with patients."
 
@@ -36,11 +36,12 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
 
     architecture = options.architecture or _default_architecture()
     is_synthetic = options.data is None
+    dinov2_size = SYNTHETIC_INPUT_PIXELS if is_synthetic else CPU_INPUT_PIXELS
     with (folder / "base.log").open("w", encoding="utf-8") as log, redirect_stdout(log):
         base = create_and_warm_start(
             folder / "base",
             architecture=architecture,
-            size=SYNTHETIC_INPUT_PIXELS if is_synthetic and architecture in DINOV2_CONFIGS else None,
+            size=dinov2_size if architecture in DINOV2_CONFIGS else None,
             classes=folder / "classes.txt",
             images=manifest,
             seed=options.seed,

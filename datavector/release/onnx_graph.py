@@ -31,7 +31,7 @@ from datavector.utils.extras import install_remedy
 
 BackboneInput = NDArray[np.uint8] | NDArray[np.float16]
 
-BATCH_SIZE = 32
+BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
 PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 255, (batch, 3, size, size)
 WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus its name in the base model
 

@@ -16,7 +16,8 @@ MEBIBYTE = 2**20
 RESERVED_BYTES = 512 * MEBIBYTE  # for the process, its models, and uploads in progress
 MAX_BATCH_SIZE = 32  # images
 MAX_BATCH_PIXELS = 2**24  # of all images of a batch, including padding
-ACTIVATION_BYTES_PER_PIXEL = 200  # of the resized input; RESERVED_BYTES covers the first MAX_BATCH_SIZE images
+ACTIVATION_BYTES_PER_PIXEL = 200  # of the resized input
+RESERVED_INPUT_SIZE = 128  # RESERVED_BYTES covers the activations of MAX_BATCH_SIZE inputs of this side
 DECODE_BYTES_PER_PIXEL = 12  # estimated peak while an image file is decoded
 M_MMAP_THRESHOLD = -3  # the number of this `mallopt` parameter in glibc's malloc.h
 LARGE_BLOCK = 8 * MEBIBYTE  # allocations of this size or more use mmap; that includes Pillow's 16 MiB blocks
@@ -40,7 +41,8 @@ def estimate_bytes(image_count: int, height: int, width: int, input: Input, *, i
     """
     pixels = height * width
     batch_size = image_count if is_case else min(image_count, max_batch_size(height, width, input))
-    activations = ACTIVATION_BYTES_PER_PIXEL * max(0, batch_size - MAX_BATCH_SIZE) * input.size**2
+    reserved_pixels = min(batch_size, MAX_BATCH_SIZE) * min(input.size, RESERVED_INPUT_SIZE) ** 2
+    activations = ACTIVATION_BYTES_PER_PIXEL * (batch_size * input.size**2 - reserved_pixels)
     return 4 * image_count * pixels + 12 * batch_size * (pixels + _padded_pixels(height, width, input)) + activations
 
 

@@ -32,6 +32,7 @@ from datavector.simulation.partition import Sources, read_partition
 from datavector.simulation.results import SimulationResult
 from datavector.simulation.schedule import Schedule
 from datavector.simulation.timeline import ScheduledRun
+from datavector.training.cpu_time import warn_if_slow
 from datavector.utils.console import print_line
 from datavector.utils.fs import atomic_write, claim_folder, locked, user_path, write_json
 
@@ -147,6 +148,8 @@ def simulate(
             *workspace.notes_on_training(federation, generations),
         ]
         experiment = Experiment(federation, fedavg_options, partition.titles)
+        cost = experiment.pending_cost(kinds) + (experiment.baseline_cost() if timings else 0)
+        warn_if_slow("the simulation", cost, base_model, federation.evaluator.device, agent.training.precision)
         try:
             result = experiment.run(kinds)
             if timings:

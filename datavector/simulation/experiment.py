@@ -31,6 +31,7 @@ from datavector.simulation.results import (
     format_estimate,
 )
 from datavector.simulation.verdict import write_verdict
+from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
 from datavector.utils.console import ProgressCallback, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
@@ -43,8 +44,6 @@ FED3R = "Frozen backbone (Fed3R)"
 POOLED_TRAINING = "Pooled training"
 
 # Costs are in forward passes of one image, and only serve to estimate the time left.
-TRAINING_COST = 2.0  # of one image in one training step
-CACHED_COST_FACTOR = 0.2  # on that cost, if the frozen blocks' output is cached
 MERGE_COST = 400.0  # of the Jobs of one generation
 
 WeightsWithNotes = tuple[Path, list[str]]
@@ -286,18 +285,19 @@ class Experiment:
         model = self.fedavg_options.title
         weights = fedavg.weights(fedavg.rounds)
         curves = [fedavg.curve(round_) for round_ in range(1, fedavg.rounds + 1)]
-        training = Step(f"Training: {model}", self._baseline_cost(), weights, fedavg.run, curves=curves)
+        training = Step(f"Training: {model}", self.baseline_cost(), weights, fedavg.run, curves=curves)
         yield training
         step = self._baseline_evaluation(RowKind.FEDAVG, model, training)
         yield replace(step, uploads=lambda: Uploads(fedavg.rounds, fedavg.rounds * _megabytes(weights)))
 
     def _pooled_steps(self) -> Iterator[Step]:
         pooled = PooledTraining(self.federation)
-        training = Step("Training: pooled", self._baseline_cost(), pooled.weights, pooled.run, curves=[pooled.curve])
+        training = Step("Training: pooled", self.baseline_cost(), pooled.weights, pooled.run, curves=[pooled.curve])
         yield training
         yield self._baseline_evaluation(RowKind.POOLED, POOLED_TRAINING, training)
 
-    def _baseline_cost(self) -> float:
+    def baseline_cost(self) -> float:
+        """The cost of all hospitals' trainings, which a baseline or a schedule repeats."""
         federation = self.federation
         costs = (_training_cost(federation, hospital) for hospital in federation.hospitals.values())
         return (federation.last_generation + 1) * sum(costs)
@@ -369,8 +369,4 @@ def _megabytes(path: Path) -> float:
 
 def _training_cost(federation: Federation, hospital: Hospital) -> float:
     """The cost of a hospital's training in one generation."""
-    images = len(hospital.train.images)
-    schedule = federation.schedule(hospital)
-    passes = schedule.total_steps / schedule.steps_per_pass
-    factor = CACHED_COST_FACTOR if federation.base.caches_activations else 1
-    return images * (1 + factor * TRAINING_COST * passes)
+    return training_cost(federation.base, federation.schedule(hospital), len(hospital.train.images))

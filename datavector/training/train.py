@@ -28,6 +28,7 @@ from datavector.evaluation.classification import Confusion
 from datavector.head.linear import LinearHead
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, with_cached_activations
+from datavector.training.cpu_time import training_cost, warn_if_slow
 from datavector.training.device import choose_device, count_processes, release_gpu_memory, translate_device_errors
 from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
 from datavector.training.distributed import fit_distributed
@@ -135,6 +136,9 @@ def train(
     if previous_result is not None:
         return previous_result
 
+    warn_if_slow(
+        "the whole training", training_cost(base, run.schedule, len(run.images)), base, device, settings.precision
+    )
     stop = stop or threading.Event()
     run, on_step = _precompute(run, fingerprint, device, on_step, stop, fit_head=fit_head)
     # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.

@@ -205,8 +205,9 @@ spec:
                           type: string
                           minLength: 1
                         measure:
-                          description: Metric. Sensitivity and specificity are measured at the served version's
-                            screening threshold.
+                          description: 'Metric. Sensitivity and specificity are measured at the served version''s
+                            screening threshold. The AUROC is that within hospitals: it ranks only pairs of one
+                            hospital''s patients.'
                           type: string
                           enum:
                           - sensitivity

@@ -221,7 +221,7 @@ def test_page_shows_preprocessed_images_and_makes_no_network_requests(folder, tm
         script = "[...document.images].map(image => [image.naturalWidth, image.complete])"
         images = chromium.evaluate(script)
         assert len(images) >= 2 + 3 * 8 - 1
-        assert {tuple(image) for image in images} == {(126, True)}
+        assert {tuple(image) for image in images} == {(224, True)}
         assert "40 x 32" in chromium.evaluate("document.querySelector('table').innerText")
         assert "Doe" not in chromium.evaluate("document.body.innerText")
 

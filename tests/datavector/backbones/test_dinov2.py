@@ -182,7 +182,7 @@ def test_patch_dropout_applies_only_in_training_and_keeps_class_token(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "expected_message"),
     [
-        ({"size": 40}, "an input of 40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 126"),
+        ({"size": 40}, "an input of 40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 224"),
         ({"blocks": 9}, "9 blocks of dinov2_tiny; give a number from 1 to 3"),
     ],
     ids=["size", "blocks"],

@@ -276,3 +276,9 @@ def test_missing_timm_error_names_the_pip_extra(vit, monkeypatch):
     monkeypatch.setitem(sys.modules, "timm", None)
     with pytest.raises(BaseModelError, match=r"pip install '\.\[timm\]'"):
         build_model(BaseModel.load(vit.path))
+
+
+@pytest.mark.parametrize(("name", "size"), [("vit_small_patch14_reg4_dinov2", 224), ("vit_tiny_patch16_384", 384)])
+def test_large_pretraining_size_is_never_taken_silently(tmp_path, capsys, name, size):
+    assert create_timm_base(tmp_path, name, model_args={"depth": 1}).input.size == size
+    assert "--size" in capsys.readouterr().out

@@ -39,5 +39,6 @@ def test_batch_size_shrinks_with_resolution_and_estimate_includes_padding() -> N
 
 def test_memory_estimate_covers_all_images_of_case_at_once() -> None:
     large = replace(INPUT, size=224)
-    assert estimate_bytes(64, 224, 224, large) < 80 * 2**20
-    assert estimate_bytes(64, 224, 224, large, is_case=True) > 350 * 2**20
+    assert estimate_bytes(64, 224, 224, replace(INPUT, size=126)) < 80 * 2**20
+    assert 200 * 2**20 < estimate_bytes(64, 224, 224, large) < 300 * 2**20
+    assert estimate_bytes(64, 224, 224, large, is_case=True) > 550 * 2**20
