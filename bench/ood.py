@@ -65,19 +65,21 @@ def print_leak(base: BaseModel, weights: Path) -> None:
     reference = load_reference(base)
     if reference is None:
         raise SystemExit(f"{base.path} has no reference set")
-    options = OodOptions.for_base(base)
     rows = {}
-    for block in dict.fromkeys((0, options.block)):
+    for options in (OodOptions(), OodOptions.for_base(base, len(reference.images))):
+        block = options.block
         areas = attack(extract_features(base, weights, reference.images, block), options)
         rows[f"block {block}" if block else "the head's inputs"] = [f"{area:.2f}" for area in areas]
-    print_table("Membership inference, AUROC", ("Distance", "Calibrated distance", "Whitened mean", "Control"), rows)
+    print_table(
+        "Membership inference, AUROC", ("Distance", "Calibrated distance", "Mean", "Components", "Control"), rows
+    )
 
 
 def attack(features: FloatArray, options: OodOptions) -> list[float]:
-    """Return the AUROCs of three attacks, and of the control. The second and third know all candidates."""
+    """Return the AUROCs of four attacks, and of the control. All but the first use the pool of candidates."""
     random = np.random.default_rng(0)
     is_member = random.permuted(np.tile(np.arange(len(features)) % 2 == 0, (2 * DETECTORS, 1)), axis=1)
-    detectors = [detector for members in is_member if (detector := OodDetector.fit(features[members], options))]
+    detectors = [*filter(None, (OodDetector.fit(features[mask], options, seed) for seed, mask in enumerate(is_member)))]
     if len(detectors) < len(is_member):
         raise SystemExit("half of the reference set is too small for a detector")
     closeness = -np.log([detector.distances(features) for detector in detectors])
@@ -85,10 +87,18 @@ def attack(features: FloatArray, options: OodOptions) -> list[float]:
     shadows, targets = np.split(closeness, 2)
     calibrated = (targets - shadows.mean(axis=0)) / shadows.std(axis=0)
     shifts = np.array([detector.mean for detector in detectors[DETECTORS:]]) - features.mean(axis=0)
-    whitened = shifts @ np.linalg.pinv(features - features.mean(axis=0), 1e-5)
+    # Least squares for the candidates' weights. The ridge is the best one against the known noise.
+    centred = features - features.mean(axis=0)
+    ridge = (4 * options.mean_noise**2 + 1e-6) * centred.var(axis=0).sum()
+    unmixing = np.linalg.solve(centred @ centred.T + ridge * np.eye(len(centred)), centred).T
+    exact = np.linalg.pinv(centred, 1e-5)
+    components = np.array([np.square(detector.components @ exact).sum(axis=0) for detector in detectors[DETECTORS:]])
     control = random.permuted(calibrated, axis=1)
     truth = is_member[DETECTORS:].ravel()
-    return [float(auroc(scores.ravel(), truth)[0]) for scores in (targets, calibrated, whitened, control)]
+    return [
+        float(auroc(scores.ravel(), truth)[0])
+        for scores in (targets, calibrated, shifts @ unmixing, components, control)
+    ]
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ Clients take an image that is not flagged for a familiar one. A detector that mi
 
 from __future__ import annotations
 
+import hashlib
 import string
 from pathlib import Path
 from typing import NamedTuple
@@ -37,11 +38,12 @@ def fit_and_check_detector(base: BaseModel, weights: Path, head_inputs: FloatArr
     reference = load_reference(base)
     if reference is None or head_inputs is None:
         return CheckedDetector()
-    options = OodOptions.for_base(base)
+    options = OodOptions.for_base(base, len(reference.images))
     foreign = draw_foreign_images(base.input)
     images = np.concatenate([foreign, reference.images]) if options.block else foreign
     features = extract_features(base, weights, images, options.block)
-    detector = OodDetector.fit(features[len(foreign) :] if options.block else head_inputs, options)
+    secret_seed = int.from_bytes(hashlib.sha256(np.ascontiguousarray(reference.images).data).digest())
+    detector = OodDetector.fit(features[len(foreign) :] if options.block else head_inputs, options, secret_seed)
     if detector is None:
         return CheckedDetector()
     flagged = int((detector.distances(features[: len(foreign)]) >= 1).sum())

@@ -28,6 +28,9 @@ SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about
 # the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
 IMAGES_PER_COMPONENT = 16
+# An early block tells single images apart better than the head's inputs do. So that its detector reveals no more, its
+# mean gets noise, and a smaller reference set than this gets no components.
+MIN_IMAGES_FOR_BLOCK_COMPONENTS = 100
 FOLDS = 5  # of the cross-validation that sets the threshold
 
 
@@ -37,18 +40,24 @@ class OodOptions(NamedTuple):
     Attributes:
         threshold_stds: the threshold, in standard deviations above the reference set's mean distance.
         margin: a factor on that threshold. An early block also tells hospitals' scanners apart, which must pass.
+        mean_noise: the standard deviation of the noise on the mean, in units of a typical image's effect on it.
     """
 
     block: int = 0
     threshold_stds: float = 3.0
     margin: float = 1.0
+    mean_noise: float = 0.0
+    has_components: bool = True
 
     @classmethod
-    def for_base(cls, base: BaseModel) -> OodOptions:
+    def for_base(cls, base: BaseModel, reference_images: int) -> OodOptions:
         if not base.recipe.mode.is_full_fine_tuning:
             return cls()
         block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
-        return cls(block, threshold_stds=2.5, margin=1.3 if block else 1.0)
+        if not block:
+            return cls(threshold_stds=2.5)
+        has_components = reference_images >= MIN_IMAGES_FOR_BLOCK_COMPONENTS
+        return cls(block, threshold_stds=2.5, margin=1.3, mean_noise=1.5, has_components=has_components)
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,25 +80,29 @@ class OodDetector:
     block: int = 0
 
     @classmethod
-    def fit(cls, features: FloatArray, options: OodOptions) -> OodDetector | None:
+    def fit(cls, features: FloatArray, options: OodOptions, seed: int = 0) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
         Images that were used for fitting get smaller distances than new images, so the threshold is cross-validated.
 
         Args:
             features: those of the reference set, shape (images, features).
+            seed: of the noise. It must be secret, and the same for all releases, so that they do not average it out.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
         folds = np.arange(len(features)) % FOLDS
-        distances = [_fit(features[folds != fold]).distances(features[folds == fold]) for fold in range(FOLDS)]
+        distances = [_fit(features[folds != fold], options).distances(features[folds == fold]) for fold in range(FOLDS)]
         held_out = np.concatenate(distances).astype(np.float64)
         threshold = options.margin * float(held_out.mean() + options.threshold_stds * held_out.std())
         if not 0 < threshold < np.inf:
             return None
-        detector = _fit(features)
-        components = (detector.components / threshold).astype(FLOAT)
-        return cls(detector.mean, components, detector.scale / threshold**2, options.block)
+        detector = _fit(features, options)
+        noise_std = options.mean_noise * np.sqrt(features.var(axis=0).sum()) / len(features)
+        mean = np.random.default_rng(seed).normal(detector.mean, noise_std).astype(FLOAT)
+        # The noise is nearly orthogonal to every image, so it adds the same to all squared distances.
+        threshold = float(np.hypot(threshold, detector.distances(mean[None])[0]))
+        return cls(mean, (detector.components / threshold).astype(FLOAT), detector.scale / threshold**2, options.block)
 
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
@@ -128,7 +141,7 @@ def _count_features(base: BaseModel, block: int) -> int:
     return layer.elements if layer else 0
 
 
-def _fit(features: FloatArray) -> OodDetector:
+def _fit(features: FloatArray, options: OodOptions) -> OodDetector:
     """Fit the mean and the shrunk covariance, without scaling distances to a threshold."""
     values = features.astype(np.float64)
     mean = values.mean(axis=0)
@@ -139,4 +152,7 @@ def _fit(features: FloatArray) -> OodDetector:
     # The inverse of (isotropic I + V diag(variances) Vᵀ) is I / isotropic - V diag(lengths²) Vᵀ, by Woodbury's
     # identity.
     lengths = np.sqrt(1 / isotropic - 1 / (isotropic + variances))
-    return OodDetector(mean.astype(FLOAT), (lengths[:, None] * components[:rank]).astype(FLOAT), float(1 / isotropic))
+    scaled = lengths[:, None] * components[:rank]
+    if not options.has_components:  # one of length 0, as not every runtime takes empty tensors
+        scaled = np.zeros_like(components[:1])
+    return OodDetector(mean.astype(FLOAT), scaled.astype(FLOAT), float(1 / isotropic))

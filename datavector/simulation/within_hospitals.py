@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -65,7 +66,7 @@ class StratifiedSamples:
         return np.asarray(np.array(self.hospitals) == hospital)
 
     def count_patients(self, is_selected: NDArray[np.bool_]) -> int:
-        return len({self.patients[index] for index in np.flatnonzero(is_selected)})
+        return len(set(compress(self.patients, is_selected)))
 
     @cached_property
     def ranked_classes(self) -> list[RankedClass]:

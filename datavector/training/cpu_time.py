@@ -31,7 +31,7 @@ def training_cost(base: BaseModel, schedule: BatchSchedule, images: int) -> floa
 
 
 def warn_if_slow(work: str, cost: float, base: BaseModel, device: torch.device, precision: Precision) -> None:
-    """Estimate the time from the network's size. A transformer uses each weight once per patch, and CNNs are similar."""
+    """Estimate the time from the network's size. A transformer uses each weight once per patch; CNNs are similar."""
     weights = sum(spec.elements for spec in base.layout.tensors)
     operations = cost * 2 * weights * (base.input.size / PATCH_PIXELS) ** 2
     if device.type != "cpu" or operations < LONG_SECONDS * SLOWEST_FLOPS:

@@ -303,7 +303,7 @@ def test_gate_matches_classes_of_two_base_models_by_name(label, is_served):
     logits = np.array([[4.0, -4, 4], [-4, 4, -4], [4, -4, 4]])[labels]  # the new class looks like melanoma
     _, new = settle(state_after_move(("bcc", "nevus", "melanoma"), label, evaluate_logits(labels, logits)))
     assert new.is_served == is_served
-    assert is_served or "0.750, and that of the served version 1.000" in new.condition(SERVED).message
+    assert is_served or "0.750 within hospitals, and that of the served version 1.000" in new.condition(SERVED).message
 
 
 def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
@@ -314,7 +314,7 @@ def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
 
 def camera_results(negatives: int, positives: int, *, camera: float = 0, signal: float = 0) -> EvaluationResults:
     labels = np.repeat([0, 1], [negatives, positives])
-    scores = camera + signal * labels + np.concatenate([np.linspace(-1, 1, negatives), np.linspace(-1, 1, positives)])
+    scores = camera + signal * labels + np.resize(np.linspace(-1, 1, 5), len(labels))
     return evaluate_logits(labels, np.outer(scores, [0, 1]))
 
 

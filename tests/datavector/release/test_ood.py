@@ -95,7 +95,17 @@ def test_ood_score_is_finite_and_leaves_predictions_unchanged(release: Path, tin
 
 def test_detector_of_last_blocks_reads_the_heads_inputs(tmp_path: Path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    assert OodOptions.for_base(small_base(tmp_path / "base", ("a", "b"), blocks=2)) == (0, 3.0, 1.0)
+    assert OodOptions.for_base(small_base(tmp_path / "base", ("a", "b"), blocks=2), 40) == (0, 3.0, 1.0, 0, True)
+
+
+def test_small_reference_set_gets_no_components_and_a_mean_whose_noise_raises_no_alarms(tmp_path: Path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    options = OodOptions.for_base(small_base(tmp_path / "base", ("a", "b")), 20)
+    features = np.random.default_rng(0).normal(size=(220, 384)).astype(np.float32)
+    detector = OodDetector.fit(features[:20], options, seed=1)
+    assert not detector.components.any()
+    assert np.std(detector.mean - features[:20].mean(axis=0)) == pytest.approx(1.5 * 384**0.5 / 20, rel=0.15)
+    assert detector.distances(features[20:]).max() < 1 < detector.distances(2 * features[20:]).min()
 
 
 @pytest.mark.slow
