@@ -126,7 +126,8 @@ def test_page_shows_served_version_waiting_reason_and_hospitals(web_server: Serv
     status, page = get(web_server.url)
     text = text_of(page)
     assert status == 200
-    assert "lesions-1 is served, with a balanced accuracy of 85.0% ± 9.0. Its report has the details." in text
+    assert "lesions-1 is served." in text
+    assert "It has a balanced accuracy of 85.0% ± 9.0. Its report has the details." in text
     assert f"{REASON.title} {REASON.text}" in text
     assert (
         "mri Performance Nothing is served. Next No model yet: the site waits for hospitals 1 of 2 hospitals." in text
@@ -369,7 +370,7 @@ def test_page_returns_404_without_web_option(server: Server):
 def test_page_works_for_single_release_without_store(make_release: Callable[[str], Path]):
     with serving(make_release("brain-1"), "--web") as server:
         text = text_of(get(server.url)[1])
-    assert "brain-1 is served. Its report has the details. The model has not been evaluated yet." in text
+    assert "brain-1 is served. The model has not been evaluated yet. Its report has the details." in text
     assert MODEL_ONLY_MESSAGE in text
 
 
