@@ -19,13 +19,13 @@ from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.classification import Confusion, cap_sample_counts, confusion_matrix, reliability_bins
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.evaluation.roc import ScoreHistograms, score_histograms
+from datavector.evaluation.roc import ScoreHistograms, StratifiedScores, score_histograms
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
 
 MAX_SUBGROUPS = 16  # subgroups that a hospital may report
-# `capped_weights` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink
-# a large one to its own size.
+# `capped_total` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink a
+# large one to its own size.
 UNCAPPED_PATIENTS = 200
 MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
 RELIABILITY_GROUP_PATIENTS = 20  # in an uploaded reliability diagram, at least this many share one confidence
@@ -406,24 +406,27 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
     )
 
 
-def capped_weights(patients: ArrayLike) -> NDArray[np.float64]:
-    """Return the weight of a patient at each hospital, so that no hospital dominates.
+def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
+    """Sum hospitals' tables, scaled so that no hospital dominates.
 
     A hospital counts as at most as many patients as all others together, or UNCAPPED_PATIENTS if that is more.
-
-    Args:
-        patients: shape (hospitals,), or (hospitals, columns) to cap every column separately.
-    """
-    capped = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS))
-    return np.asarray(capped / np.maximum(patients, 1))
-
-
-def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:
-    """Sum hospitals' tables, with `capped_weights`.
 
     Args:
         tables: confusion matrices or histograms, all of one shape.
         patients: the number of patients of each hospital.
     """
-    summed: NDArray[np.float64] = np.tensordot(capped_weights(patients), np.array(tables), axes=1)
+    weights = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
+    summed: NDArray[np.float64] = np.tensordot(weights, np.array(tables), axes=1)
     return summed
+
+
+def capped_strata(hospitals: ScoreHistograms) -> StratifiedScores:
+    """Stratify a class's histograms, shape (hospitals, 2, SCORE_BINS), so that no hospital dominates its AUROC.
+
+    This is the rule of `capped_total`, applied to the pairs of a negative and a positive. Pairs grow with the square of
+    a hospital's size, so a hospital with half of the patients could have nearly all pairs.
+    """
+    histograms, shares = StratifiedScores.from_histograms(hospitals)
+    uncapped_shares = shares * np.minimum(UNCAPPED_PATIENTS / histograms.sum(axis=(1, 2)), 1) ** 2
+    capped = np.maximum(cap_sample_counts(shares), uncapped_shares)
+    return StratifiedScores(histograms, capped / capped.sum())

@@ -90,17 +90,17 @@ class StratifiedScores(NamedTuple):
 
     Attributes:
         histograms: of the hospitals that have both negatives and positives, shape (hospitals, 2, SCORE_BINS).
-        shares: each hospital's share of all pairs of a negative and a positive, shape (hospitals,).
+        shares: each hospital's weight, by default its share of all pairs of a negative and a positive.
     """
 
     histograms: NDArray[np.float64]
     shares: NDArray[np.float64]
 
     @classmethod
-    def from_histograms(cls, hospitals: ArrayLike, patient_weights: ArrayLike = 1) -> StratifiedScores:
-        """Stratify histograms of shape (hospitals, 2, SCORE_BINS). `patient_weights` has a factor for each hospital."""
+    def from_histograms(cls, hospitals: ArrayLike) -> StratifiedScores:
+        """Stratify histograms of shape (hospitals, 2, SCORE_BINS)."""
         histograms = np.asarray(hospitals, dtype=np.float64)
-        pairs = histograms.sum(axis=2).prod(axis=1) * np.square(patient_weights)
+        pairs = histograms.sum(axis=2).prod(axis=1)
         return cls(histograms[pairs > 0], pairs[pairs > 0] / pairs.sum())
 
     @property

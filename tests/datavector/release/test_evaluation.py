@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow, evaluate_logits
-from datavector.release.evaluation import add_hospital_results, evaluate_reference_set
+from datavector.release.evaluation import add_hospital_results, evaluate_reference_set, stratify_scores
 
 CLASSES = 4
 
@@ -109,3 +109,8 @@ def test_hospital_results_can_be_added_to_old_release_without_per_class_metrics(
     assert add_hospital_results(old_evaluation, {"north": hospital_result({0: 40, 1: 20})}, frozenset())["byClass"][0][
         "points"
     ]
+
+
+def test_large_hospital_has_half_the_weight_in_the_auroc_within_hospitals():
+    results = [hospital_result({0: size, 1: size}).counts for size in (1000, 50, 50, 50, 50)]
+    assert stratify_scores(results)[0].shares == pytest.approx([0.5, 0.125, 0.125, 0.125, 0.125])
