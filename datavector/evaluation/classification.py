@@ -7,6 +7,7 @@ patients.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -157,15 +158,18 @@ def split_by_softmax_group(confusion: WeightedConfusion, softmax_size: int) -> W
     return confusion[groups[:, :, None], groups[:, None, :]]
 
 
-def mean_accuracy_margins(confusion: WeightedConfusion, softmax_size: int) -> tuple[float, float]:
+def mean_accuracy_margins(
+    confusion: WeightedConfusion, softmax_size: int, combine: Callable[[NDArray[np.float64]], float] = np.mean
+) -> tuple[float, float]:
     """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy, also if multi-label.
 
-    The findings share their patients, so their errors are correlated. Their half-widths are therefore averaged, rather
-    than combined as if they were independent.
+    Args:
+        combine: joins the findings' half-widths. Their mean holds however the findings' errors are correlated, which
+            suits a guard that must raise no false alarm. For eight findings it is over twice too wide.
     """
     blocks = [block for block in split_by_softmax_group(confusion, softmax_size) if block.any()]
-    overall, balanced = np.mean([accuracy_margins(block) for block in blocks or [confusion]], axis=0).tolist()
-    return overall, balanced
+    overall, balanced = np.transpose([accuracy_margins(block) for block in blocks or [confusion]])
+    return float(combine(overall)), float(combine(balanced))
 
 
 def format_with_margin(value: float | None, margin: float | None) -> str:

@@ -114,3 +114,10 @@ def test_hospital_results_can_be_added_to_old_release_without_per_class_metrics(
 def test_large_hospital_has_half_the_weight_in_the_auroc_within_hospitals():
     results = [hospital_result({0: size, 1: size}).counts for size in (1000, 50, 50, 50, 50)]
     assert stratify_scores(results)[0].shares == pytest.approx([0.5, 0.125, 0.125, 0.125, 0.125])
+
+
+def test_mean_over_eight_findings_has_half_the_margin_of_one():
+    labels = np.tile(np.arange(100)[:, None] % 2, 8)
+    one, eight = (evaluate_logits(labels[:, :count], np.zeros((100, 2 * count))) for count in (1, 8))
+    margins = [evaluate_reference_set(results)["site"]["balancedMargin"] for results in (one, eight)]
+    assert margins[1] == pytest.approx(margins[0] / 2, abs=1e-4)
