@@ -357,7 +357,7 @@ class Comparison:
             text = (
                 f"As shipped, the release has a balanced accuracy of {self._format_score(RELEASE)}, and your own model "
                 f"{self._format_score(LOCAL)}. Your own model was not trained on {format_list(untrained)}, or on too "
-                f"few patients. Restricted to the other {remaining}, the release has "
+                f"few patients. If it may predict only the other {remaining}, the release has "
                 f"{self._format_score(self._restricted_release)}: {format_points(gain, 'balanced accuracy')}."
             )
         if box_style(self.adjusted.gain()) == "bad":

@@ -33,7 +33,7 @@ def write_predictions(
         is_ood: whether the release abstains on each record.
     """
     columns: dict[str, Sequence[object]] = {
-        "file": [str(record.path.absolute()) for record in records],
+        "file": [str(record.path.parent.resolve() / record.path.name) for record in records],
         "patient": [record.group for record in records],
         "hospital": hospitals,
         "label": [record.label for record in records],

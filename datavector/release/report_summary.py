@@ -29,7 +29,7 @@ class Headline(NamedTuple):
         kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
         title: the result for the class that the operator has declared critical (it must not be overlooked), or else for
             the class with the lowest sensitivity.
-        text: up to four lines: the AUROC, a threshold for that class, the evaluated population, and other warnings.
+        text: lines on the AUROC, a threshold for that class, the evaluated population, and warnings with advice.
     """
 
     kind: str
@@ -40,10 +40,11 @@ class Headline(NamedTuple):
 def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
     summary = _evaluation_headline(release)
-    warning = pooling_warning(release)
-    if auroc := f"{describe_mean_auroc(release)} {warning}".strip():
-        kind = "warn" if warning and summary.kind == "good" else summary.kind
-        summary = Headline(kind, summary.title, f"{auroc}\n{summary.text}")
+    pooling = pooling_warning(release)
+    detector = describe_failed_detector(release)
+    lines = (f"{describe_mean_auroc(release)} {pooling}".strip(), detector, summary.text)
+    kind = "warn" if (pooling or detector) and summary.kind == "good" else summary.kind
+    summary = Headline(kind, summary.title, "\n".join(filter(None, lines)))
     untrained = release.get("untrained")
     if not untrained:
         return summary
@@ -59,13 +60,13 @@ def describe_untrained(labels: Sequence[str]) -> str:
     return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
 
 
-def _describe_failed_detector(release: ReleaseInfo) -> str:
+def describe_failed_detector(release: ReleaseInfo) -> str:
     """Say that the out-of-distribution detector has failed its test; "" if it has passed, or was never fitted."""
     test = release.get("oodTest")
     if test is None or release.get("unfamiliar"):
         return ""
     flagged = f"{test['flagged']} of {test['images']}"
-    return f"It has no out-of-distribution detector: the fitted one flagged only {flagged} synthetic foreign images. "
+    return f"It has no out-of-distribution detector: the fitted one flagged only {flagged} synthetic foreign images."
 
 
 def _evaluation_headline(release: ReleaseInfo) -> Headline:
@@ -98,7 +99,7 @@ def _evaluation_headline(release: ReleaseInfo) -> Headline:
     head_warning = "" if release["head"]["kind"] == "hospitals" else PROVISIONAL_WARNING
     is_sensitive = sensitivity(featured) >= MIN_GOOD_SENSITIVITY
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
-    warnings = f"{head_warning}{baseline_warning}{absent_warning}{_describe_failed_detector(release)}"
+    warnings = f"{head_warning}{baseline_warning}{absent_warning}"
     text = f"{_format_threshold(release, featured)}{population}\n{warnings}{ADVICE}"
     return Headline(kind, _format_title(featured, noun, is_worst=not critical), text)
 

@@ -18,7 +18,7 @@ from datavector.release.leading_auroc import describe_mean_auroc, pooling_warnin
 from datavector.release.lineage import RELEASE_2, read_description
 from datavector.release.population import separation_warning
 from datavector.release.prediction_types import Prediction
-from datavector.release.report_summary import headline
+from datavector.release.report_summary import describe_failed_detector, headline
 from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.request_files import UploadedFile
@@ -165,7 +165,8 @@ def _summarize_release(release: Path) -> str:
     if description["format"] == RELEASE_2:
         return ""
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
-    return f"{auroc} {headline(description).title}. {separation_warning(description)}"
+    warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
+    return f"{auroc} {headline(description).title}. {warnings}"
 
 
 class VersionScore(NamedTuple):

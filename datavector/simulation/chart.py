@@ -44,8 +44,7 @@ def _draw_matrix(axes: Axes, matrix: CrossSite, labels: Mapping[str, str]) -> No
     areas = [[*row.aurocs, row.within.value] for row in matrix.rows]
     axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
     for position, row in enumerate(matrix.rows):
-        within = f"{100 * row.within.value:.1f}" if matrix.classes else "too few"
-        for column, text in enumerate([*matrix.format_cells(row), within]):
+        for column, text in enumerate([*matrix.format_cells(row), f"{100 * row.within.value:.1f}"]):
             axes.text(column, position, text, ha="center", va="center")
     columns = [*(_legible(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
     axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)

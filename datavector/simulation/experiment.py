@@ -132,7 +132,7 @@ class Experiment:
             hospitals=gains,
             curves=curves,
             adjusted=self._adjusted(finished),
-            cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.hospital_names else None,
+            cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.ranked_classes else None,
         )
         return replace(result, verdict=write_verdict(result))
 

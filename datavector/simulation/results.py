@@ -193,7 +193,7 @@ class SimulationResult:
         patient_ids: which of them have one. Each of the others counts as one of `test_patients`.
         timeline: None without a schedule.
         adjusted: like `hospitals`, but with prevalence adjustment and local heads.
-        cross_site: None if the test set names no hospital.
+        cross_site: None if no class has an AUROC within hospitals.
         verdict: lines that say whether joining helps.
     """
 

@@ -18,6 +18,10 @@ BASELINES = {
     Question.ELSEWHERE: "a hospital's own model, on average",
     Question.POOLED: "one trained on all images",
 }
+NOTHING_TO_RANK = (
+    "too few test patients with and without a class share a hospital. All figures are pooled, and may reward "
+    "recognising the hospital."
+)
 MAX_LISTED = 20
 
 
@@ -27,7 +31,11 @@ def write_verdict(result: SimulationResult) -> list[str]:
     if merged is None:
         return ["Whether joining helps cannot be answered without the row merged: see --rows, and any notes."]
     metric = "AUROC within hospitals" if result.cross_site else "AUROC on all test images"
-    answers = [f"{question.heading}: {_answer(result, merged, question)}" for question in Question]
+    questions = [*Question] if result.cross_site else [Question.POOLED]
+    answers = [f"{question.heading}: {_answer(result, merged, question)}" for question in questions]
+    if not result.cross_site:
+        reason = NOTHING_TO_RANK if merged.auroc_within else "the test images name no hospital."
+        answers.insert(0, f"At home, and at other hospitals: cannot be answered, as {reason}")
     heading = f"Verdict on {merged.model!r}, in points of {metric}, with paired 95% intervals:"
     return [heading, *(f"- {line}" for line in (*answers, *_remarks(result, merged)))]
 
@@ -38,15 +46,14 @@ def _answer(result: SimulationResult, merged: Row, question: Question) -> str:
         return " ".join([_compare(gain.overall, BASELINES[question]), *_exceptions(gain)])
     kind = RowKind.POOLED if question is Question.POOLED else RowKind.ALONE
     baseline = next((row for row in result.rows if row.kind is kind), None)
-    if kind is RowKind.ALONE and not result.cross_site:
-        return "cannot be answered, as the test images name no hospital."
     if baseline is None:
         return f"cannot be answered without the row {kind}."
     if not result.cross_site:
         return _compare(merged.difference(baseline, "auroc"), BASELINES[question])
     if question is Question.LOCAL_HEAD and Question.HOME in gains:
         return "cannot be answered, as no local heads were fitted."
-    return "cannot be answered, as these hospitals have too few test patients."
+    hospitals = "the other hospitals" if question is Question.ELSEWHERE else "the hospitals that train"
+    return f"cannot be answered, as {hospitals} have too few test patients with and without a class."
 
 
 def _compare(difference: Estimate, baseline: str) -> str:
@@ -65,18 +72,37 @@ def _exceptions(gain: Gain) -> Iterator[str]:
         yield f"It loses to the model of {format_list(worse, MAX_LISTED)}."
     unclear = [name for name, estimate in gains if estimate.low <= 0 <= estimate.high]
     if unclear and gain.overall.low > 0:
-        yield f"The gain is not clear for {format_list(unclear, MAX_LISTED)}."
+        names = "any single hospital" if len(unclear) == len(gains) else format_list(unclear, MAX_LISTED)
+        yield f"Taken separately, the gain is not clear for {names}."
     if unknown := [name for name, estimate in gains if math.isnan(estimate.value)]:
-        yield f"Test patients are too few to tell for {format_list(unknown, MAX_LISTED)}."
+        yield f"Test patients there are too few to judge the model of {format_list(unknown, MAX_LISTED)}."
 
 
 def _remarks(result: SimulationResult, merged: Row) -> Iterator[str]:
     best = result.best_hospital("auroc")
     if best and not result.cross_site:
         yield f"Overall: {_compare(merged.difference(best, 'auroc'), f'the best own model ({best.model})')}"
+    yield from _other_losses(result, merged)
     within = merged.auroc_within
     if within and is_pooled_clearly_higher(merged.auroc.value, within):
         yield (
             f"Its pooled AUROC, {100 * merged.auroc.value:.1f}, is clearly higher than the {100 * within.value:.1f} "
             "within hospitals. A pooled AUROC also rewards recognising the hospital."
         )
+
+
+def _other_losses(result: SimulationResult, merged: Row) -> Iterator[str]:
+    """Name clear losses in classification, which an AUROC, being only a ranking, can hide."""
+    differences = {
+        "in balanced accuracy, than pooled training": merged.difference(row, "balanced_accuracy")
+        for row in result.rows
+        if row.kind is RowKind.POOLED
+    }
+    if result.adjusted:
+        at_home = result.adjusted[-1]  # all hospitals together
+        for head, model in (("without", at_home.merged), ("with", at_home.local_head)):
+            comparison = f"in prevalence-adjusted accuracy at home, {head} the local head, than the own models"
+            differences[comparison] = (model - at_home.alone).estimate("accuracy")
+    for comparison, difference in differences.items():
+        if difference.high < 0:
+            yield f"It is worse, {comparison}: {format_difference(difference)}."

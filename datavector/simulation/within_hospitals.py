@@ -94,6 +94,8 @@ class StratifiedSamples:
         """Resample that mean by patient."""
         areas = np.hstack([self._areas(logits, weights) for weights in resample_patients(self.patients)])
         patient_counts = np.array([[ranked.patients for ranked in self.ranked_classes]], dtype=np.float64)
+        if logits.shape[1] == 2:  # both classes have the same AUROC, which counts once
+            areas[:-1] = np.nan
         return Bootstrap.from_scores(AUROC_WITHIN, areas[None], patient_counts)
 
     def bootstrap_all_metrics(self, logits: NDArray[np.floating], *, min_patients: int = 1) -> Bootstrap:

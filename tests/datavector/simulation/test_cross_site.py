@@ -26,7 +26,7 @@ ALONE = [model("alone", LABELS * IS_NORTH, "north"), model("alone", LABELS * ~IS
 
 def compare(models, test=TEST):
     rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models]
-    matrix = CrossSite.compute(test, models, {}) if test.hospital_names else None
+    matrix = CrossSite.compute(test, models, {}) if test.ranked_classes else None
     result = SimulationResult(rows, 100, 100, cross_site=matrix)
     return replace(result, verdict=write_verdict(result))
 
@@ -51,16 +51,33 @@ def test_model_that_knows_only_the_hospital_loses_and_gets_a_warning():
 
 def test_without_hospitals_only_pooled_training_and_the_best_hospital_are_compared():
     result = compare([*ALONE, model("merged", LABELS), model("pooled", LABELS)], TEST.at(()))
-    assert ["name no hospital" in line for line in result.verdict[1:]] == [True, True, True, False, False]
+    assert ["name no hospital" in line for line in result.verdict[1:]] == [True, False, False]
     assert "better than the best own model (north alone): +10.0" in result.verdict[-1]
 
 
-def test_hospitals_with_one_class_each_give_no_figure(tmp_path):
+def test_hospitals_with_one_class_each_get_pooled_figures_and_a_warning():
     test = replace(TEST, hospitals=[("north", "south")[label] for label in LABELS])
     result = compare([*ALONE, model("merged", LABELS)], test)
-    assert result.to_dict()["cross_site"]["rows"][0]["aurocs"] == [None, None]
-    assert all("cannot be answered" in line for line in result.verdict[1:])
+    assert result.to_dict()["rows"][0]["auroc_within"]["value"] is None
+    assert "may reward recognising the hospital" in result.verdict[1]
+
+
+def test_hospital_with_too_few_patients_has_no_figure_and_is_named(tmp_path):
+    result = compare([*ALONE, model("merged", LABELS)], replace(TEST, hospitals=["north"] * 98 + ["south"] * 2))
+    assert result.to_dict()["cross_site"]["rows"][-1]["aurocs"] == [1, None]
+    assert "too few to judge the model of south" in result.verdict[1]
     draw_chart(result, tmp_path / "chart.png")
+
+
+def test_verdict_names_a_loss_in_balanced_accuracy_that_the_auroc_hides():
+    result = compare([model("merged", LABELS - 5), model("pooled", LABELS - 0.5)])
+    assert result.cross_site.gains[Question.POOLED].overall.value == 0
+    assert "worse, in balanced accuracy, than pooled training: -50.0" in result.verdict[-1]
+
+
+def test_single_hospital_has_the_pooled_interval():
+    estimates = replace(TEST, hospitals=["north"] * 100).bootstrap_all_metrics(ALONE[0].logits).estimates()
+    assert estimates["auroc_within"] == pytest.approx(estimates["auroc"])
 
 
 def test_class_with_two_patients_does_not_decide_a_hospitals_figure():
