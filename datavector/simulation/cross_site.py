@@ -146,7 +146,11 @@ def _gain_elsewhere(test: StratifiedSamples, logits: FloatArray, alone: Mapping[
     others = {name: test.at(set(test.hospital_names) - {name}) for name in alone}
     by_hospital = {name: _difference(others[name], logits, alone[name]) for name in alone}
     defined = [by_hospital[name] for name in alone if others[name].ranked_classes] or [*by_hospital.values()]
-    mean = replace(defined[0], samples=np.mean([difference.samples for difference in defined], axis=0))
+    mean = replace(
+        defined[0],
+        samples=np.mean([difference.samples for difference in defined], axis=0),
+        unseen_variance=np.mean([difference.unseen_variance for difference in defined], axis=0),
+    )
     return _to_gain(mean, by_hospital)
 
 

@@ -20,6 +20,8 @@ RESAMPLES = 1000
 RESAMPLES_AT_ONCE = 50  # bounds the memory for large test sets
 Z_95 = 1.96
 MIN_PATIENTS_FOR_PLAIN_INTERVAL = 5  # in a class. With 2, the plain interval of a difference in AUROC covers only 84%.
+# Of the unseen variance, for a difference within hospitals. With 6 positives, it raises the coverage from 91% to 94%.
+WITHIN_PAIRED_SHARE = 0.1
 
 Array = NDArray[np.float64]
 
@@ -145,7 +147,10 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
         variances *= 4 * areas * (1 - areas) / 3
         widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
     variances /= max(is_scored.sum(), 1) ** 2
-    return float(variances[is_scored].sum()), float(variances[widens_difference].sum())
+    variance = float(variances[is_scored].sum())
+    if metric == AUROC_WITHIN:
+        return variance, WITHIN_PAIRED_SHARE * variance
+    return variance, float(variances[widens_difference].sum())
 
 
 def resample_patients(patients: Sequence[str]) -> Iterator[Array]:

@@ -93,16 +93,14 @@ def _remarks(result: SimulationResult, merged: Row) -> Iterator[str]:
 
 def _other_losses(result: SimulationResult, merged: Row) -> Iterator[str]:
     """Name clear losses in classification, which an AUROC, being only a ranking, can hide."""
-    differences = {
-        "in balanced accuracy, than pooled training": merged.difference(row, "balanced_accuracy")
-        for row in result.rows
-        if row.kind is RowKind.POOLED
-    }
+    differences = {}
+    if pooled := next((row for row in result.rows if row.kind is RowKind.POOLED), None):
+        differences["pooled training in balanced accuracy"] = merged.difference(pooled, "balanced_accuracy")
     if result.adjusted:
         at_home = result.adjusted[-1]  # all hospitals together
         for head, model in (("without", at_home.merged), ("with", at_home.local_head)):
-            comparison = f"in prevalence-adjusted accuracy at home, {head} the local head, than the own models"
+            comparison = f"the own models in prevalence-adjusted accuracy at home, {head} the local head"
             differences[comparison] = (model - at_home.alone).estimate("accuracy")
     for comparison, difference in differences.items():
         if difference.high < 0:
-            yield f"It is worse, {comparison}: {format_difference(difference)}."
+            yield f"It is worse than {comparison}: {format_difference(difference)}."

@@ -35,9 +35,9 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
     result = compare([*ALONE, model("merged", LABELS)])
     assert [row.aurocs for row in result.cross_site.rows] == [[1, 0.5], [0.5, 1], [1, 1]]
     assert result.verdict[1:] == [
-        "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (+0.0 to +0.0).",
+        "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (-0.4 to +0.4).",
         "- At home with local head: cannot be answered, as no local heads were fitted.",
-        "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+50.0 to +50.0).",
+        "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+46.6 to +53.4).",
         "- Against pooled training: cannot be answered without the row pooled.",
     ]
 
@@ -72,7 +72,7 @@ def test_hospital_with_too_few_patients_has_no_figure_and_is_named(tmp_path):
 def test_verdict_names_a_loss_in_balanced_accuracy_that_the_auroc_hides():
     result = compare([model("merged", LABELS - 5), model("pooled", LABELS - 0.5)])
     assert result.cross_site.gains[Question.POOLED].overall.value == 0
-    assert "worse, in balanced accuracy, than pooled training: -50.0" in result.verdict[-1]
+    assert "worse than pooled training in balanced accuracy: -50.0" in result.verdict[-1]
 
 
 def test_single_hospital_has_the_pooled_interval():
