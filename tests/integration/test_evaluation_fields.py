@@ -36,7 +36,7 @@ def populated_evaluation(*, is_multilabel: bool) -> tuple[PatientEvaluation, Cla
     results = evaluate_logits(labels, logits, min_patients=5, is_ood=np.arange(47) < 2)
     subgroups = evaluate_subgroups(labels[2:], logits[2:], [], [{"sex": "female"}] * 45, 5)
     flow = PatientFlow(taught=90, held_out=52, left_out=5)
-    return PatientEvaluation(results, subgroups, {"labels": "histology"}, False, flow, PatientIds.SOME), classes
+    return PatientEvaluation(results, subgroups, {"labels": "histology"}, False, flow, PatientIds.SOME, 45), classes
 
 
 def flatten(record: Any, path: str = "") -> dict[str, Any]:
@@ -106,7 +106,7 @@ MESSAGES = {
         groups=[{"trait": "sex", "value": "female", "scores": HISTOGRAMS}],
         about={"labels": "histology"},
         touched=True,
-        patients={"taught": 90, "held_out": 30, "left_out": 5},
+        patients={"taught": 90, "held_out": 30, "left_out": 5, "evaluated": 22},
         guest={"counts": [9 << 20, 8 << 20], "sums": [3 << 20, 4 << 20], "noise": 2 << 20},
         patient_ids=PATIENT_IDS_SOME,
     ),
