@@ -106,7 +106,8 @@ def test_job_builds_verified_release_from_vectors(store, prepare, reference_base
     assert report["weights_sha256"] == sha256_file(store.weights(version.name))
 
 
-def test_release_has_ood_output_only_with_reference_set(store, prepare, reference_base, small_base):
+def test_release_has_ood_output_only_with_reference_set(store, prepare, reference_base, small_base, monkeypatch):
+    monkeypatch.setattr("aggregator.pipeline.ood_check.MIN_FLAGGED_SHARE", 0)  # this network sees only colours
     version = prepare(store, reference_base)
     no_reference = prepare(store, small_base, "north", "south")
     build_version(store, version.name)

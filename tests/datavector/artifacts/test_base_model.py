@@ -22,7 +22,7 @@ from datavector.artifacts.base_model import (
 )
 from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Mode, full_fine_tuning_recipe
 from datavector.errors import BaseModelError, UsageError
-from datavector.release.ood import threshold_stds_for
+from datavector.release.ood import OodOptions
 from datavector.utils.fs import canonical_json, sha256_file
 
 INPUT = Input(32, (0.5, 0.4, 0.3), (0.2, 0.2, 0.2))
@@ -272,4 +272,4 @@ def test_gradient_clipping_does_not_change_the_training_mode(tmp_path):
     base = save_tiny_base(tmp_path / "base", trained=("head",), recipe=recipe)
     assert base.recipe == recipe
     assert base.caches_activations
-    assert threshold_stds_for(base.recipe) == threshold_stds_for(LAST_BLOCKS_RECIPE)
+    assert OodOptions.for_base(base, 40) == OodOptions()
