@@ -169,7 +169,7 @@ class TwoYears:
         assert sorted(inputs) == [(name, generation, size) for name, size in sizes.items() for generation in (0, 1)]
         assert release["head"]["kind"] == "hospitals"
         results = release["evaluation"]["hospitals"]
-        patients = {name: result["images"] + result["refused"] for name, result in results.items()}
+        patients = {name: result["images"] + (result["refused"] or 0) for name, result in results.items()}
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
 
         until(lambda: f"{release['version']} is served" in self._page(), "the server to load the model")
