@@ -49,7 +49,7 @@ def pooling_warning(release: ReleaseInfo) -> str:
     gaps = {}  # by the description of a class
     unranked = []
     for label, results in results_by_class(release).items():
-        pooled = results["auroc"]
+        pooled = results.get("auroc")
         within = leading_auroc(results)
         if pooled and not within:
             unranked.append(label)
