@@ -117,7 +117,7 @@ def test_dinov2_features_match_reference_implementation(tmp_path, rename, blocks
 @pytest.mark.slow
 def test_pretrained_dinov2_features_match_transformers(tmp_path):
     try:
-        base = create_base(tmp_path, classes=("a", "b"))
+        base = create_base(tmp_path, classes=("a", "b"), size=126)
     except BaseModelError as error:
         pytest.skip(error.message)
     pattern = torch.arange(3 * 126 * 126) * 7919 % 251
