@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from aggregator.control.status import awaits_cohort
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
@@ -141,6 +142,11 @@ def wait_for_inbox(inbox: Inbox) -> None:
     _poll(lambda: not inbox.names())
 
 
+def wait_for_revocation(registry: SqliteRegistry, hospital: str) -> None:
+    """Wait until no Ready version contains a hospital that has withdrawn."""
+    _poll(lambda: not newest_ready(version for version in registry.versions() if hospital in version.hospitals))
+
+
 def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion], bool]) -> ModelVersion:
     """Wait until the aggregator has a Ready version for which `is_wanted` is true."""
 
@@ -162,7 +168,7 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
         NotReady: A vector is quarantined, or the merge has failed.
     """
 
-    def is_settled() -> bool:
+    def find_outcome() -> tuple[ModelVersion | None, PolicyStatus] | None:
         (policy,) = registry.policies()
         vectors = sorted(registry.vectors(), key=lambda vector: vector.spec.sequence)
         for vector in vectors:
@@ -174,15 +180,23 @@ def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tu
         versions = registry.versions()
         _require_no_failure(version for version in versions if set(hospitals) <= set(version.hospitals))
         if any(version.status.phase is Phase.PENDING for version in versions):
-            return False
+            return None
         newest = newest_ready(versions)
-        last_uploads = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
-        merged = [hospital for hospital, name in last_uploads.items() if newest and name in newest.vector_names]
-        return set(hospitals) <= {*merged, *policy.status.alone, *policy.status.parted}
+        merged = newest.vector_names if newest else frozenset()
+        released = {name for version in versions if version.status.ready_at for name in version.vector_names}
+        last_uploads = {vector.spec.hospital: vector for vector in vectors if vector.is_usable}
+        # The policy's status is saved last, so it may still describe a hospital's previous vector.
+        settled = {
+            hospital
+            for hospital, vector in last_uploads.items()
+            if vector.name in merged
+            or (hospital in policy.status.alone and awaits_cohort(vector))
+            or (hospital in policy.status.parted and vector.name in released)
+        }
+        is_current = policy.status.latest_version == (newest.name if newest else None)
+        return (newest, policy.status) if is_current and settled >= set(hospitals) else None
 
-    _poll(is_settled)
-    (policy,) = registry.policies()  # read again: the first status may be older than the versions
-    return newest_ready(registry.versions()), policy.status
+    return _poll(find_outcome)
 
 
 def _require_no_failure(versions: Iterable[ModelVersion]) -> None:

@@ -25,7 +25,13 @@ from datavector.api.release import Release
 from datavector.data import ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.demo import preparation, report
-from datavector.demo.deployment import LocalDeployment, wait_for_cohorts, wait_for_inbox, wait_for_model
+from datavector.demo.deployment import (
+    LocalDeployment,
+    wait_for_cohorts,
+    wait_for_inbox,
+    wait_for_model,
+    wait_for_revocation,
+)
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
@@ -164,6 +170,7 @@ class Consortium:
         """Withdraw a hospital's vector. The aggregator then merges the remaining vectors that do not reveal it."""
         with spinner(lambda: "withdrawing"):
             self.deployment.run([leaving], "withdraw", "--yes")
+            wait_for_revocation(self.registry, leaving)
             _, status = wait_for_cohorts(self.registry, remaining)
         print_detail(f"Revoked every model that contains {leaving}'s vector")
         if status.parted:
