@@ -631,14 +631,13 @@ def test_listen_address_in_use_raises_usage_error(receiver, authority, tmp_path,
 def test_client_reconnects_after_max_connection_age(start_receiver, small_base, connect):
     receiver = start_receiver(small_base, max_connection_age_seconds=0.2)
     client = connect(receiver.address, patience_seconds=None)
-    channel = client._get_channel()
     ended = threading.Event()
 
     def watch(state):
-        if state is grpc.ChannelConnectivity.IDLE and client._has_responded:
+        if state is grpc.ChannelConnectivity.IDLE:
             ended.set()
 
-    channel.subscribe(watch)
     client.describe()
+    client._get_channel().subscribe(watch)  # it also reports the current state
     ended.wait()
     assert client.describe().hospital == "north"
