@@ -20,7 +20,9 @@ RESAMPLES = 1000
 RESAMPLES_AT_ONCE = 50  # bounds the memory for large test sets
 Z_95 = 1.96
 MIN_PATIENTS_FOR_PLAIN_INTERVAL = 5  # in a class. With 2, the plain interval of a difference in AUROC covers only 84%.
-# Of the unseen variance, for a difference within hospitals. With 6 positives, it raises the coverage from 91% to 94%.
+# Shares of the unseen variance for the AUROC within hospitals, and for a difference of two. With 6 positives, they
+# raise the coverage from 85% and 91% to 94%. All of it would give over 99%.
+WITHIN_SHARE = 0.25
 WITHIN_PAIRED_SHARE = 0.1
 
 Array = NDArray[np.float64]
@@ -149,7 +151,7 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
     variances /= max(is_scored.sum(), 1) ** 2
     variance = float(variances[is_scored].sum())
     if metric == AUROC_WITHIN:
-        return variance, WITHIN_PAIRED_SHARE * variance
+        return WITHIN_SHARE * variance, WITHIN_PAIRED_SHARE * variance
     return variance, float(variances[widens_difference].sum())
 
 

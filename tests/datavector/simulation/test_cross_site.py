@@ -75,9 +75,11 @@ def test_verdict_names_a_loss_in_balanced_accuracy_that_the_auroc_hides():
     assert "worse than pooled training in balanced accuracy: -50.0" in result.verdict[-1]
 
 
-def test_single_hospital_has_the_pooled_interval():
+def test_single_hospital_has_the_pooled_auroc():
     estimates = replace(TEST, hospitals=["north"] * 100).bootstrap_all_metrics(ALONE[0].logits).estimates()
-    assert estimates["auroc_within"] == pytest.approx(estimates["auroc"])
+    within, pooled = estimates["auroc_within"], estimates["auroc"]
+    assert within.value == pytest.approx(pooled.value)
+    assert pooled.low <= within.low < within.high <= pooled.high
 
 
 def test_class_with_two_patients_does_not_decide_a_hospitals_figure():
