@@ -1,4 +1,4 @@
-"""Retake the pictures in docs/ from the demo and the tutorial: `python -m tests.screenshots demo-out out/knee`."""
+"""Retake the pictures in docs/ from the demo: `python -m tests.screenshots demo-out`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,10 @@ from PIL import Image
 
 from tests.datavector.release.browser import Browser, browser
 from tests.integration.processes import ROOT, Process, until
-from tests.replay import replay
 
 DOCS = ROOT / "docs"
 WIDTH = 860
 HEIGHT = 900
-BORDER = 8
-ABOUT_KNEE = {"purpose": "Grades knee osteoarthritis (kl0 to kl4) in the tutorial, not for use with patients."}
 
 
 @contextmanager
@@ -39,24 +36,19 @@ def capture(tab: Browser, page: Path | str, height: int = HEIGHT) -> Image.Image
     return Image.open(io.BytesIO(tab.screenshot())).convert("RGB").crop((0, 0, WIDTH, height))
 
 
-def main(demo: Path, tutorial: Path) -> None:
-    both = Image.new("RGB", (2 * WIDTH + 3 * BORDER, HEIGHT + 2 * BORDER), "lightgrey")
+def main(demo: Path) -> None:
     with TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         folder = Path(temporary)
-        replay(tutorial / "work", folder, "knee", ABOUT_KNEE)
-        store = folder / "sites/aggregator/store"
         with (
-            serve_page(store, folder / "certs/ca.crt", folder / "serve.log") as url,
+            serve_page(demo / "sites/aggregator/store", demo / "certs/ca.crt", folder / "serve.log") as url,
             browser(folder / "profile") as tab,
         ):
             capture(tab, demo / "release/report.html", height=1400).save(DOCS / "report.png", optimize=True)
-            for column, page in enumerate((store / "releases/knee/report.html", url)):
-                both.paste(capture(tab, page), (BORDER + column * (WIDTH + BORDER), BORDER))
-    both.save(DOCS / "pages.png", optimize=True)
+            capture(tab, url).save(DOCS / "coordinator.png", optimize=True)
     shutil.copyfile(demo / "report.png", DOCS / "demo.png")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
+    if len(sys.argv) != 2:
         sys.exit(__doc__)
-    main(*(Path(argument).resolve() for argument in sys.argv[1:]))
+    main(Path(sys.argv[1]).resolve())
