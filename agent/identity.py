@@ -33,6 +33,7 @@ class Identity(BaseModel):
         hospital: empty until the agent has taken part.
         withdrawn: what the aggregator has confirmed as withdrawn, under any name.
         former_vectors, former_evaluations: what was sent, and the versions that were evaluated, under earlier names.
+        noise_secret: in hexadecimal, the seed of the noise on evaluation scores; empty before the first evaluation.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -42,6 +43,7 @@ class Identity(BaseModel):
     withdrawn: frozenset[SentVector] = frozenset()
     former_vectors: frozenset[SentVector] = frozenset()
     former_evaluations: frozenset[str] = frozenset()
+    noise_secret: str = ""
 
     @classmethod
     def read(cls, state: StateFolder) -> Identity:

@@ -17,7 +17,7 @@ from google.protobuf.json_format import MessageToDict
 
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.evaluation.splits import is_evaluation_only
-from agent.evaluation.training_history import TrainingHistory
+from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.identity import Identity, record_hospital
 from agent.runtime import (
     Agent,
@@ -34,8 +34,10 @@ from agent.state_folder import StateFolder, read_stored
 from agent.training import preflight
 from agent.training.finetune import TrainingInputs, contribute, is_share_outage, load_images, report_progress
 from agent.training.gpu_wait import retry_while_gpu_busy
+from agent.training.image_watch import ImageWatch
+from agent.training.limits import describe_limits
 from agent.training.retraining import TRANSIENT_ERRORS, delete_retraining_files, retrain
-from agent.training.time_window import unknown_zone
+from agent.training.time_window import is_within_hours, unknown_zone
 from agent.transport.client import Client
 from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
@@ -46,9 +48,12 @@ from datavector.errors import (
     ArtifactError,
     CertificateError,
     DataError,
+    DiskFull,
     Interrupted,
+    ReleaseError,
     TryAgain,
     Unreachable,
+    UsageError,
 )
 from datavector.release.prevalence import Prevalence
 from datavector.utils.console import print_line
@@ -57,7 +62,7 @@ from datavector.utils.log import configure_logging
 from datavector.utils.names import redact_labels
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.poll_reply import PollReply
-from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
+from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
     from agent.training.evaluation_visit import Visitor
@@ -70,14 +75,18 @@ AWAITING_COHORT = (
     "this hospital's vector is at the aggregator and waits for a cohort: it enters a model once other hospitals have "
     "sent something new"
 )
+FOREIGN_VECTOR = (
+    "the aggregator has a vector of this hospital that this state folder has no record of; a new one replaces it, and "
+    "results are marked as possibly overlapping training. Restore its backup, and run one agent per certificate"
+)
 RETRYABLE_ERRORS = (ArtifactError, *TRANSIENT_ERRORS)  # a later poll may succeed, or return another release
 
 
 def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     """Fine-tune, upload the vector, and evaluate each new release until stopped.
 
-    The agent starts over when the policy gets another base model. After a withdrawal it stands by: it waits for
-    `datavector rejoin`.
+    The agent starts over when the policy gets another base model, or when it finds new images. After a withdrawal it
+    stands by: it waits for `datavector rejoin`.
 
     Args:
         once: return after the first poll, and raise AlreadyWithdrawn instead of standing by.
@@ -132,7 +141,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
 
 
 def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
-    """Prepare, train if this hospital does, and poll until the policy's base model changes."""
+    """Prepare, train if this hospital does, and poll until the policy's base model or the images change."""
     inputs = _prepare(agent, partial(_find_policy, agent), preflight.log_check)
     agent.prepared = True
     if agent.settings.visits.as_guest:
@@ -157,7 +166,7 @@ def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
             logger.warning("releases are not evaluated before this hospital has trained: run `datavector agent --once`")
             return
         vector_info = announcement
-    poll_releases(agent, inputs, vector_info, once=once, trains=trains and agent.can_train)
+    poll_releases(agent, inputs, vector_info, once=once, trains=trains)
 
 
 def await_certificate(agent: Agent) -> None:
@@ -237,47 +246,58 @@ def _prepare(
     ledger = agent.state.ledger
     checks = preflight.Preflight(report)
     base = None
-    images = None
+    inputs = None
     policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
         checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
         if settings.visits.as_guest or preflight.was_guest(ledger, policy):
             checks.check("guarantee", partial(preflight.check_guarantee, settings.visits, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
-        write_json(agent.state.policy, MessageToDict(policy))
+        # Older agents reject these two keys, which would be out of date at the next start anyway.
+        stored = {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
+        write_json(agent.state.policy, stored)
         base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
-    if base is not None:
-        images = checks.check_and_get("data", partial(preflight.check_data, settings, base))
+    if policy is not None and base is not None:
+        if has_foreign_vector(agent.state, policy):
+            logger.warning(FOREIGN_VECTOR)
+        inputs = checks.check_and_get("data", partial(preflight.check_data, settings, base, policy))
     checks.raise_first_error()
-    assert policy is not None  # noqa: S101  otherwise a check has failed
-    assert base is not None  # noqa: S101
-    assert images is not None  # noqa: S101
-    Prevalence.count(images.records, base.classes, agent.client.hospital, base.digest).write(agent.state.frequencies)
-    return TrainingInputs(policy, base, images)
+    assert inputs is not None  # noqa: S101  otherwise a check has failed
+    base = inputs.base
+    counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
+    counts.write(agent.state.frequencies)
+    return inputs
 
 
 def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, once: bool, trains: bool = True) -> None:
     """Poll the aggregator, evaluate each new release, and retrain when the aggregator asks for it.
 
-    Returns when the policy gets another base model. Revocations are reported even if visits are disabled.
+    Returns when the policy gets another base model, or there are new images to train on. Revocations are reported even
+    if visits are disabled.
 
     Args:
         inputs: the policy, base model and images that passed the preflight checks.
         vector: the announcement of this hospital's vector; empty for a guest or an evaluation-only hospital.
         once: return after the first poll.
-        trains: if False, never retrain.
+        trains: if False, never train.
     """
     settings = agent.settings
     if not settings.visits.enabled:
         logger.info("releases are not evaluated: visits.enabled is false")
     record_hospital(agent.state, agent.client.hospital)
-    former_evaluations = Identity.read(agent.state).former_evaluations
     visitor = _create_visitor(agent, inputs, vector)
     base_checked_at = time.monotonic()
+    watches = settings.require_data().watch
+    watch = ImageWatch(watches, inputs.policy.next_update, time.monotonic(), inputs.has_waiting_images)
+
+    def ask() -> PollReply:
+        limits = describe_limits(settings, inputs.base.digest, vector, agent.retraining_failure)
+        return poll_aggregator(agent, inputs.policy.name, limits, watch.read_for if trains else None)
+
     while True:
         outcome = "none"
         try:
-            poll = poll_aggregator(agent, inputs.policy.name)
+            poll = ask()
             _repeat_withdrawals(agent, agent.client)
             pause: float = poll.poll_seconds
             agent.state.ledger.require_consent(inputs.base.digest)
@@ -287,21 +307,19 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
                 if _has_other_base(agent, inputs.policy):
                     logger.info("policy %s has another base model now", inputs.policy.name)
                     return
-            skip_reason = ""
-            if poll.version in former_evaluations:
-                skip_reason = f"{poll.version} was evaluated under this hospital's earlier name"
-            elif poll.version and settings.visits.enabled:
-                skip_reason = visitor.skip_reason(poll)
-                if not skip_reason:
-                    visit = partial(visitor.visit, poll, agent.state.visit)
-                    summary = retry_while_gpu_busy(agent, f"the evaluation of {poll.version}", visit)
-                    logger.info("evaluation of %s: %s", poll.version, summary)
-                    outcome = "done"
-            if trains:
+            watch.observe(poll.next_update)
+            if trains and not once and _finds_new_images(agent, inputs, watch):
+                return
+            outcome, skip_reason = _evaluate(agent, visitor, poll)
+            if trains and agent.can_train:
                 skip_reason = retrain(agent, inputs, poll.retraining, vector) or skip_reason
             agent.status.update("poll", skip_reason, logging.WARNING)
+            if once and agent.retraining_failure:
+                ask()  # tells the aggregator
             if once and not skip_reason and not (poll.version and settings.visits.enabled):
                 logger.info(visitor.IDLE_MESSAGE)
+            if settings.export_local_head and vector.sha256 and inputs.base.head:
+                _fit_missing_local_heads(agent, inputs)
         except AlreadyWithdrawn:
             raise
         except RETRYABLE_ERRORS as error:
@@ -321,6 +339,48 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
             return
         logger.debug("poll outcome: %s; next poll in %g s", outcome, pause)
         _wait(agent, pause)
+
+
+def _evaluate(agent: Agent, visitor: Visitor | GuestVisitor, poll: PollReply) -> tuple[str, str]:
+    """Evaluate the release that a poll offers. Return the outcome for the metrics, and why it is skipped, if it is."""
+    if not (poll.version and agent.settings.visits.enabled):
+        return "none", ""
+    if poll.version in Identity.read(agent.state).former_evaluations:
+        return "none", f"{poll.version} was evaluated under this hospital's earlier name"
+    if skip_reason := visitor.skip_reason(poll):
+        return "none", skip_reason
+    visit = partial(visitor.visit, poll, agent.state.visit)
+    summary = retry_while_gpu_busy(agent, f"the evaluation of {poll.version}", visit)
+    logger.info("evaluation of %s: %s", poll.version, summary)
+    return "done", ""
+
+
+def _finds_new_images(agent: Agent, inputs: TrainingInputs, watch: ImageWatch) -> bool:
+    """Read the images again if that is due, and return whether they have changed and pass the data check."""
+    if not (watch.is_due(time.monotonic()) and is_within_hours(agent.settings.training.hours)):
+        return False
+    try:
+        current, _ = preflight.check_data(agent.settings, inputs.base, PolicyInfo())
+    except (DataError, DiskFull, UsageError) as error:
+        logger.warning("going on without new images: %s", error)
+    else:
+        if current.images.records != inputs.images.records:
+            logger.info("the images have changed")
+            return True
+    watch.record_unchanged(time.monotonic())
+    return False
+
+
+def _fit_missing_local_heads(agent: Agent, inputs: TrainingInputs) -> None:
+    from agent.evaluation.local_heads import LocalHeads
+
+    heads = LocalHeads(agent.state, inputs.base)
+    for version, release in fetched_releases(agent.state).items():
+        try:
+            if version not in agent.revoked:
+                heads.fit_if_missing(release, lambda: load_images(agent, inputs, ("train",))[0])
+        except (ReleaseError, OSError) as error:  # it may just have been replaced
+            agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
 
 
 def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
@@ -345,6 +405,8 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
             report_progress=partial(report_progress, agent),
             device=device,
         )
+    # A hospital that has trained since has noted this in its history.
+    has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
     return Visitor(
         settings=settings.visits,
         client=agent.client,
@@ -355,7 +417,7 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
         load_images=lambda split: load_images(agent, inputs, (split,))[0],
         held_out="test" if len(inputs.images.subset("test")) else "val",
         records=inputs.images.records,
-        has_complete_history=TrainingHistory.read(agent.state).whole,
+        has_complete_history=TrainingHistory.read(agent.state).whole and not has_lost_history,
         page=agent.state.page,
         device=device,
         about=read_about(settings.about).stated() if settings.about else {},
@@ -364,7 +426,9 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
     )
 
 
-def poll_aggregator(agent: Agent, policy: str) -> PollReply:
+def poll_aggregator(
+    agent: Agent, policy: str, limits: AgentLimits | None = None, images_read_for: int | None = None
+) -> PollReply:
     """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
 
     Also log newly revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
@@ -385,6 +449,8 @@ def poll_aggregator(agent: Agent, policy: str) -> PollReply:
         as_guest=settings.visits.as_guest,
         trains=trains,
         repeats_withdrawals=not settings.offline_dir,
+        limits=None if settings.offline_dir else limits,
+        images_read_for=None if settings.offline_dir else images_read_for,
     )
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
@@ -423,10 +489,12 @@ def _find_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     """Return the aggregator's policy, and the text of its check line.
 
     If the aggregator is unreachable, fall back on the policy of the last start, since training needs no connection.
-    A guest waits instead: it needs the aggregator's record of earlier DP queries.
+    A guest waits instead: it needs the aggregator's record of earlier DP queries. So does a restored state folder,
+    which needs the size of its last vector.
     """
     settings = agent.settings
-    if settings.visits.as_guest:
+    is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()
+    if settings.visits.as_guest or is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:
         with connect(settings, patience_seconds=0) as single_try_client:

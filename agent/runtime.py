@@ -62,6 +62,7 @@ class Agent:
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
         failed_retrainings: names of the requests whose retraining has failed permanently.
+        retraining_failure: what the aggregator is told while it repeats such a request.
     """
 
     settings: AgentSettings
@@ -74,6 +75,7 @@ class Agent:
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
     failed_retrainings: set[str] = field(default_factory=set)
+    retraining_failure: str = ""
 
     @cached_property
     def state(self) -> StateFolder:

@@ -150,6 +150,11 @@ class Data(SectionWithAliases):
         description="Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise "
         "the agent stops, because a drive may be unmounted. Older name: fewer.",
     )
+    watch: bool = Field(
+        default=False,
+        description="Let a running agent look for new images daily, within training.hours, and train on them. Under a "
+        "policy with a pace it does so anyway, once for each update.",
+    )
     fewer: bool | None = Field(default=None, deprecated=True, exclude=True)
 
     @property
@@ -321,10 +326,20 @@ class AgentSettings(SectionWithAliases):
     @property
     def accepts_retraining(self) -> bool:
         """Whether this hospital retrains when the aggregator asks for it."""
-        training = self.training
-        has_allowance = training.max_generation > 0 and training.max_retrains_per_day > 0
-        has_visits = self.visits.enabled and not self.visits.as_guest
-        return training.enabled and training.again and has_allowance and has_visits
+        return not self.retraining_refusal
+
+    @property
+    def retraining_refusal(self) -> str:
+        """The name of a setting that forbids all retraining; empty if none does."""
+        allowances = {
+            "training.enabled": self.training.enabled,
+            "training.again": self.training.again,
+            "training.max_generation": self.training.max_generation,
+            "training.max_retrains_per_day": self.training.max_retrains_per_day,
+            "visits.enabled": self.visits.enabled,
+            "visits.guarantee": not self.visits.as_guest,
+        }
+        return next((name for name, allows in allowances.items() if not allows), "")
 
     def require_data(self) -> Data:
         """Return the section `data`, or raise UsageError if it is missing."""

@@ -4,7 +4,7 @@ ledger.jsonl            disclosure ledger: everything that was sent, and the hos
 vector.safetensors      the data vector
 vector.local.*          the hospital's own head and last block, if the vector leaves them out; never sent
 vector.json             its announcement: the metadata that is sent first (digest, size, image counts)
-identity.json           the hospital's name, and the withdrawals that the aggregator has confirmed
+identity.json           the hospital's name, its confirmed withdrawals, and the secret of its score noise
 policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
@@ -37,6 +37,7 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 logger = logging.getLogger(__name__)
 
 AGENT = "agent"  # the owner's name in the folder's marker file
+BACKUP_FILES = ("ledger.jsonl", "taught.json", "identity.json", "releases.json", "policy.json", "test-part")
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
@@ -64,6 +65,11 @@ class StateFolder:
         self.baselines = root / "baselines"
         self.local_heads = root / "local-heads"
         self.lock = root / "lock"
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether a training has begun here, or in the folder from whose backup this one is restored."""
+        return self.training.is_dir() or (self.training_history.is_file() and self.test_split_marker.is_file())
 
     def base(self, digest: str) -> Path:
         """The folder of a base model."""

@@ -10,7 +10,7 @@ from agent.downloads.releases import delete_local_heads
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
-from agent.state_folder import AGENT, StateFolder
+from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import DIGEST_PATTERN
@@ -143,4 +143,4 @@ def _validate_arguments(state: StateFolder, base_digest: str) -> None:
             f"--base {base_digest} is no digest of a base model",
             remedy="give sha256: and 64 digits, as `datavector agent ledger --json` shows; leave --base out for all",
         )
-    claim_folder(state.root, AGENT)
+    claim_folder(state.root, AGENT, allowed=BACKUP_FILES)

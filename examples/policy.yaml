@@ -5,9 +5,11 @@ metadata:
   name: lesions
 spec:
   baseModelRef: dinov2-small
-  # Waiting a week for all of them lets each train only twice.
+  # Waiting 8 days for all of them lets each train only twice.
   expectedMembers: [north, east, south, west]
-  generations: {waitSeconds: 604800}
+  generations: {waitSeconds: 691200}
+  # New images give at most one update in 30 days.
+  trigger: {minIntervalSeconds: 2592000}
   about:
     purpose: Research on the triage of dermoscopic images.
     critical: melanoma

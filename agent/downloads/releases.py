@@ -191,7 +191,7 @@ def watch_releases(
     output.mkdir(parents=True, exist_ok=True)
     if triton is None and (output / MODELS).is_dir():
         raise UsageError(f"{output / MODELS} is for a Triton", remedy="name it with --triton, or remove that folder")
-    claim_folder(output, "watch", allowed=MODELS)
+    claim_folder(output, "watch", allowed=[MODELS])
     with open_agent(settings, patience_seconds=0, reading=True) as agent:
         server = None
         if triton is not None:
@@ -291,7 +291,7 @@ def _export_local_head(agent: Agent, release: Path, version: str) -> None:
         target.unlink(missing_ok=True)
     elif not source.is_file():
         target.unlink(missing_ok=True)
-        message = f"{version} has no local head until an agent that has trained evaluates it in {agent.state.root}"
+        message = f"{version} has no local head yet: run the agent with export_local_head, then fetch it again"
         agent.status.update("local head", message, logging.WARNING)
     elif not target.is_file():
         from datavector.release.local_head import LocalHead  # imports onnx

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 from torch import nn
@@ -13,10 +15,17 @@ from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
+from datavector.errors import ReleaseError
 from datavector.head.linear import LinearHead
 from datavector.labels import mask_rare_classes
+from datavector.release import MODEL_FILE
+from datavector.release.checksums import Differences, hash_files, read_checksums
+from datavector.release.lineage import read_description
 from datavector.release.local_head import LocalHead
+from datavector.release.onnx_graph import read_head_and_features
 from datavector.training.inference import ModelOutputs
+
+logger = logging.getLogger(__name__)
 
 RIDGE_PENALTY = 1.0  # On held-out skin lesions, 0.3 to 3 are within 0.6 points of accuracy.
 KEPT_HEADS = 32  # The served release may be older than many that a gate holds back.
@@ -52,7 +61,23 @@ class LocalHeads:
 
         inputs = (training.images.numpy(), *tensors.values())
         features = cached_array(self.state.local_heads, inputs, compute_features)
-        head = fit_local_head(LinearHead.from_network(weight, bias, self.base.classes), features, training)
+        return self._save(version, LinearHead.from_network(weight, bias, self.base.classes), features, training)
+
+    def fit_if_missing(self, release: Path, load_training: Callable[[], DecodedImages]) -> None:
+        """Fit the local head of a fetched release from its ONNX model, because the aggregator offers it only once."""
+        description = read_description(release)
+        version = description["version"]
+        if self.state.local_head(version).is_file() or description["base"]["digest"] != self.base.digest:
+            return
+        if Differences.between(read_checksums(release), hash_files(release)):
+            raise ReleaseError(f"{release} is damaged", remedy="fetch the release again")
+        logger.info("fitting the missing local head of %s, on the CPU", version)
+        training = load_training()
+        (weight, bias), features = read_head_and_features(release / MODEL_FILE, self.base, training.images.numpy())
+        self._save(version, LinearHead.from_network(weight, bias, self.base.classes), features, training)
+
+    def _save(self, version: str, shared: LinearHead, features: FloatArray, training: DecodedImages) -> LinearHead:
+        head = fit_local_head(shared, features, training)
         LocalHead(version, head.tensors(self.base)).write(self.state.local_head(version))
         for path in sorted(self.state.local_heads.glob("*.npz"), key=lambda path: path.stat().st_mtime)[:-KEPT_HEADS]:
             path.unlink()

@@ -74,7 +74,7 @@ def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None
     train again.
     """
     first_fraction = 0.0
-    if state is not None and state.training.is_dir():
+    if state is not None and state.has_trained:
         try:
             first_fraction = float(state.test_split_marker.read_bytes())
         except FileNotFoundError:

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 from agent.state_folder import StateFolder
 from datavector.data import ImageRecord
 from datavector.utils.fs import write_json
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
 
@@ -32,9 +33,10 @@ class TrainingHistory(BaseModel):
         held_out: the same for the test split.
         unrevoked: the files used since the last complete withdrawal, each as NAME_DIGEST=FINGERPRINT; None if an
             older DataVector wrote the history.
-        whole: whether the history is complete; False if the file was damaged, or if an older DataVector that kept no
-            history has trained a vector.
+        whole: whether the history is complete; False if the file was damaged, or if a vector was trained in another
+            state folder, or by an older DataVector that kept no history.
         trained: SHA-256 of the newest vector.
+        samples: digests of the labelled samples, of all splits, that the hospital had when it trained that vector.
         delivered: SHA-256 of the newest vector that the aggregator accepted. Only older agents read it.
         seed: offset to `training.seed`, which changes whenever the images or settings do.
     """
@@ -47,6 +49,7 @@ class TrainingHistory(BaseModel):
     unrevoked: frozenset[str] | None = None
     whole: bool = True
     trained: str = ""
+    samples: frozenset[str] = frozenset()
     delivered: str = ""
     seed: int = 0
 
@@ -64,7 +67,7 @@ class TrainingHistory(BaseModel):
             logger.warning("%s cannot be read and is recreated", state.training_history)
             return EMPTY.model_copy(update={"whole": False})
 
-    @field_serializer("images", "held_out", "unrevoked")
+    @field_serializer("images", "held_out", "unrevoked", "samples")
     def _sorted(self, digests: frozenset[str] | None) -> list[str] | None:
         return digests if digests is None else sorted(digests)
 
@@ -88,6 +91,15 @@ class TrainingHistory(BaseModel):
     def with_test_split(self, records: Iterable[ImageRecord], folder: Path) -> TrainingHistory:
         digests = {digest for record in records for digest in _all_digests(record, folder)}
         return self.model_copy(update={"held_out": self.held_out | digests})
+
+    def with_samples(self, records: Iterable[ImageRecord], folder: Path) -> TrainingHistory:
+        return self.model_copy(update={"samples": frozenset(_sample_digest(record, folder) for record in records)})
+
+    def last_samples(self, records: Iterable[ImageRecord], folder: Path) -> list[ImageRecord]:
+        """Return the records of the newest vector, or none if one of them is gone, renamed or relabelled."""
+        digests = [(_sample_digest(record, folder), record) for record in records]
+        is_complete = self.samples <= {digest for digest, _ in digests}
+        return [record for digest, record in digests if digest in self.samples] if is_complete else []
 
     def has_removed_images(self, records: Iterable[ImageRecord], folder: Path) -> bool:
         """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
@@ -125,6 +137,21 @@ class TrainingHistory(BaseModel):
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1")
+
+
+def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
+    """Whether the aggregator has a vector of this hospital that this state folder has no record of."""
+    if not policy.HasField("next_update"):  # an older aggregator says only whether it has one
+        return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
+    if not policy.HasField("last_vector"):
+        return False
+    trained = TrainingHistory.read(state).trained
+    was_sent = (policy.base_digest, policy.last_vector.sha256) in state.ledger.vectors()
+    return trained != policy.last_vector.sha256 and not (was_sent and (trained or state.announcement.is_file()))
+
+
+def _sample_digest(record: ImageRecord, folder: Path) -> str:
+    return _digest("\0".join((*_identity_digests(record, folder), *record.labels)))
 
 
 def _all_digests(record: ImageRecord, folder: Path) -> Iterator[str]:

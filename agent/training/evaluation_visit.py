@@ -29,6 +29,7 @@ from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.local_heads import LocalHeads
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
+from agent.identity import Identity
 from agent.settings import VisitSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -249,8 +250,7 @@ class Visitor:
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
         min_patients = self.settings.smallest_class
-        # The pixels are a secret that every evaluation of these patients shares, even after the state folder is lost.
-        noise = ScoreNoise(int.from_bytes(hashlib.sha256(images.images.contiguous().numpy().data).digest()))
+        noise = score_noise(StateFolder(self.page.parent), images)
         results = evaluate_logits(labels, logits, patients, min_patients=min_patients, is_ood=is_ood, noise=noise)
         if not (results.confusion.any() or (results.ood_patients is not None and results.ood_patients.any())):
             return None
@@ -307,6 +307,21 @@ class Visitor:
             raise VisitDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
         is_announced = np.array(self.announced) > 0
         return statistics_to_upload(outputs, images, projection, self.base.classes, is_announced, self.settings)
+
+
+def score_noise(state: StateFolder, images: DecodedImages) -> ScoreNoise:
+    """Return noise that stays the same for each image, however many others are added.
+
+    Its secret comes from the images of the first evaluation, so with unchanged images it survives a lost state folder.
+    """
+    digests = [hashlib.sha256(image.data).digest() for image in images.images.contiguous().numpy()]
+    identity = Identity.read(state)
+    secret = identity.noise_secret or hashlib.sha256(b"".join(sorted(digests))).hexdigest()
+    if not identity.noise_secret:
+        identity.write(state, noise_secret=secret)
+    sizes = images.case_sizes if len(digests) > len(images) else [1] * len(images)
+    first_images = np.cumsum([0, *sizes])[:-1]
+    return ScoreNoise(int(secret, 16), keys=[int.from_bytes(digests[index][:7]) for index in first_images])
 
 
 def _round_up(number: int, step: int) -> int:

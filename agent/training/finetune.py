@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
-from agent.evaluation.training_history import TrainingHistory
+from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.state_folder import read_stored
 from agent.training.gpu_wait import PAUSES_SECONDS, retry_while_gpu_busy
@@ -54,11 +54,16 @@ MINUTE = 60.0
 
 @dataclass(frozen=True)
 class TrainingInputs:
-    """The results of the preflight checks: the merge policy, its base model, and the images with their splits."""
+    """The results of the preflight checks: the merge policy, its base model, and the images with their splits.
+
+    Attributes:
+        has_waiting_images: whether newer images are left out, because they wait for the next update.
+    """
 
     policy: PolicyInfo
     base: BaseModel
     images: ImageDataset
+    has_waiting_images: bool = False
 
 
 def contribute(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
@@ -90,18 +95,20 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
                 raise
             # Not a stop signal, so the training hours have ended.
             _wait_for_training_hours(agent, base.digest)
-    # An unchanged vector keeps its sequence number. If that is lost, the aggregator still recognises the digest.
-    is_unchanged = (previous.sha256, previous.base_digest) == (sha256, base.digest)
+    # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
+    last = inputs.policy.last_vector
+    announced = last if last.sha256 == sha256 and not previous.sha256 else previous
+    is_unchanged = (announced.sha256, announced.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(training, base, agent.settings.visits.smallest_class)
     if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
-        previous_counts = previous.class_counts or [0] * len(class_counts)  # older agents sent no class counts
+        previous_counts = announced.class_counts or [0] * len(class_counts)  # older agents sent no class counts
         class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, state.ledger.last_sequence(base.digest))
     info = VectorInfo(
         base_digest=base.digest,
         sha256=sha256,
         size=state.vector.stat().st_size,
-        sequence=previous.sequence if is_unchanged else last_sequence + 1,
+        sequence=announced.sequence if is_unchanged else last_sequence + 1,
         sample_count=sample_count,
         class_counts=class_counts,
     )
@@ -111,10 +118,13 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
         # If every earlier vector had as many images as this one, assume the same images: the history stays complete.
         has_same_size = all(int(earlier.get("sampleCount", 0)) == sample_count for earlier in announcements)
         history = history.model_copy(update={"delivered": previous.sha256, "whole": history.whole and has_same_size})
+    if has_foreign_vector(state, inputs.policy) and (last.sha256, last.sequence) != (sha256, 1):
+        history = history.model_copy(update={"whole": False})
     if not state.ledger.active_vectors():
         history = history.after_withdrawal()
     folder = agent.settings.require_data().folder
     history = history.with_test_split(inputs.images.subset("test").records, folder)
+    history = history.with_samples(inputs.images.records, folder)
     history.after_training(inputs.images.subset("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
     return info
@@ -132,11 +142,18 @@ def _fine_tune_base_model(agent: Agent, inputs: TrainingInputs, previous_sha256:
     state.ledger.require_consent(inputs.base.digest)
     history = TrainingHistory.read(state)
     seed = agent.settings.training.seed
-    was_sent = (inputs.base.digest, previous_sha256) in state.ledger.vectors()
+    sent = [sha256 for base, sha256 in state.ledger.vectors() if base == inputs.base.digest]
+    was_sent = previous_sha256 in sent
+    sent += filter(None, [inputs.policy.last_vector.sha256])
+    offset = int((previous_sha256 or (sent[-1] if sent else "0"))[:7], 16)
     with suppress(OtherResult):
-        return fine_tune(agent, inputs, state.training, state.vector, seed=seed + history.seed, overwrite=not was_sent)
+        images, sha256 = fine_tune(
+            agent, inputs, state.training, state.vector, seed=seed + history.seed, overwrite=not was_sent
+        )
+        # A restored or empty state folder has no earlier training to compare with, so only the result tells.
+        if previous_sha256 or not sent or sha256 in sent or history.seed == offset:
+            return images, sha256
     logger.info("the images or settings have changed: training a new vector, with a new seed")
-    offset = int(previous_sha256[:7], 16)
     history.model_copy(update={"seed": offset}).write(state)
     (state.training / RESULT_FILE).unlink()
     return fine_tune(agent, inputs, state.training, state.vector, seed=seed + offset)

@@ -8,16 +8,18 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
 from agent.downloads.base_models import load_or_fetch_base
 from agent.evaluation.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
-from agent.evaluation.training_history import TrainingHistory
+from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, VisitSettings
-from agent.state_folder import AGENT, StateFolder, read_stored
+from agent.state_folder import AGENT, BACKUP_FILES, StateFolder, read_stored
+from agent.training.finetune import TrainingInputs
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
@@ -179,7 +181,7 @@ def check_state(settings: AgentSettings) -> str:
         if not os.access(settings.state, os.W_OK):
             raise UsageError(f"{settings.state} is not writable", remedy="mount it writable for this user")
         with translate_disk_full(settings.state):
-            claim_folder(settings.state, AGENT)
+            claim_folder(settings.state, AGENT, allowed=BACKUP_FILES)
         if settings.state.stat().st_uid == os.geteuid():
             settings.state.chmod(0o700)  # it holds decoded patient images
     except OSError as error:
@@ -330,23 +332,40 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
     return base, detail
 
 
-def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, str]:
+def check_data(settings: AgentSettings, base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
     """Check that the images can be indexed, match the base model, and fit into the state folder once decoded.
 
-    Before a hospital's first training, also record the fraction of its test split.
-
-    Returns:
-        The images with their splits, and a summary of them.
+    While new images must wait for the next update, only those of the last vector are used. Offline bundles bring that
+    word too late, so an air-gapped hospital always uses all.
     """
     data = settings.require_data()
-    state = StateFolder(settings.state)
     images = ImageDataset.read(data.path, replace(data.manifest_options(base.classes), strict=settings.visits.as_guest))
+    update = policy.next_update
+    waiting = 0
+    if update.new_images_wait and not settings.offline_dir:
+        earlier = TrainingHistory.read(StateFolder(settings.state)).last_samples(images.records, data.folder)
+        waiting = len(images) - len(earlier) if earlier else 0
+        images = replace(images, records=earlier or images.records)
+    images, summary = _check_images(settings, base, policy, images)
+    if waiting:
+        date = f"{datetime.fromtimestamp(min(update.not_before, 1 << 33), UTC):%Y-%m-%d %H:%M:%SZ}"
+        when = f"which can begin at {date}" if update.not_before else "which follows the running one"
+        summary += f" Left for the next update, {when}: {format_count(waiting, f'new {base.classes.unit}')}."
+    return TrainingInputs(policy, base, images, has_waiting_images=bool(waiting)), summary
+
+
+def _check_images(
+    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, images: ImageDataset
+) -> tuple[ImageDataset, str]:
+    """Return the images with their splits, and a summary. Before the first training, record the test fraction."""
+    data = settings.require_data()
+    state = StateFolder(settings.state)
     notes = [*images.notes]
     if settings.visits.as_guest:
         _require_disk_space(state, base, images)
         patients = format_count(len({record.group for record in images.records}), "patient")
         return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
-    if not (is_evaluation_only(settings) or state.training.is_dir()):
+    if not (is_evaluation_only(settings) or state.has_trained):
         state.test_split_marker.write_text(
             str(choose_test_fraction(images, data, base.recipe, state)), encoding="utf-8"
         )
@@ -359,7 +378,7 @@ def check_data(settings: AgentSettings, base: BaseModel) -> tuple[ImageDataset, 
         images.require_known_labels()
         return images, f"{format_count(len(images), base.classes.unit)} to evaluate releases on"
     if settings.training.enabled and not data.allow_fewer_images:
-        _require_no_data_loss(state, base, images)
+        _require_no_data_loss(state, base, policy, images)
     if state.ledger.active_vectors() and TrainingHistory.read(state).has_removed_images(all_records, data.folder):
         notes.append(
             "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
@@ -397,20 +416,23 @@ def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDatase
         raise DiskFull(state.root, needed=needed + extra_bytes)
 
 
-def _require_no_data_loss(state: StateFolder, base: BaseModel, images: ImageDataset) -> None:
+def _require_no_data_loss(state: StateFolder, base: BaseModel, policy: PolicyInfo, images: ImageDataset) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
     A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There
     is no check if the last vector was withdrawn.
     """
     last = read_stored(state.announcement, VectorInfo())
-    if last is None or last.base_digest != base.digest:
+    is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
+    if last is None or is_foreign:
+        last = policy.last_vector
+    if last.base_digest != base.digest:
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
     # After a software downgrade, an older agent may have trained the last vector. It held out no test split, so its
     # image counts are compared with all images.
-    is_in_history = TrainingHistory.read(state).trained in ("", last.sha256)
+    is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts
     last_counts = zip(base.classes, last.class_counts, strict=False)

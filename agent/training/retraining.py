@@ -35,6 +35,7 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 logger = logging.getLogger(__name__)
 
 START_WEIGHTS_FILE = "start.safetensors"
+DISTANCE_LIMIT = "visits.largest_distance"
 TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later attempt may succeed
 
 
@@ -55,6 +56,8 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         Interrupted: the agent is stopped. The next call resumes.
         DataError: the images cannot be read at the moment.
     """
+    if start is None or start.name not in agent.failed_retrainings:
+        agent.retraining_failure = ""
     if start and (not agent.settings.accepts_retraining or start.name in agent.failed_retrainings):
         logger.debug("ignoring the request to retrain %s: disabled, or failed before", _describe_start(start))
         start = None
@@ -93,6 +96,8 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         if is_share_outage(error):
             raise
         agent.failed_retrainings.add(start.name)
+        # The message may name patients' files, so it stays here.
+        agent.retraining_failure = DISTANCE_LIMIT if DISTANCE_LIMIT in error.message else "an error"
         logger.error("not retrained %s: %s", origin, error)
     delete_retraining_files(agent)
     return ""

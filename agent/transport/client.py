@@ -27,6 +27,7 @@ from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1.exchange_pb2 import (
+    AgentLimits,
     BeginUploadReply,
     BeginVisitReply,
     BeginVisitRequest,
@@ -87,6 +88,8 @@ class Client(Connection):
         as_guest: bool = False,
         trains: bool = True,
         repeats_withdrawals: bool = False,
+        limits: AgentLimits | None = None,
+        images_read_for: int | None = None,
     ) -> BeginVisitReply:
         """Poll for a release to evaluate. The reply's version is empty if there is no new one.
 
@@ -96,9 +99,17 @@ class Client(Connection):
             as_guest: this hospital only answers differentially private queries, so ask for one of those.
             trains: whether this hospital accepts requests to retrain.
             repeats_withdrawals: the caller repeats withdrawals that the reply lacks, and so confirms a restored store.
+            limits: what the agent declines.
+            images_read_for: the update for which it has looked for new images; None if it will not look.
         """
         request = BeginVisitRequest(
-            policy=policy, held=held, guest=as_guest, only_looks=not trains, repeats_withdrawals=repeats_withdrawals
+            policy=policy,
+            held=held,
+            guest=as_guest,
+            only_looks=not trains,
+            repeats_withdrawals=repeats_withdrawals,
+            limits=limits,
+            images_read_for=images_read_for,
         )
         return self.with_retries(lambda: self.unary("BeginVisit", request, BeginVisitReply))
 

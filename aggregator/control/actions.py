@@ -9,6 +9,7 @@ from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
+from aggregator.store.updates import Update
 
 
 class Action:
@@ -37,6 +38,14 @@ class SaveStatus(Action):
 
     resource: BaseModelResource | DataVector | MergePolicy | ModelVersion
     is_silent: bool = False
+
+
+@dataclass(frozen=True)
+class SaveUpdate(Action):
+    """Record how far the update of a policy has come."""
+
+    policy: str
+    update: Update
 
 
 @dataclass(frozen=True)

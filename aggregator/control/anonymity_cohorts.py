@@ -21,6 +21,7 @@ Cohort = Mapping[str, str]
 """Vectors that are added to a model together, as {vector name: hospital}."""
 
 TOLERANCE = 1e-9  # relative rounding error of the SVD
+MAX_COSINE = 0.9  # one sum of two vectors has 0.71 to each
 
 
 def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
@@ -53,6 +54,9 @@ def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Coh
 
 def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
     """Whether releasing `added` reveals no hospital beyond those that the past releases have revealed."""
+    unreleased = set(added).difference(*history)
+    if len({added[vector] for vector in unreleased}) > 1:  # see `select_releasable`
+        return True
     return revealed_hospitals([*history, added]) <= revealed_hospitals(history)
 
 
@@ -84,6 +88,18 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
         for name in {*column_hospitals}
         if np.linalg.norm(row_space[:, column_hospitals == name], 2) > 1 - TOLERANCE
     }
+
+
+def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
+    """Return the hospitals with a vector to which a combination of the releases has a cosine above MAX_COSINE.
+
+    This assumes orthogonal vectors of equal length. Real ones are correlated: see docs/privacy.md.
+    """
+    hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
+    if not hospitals:
+        return set()
+    cosines = np.linalg.norm(_row_space(history), axis=0)
+    return {hospital for hospital, cosine in zip(hospitals.values(), cosines, strict=True) if cosine > MAX_COSINE}
 
 
 def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:

@@ -16,6 +16,7 @@ from aggregator.control.actions import (
     RecordReleases,
     RunJob,
     SaveStatus,
+    SaveUpdate,
     StopJob,
     WakeAt,
 )
@@ -28,6 +29,7 @@ from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
+from aggregator.store.updates import UpdateRecords
 from datavector.errors import ApiConflict
 from datavector.pki.certificate import load_chain_and_key
 from datavector.release.write import update_evaluation
@@ -73,6 +75,8 @@ def execute_action(action: Action, store: Store, registry: Registry, jobs: JobRu
             is_noteworthy = ready.status == "False" or isinstance(resource, ModelVersion)
             if ready.reason and is_noteworthy and not is_silent:
                 on_event(resource, ready.reason, ready.message)
+        case SaveUpdate(policy, update):
+            UpdateRecords(store, policy).save_update(update)
         case RecordReleases(versions):
             _record_releases(versions, store)
         case RecordEvaluations(name):

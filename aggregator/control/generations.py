@@ -161,7 +161,7 @@ class UpdateTable:
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):
             return spec.hospital, start.spec.body
-        return spec.hospital, spec.top_up_of or spec.sequence
+        return spec.hospital, vector.data_sequence
 
 
 def _by_hospital(vectors: Iterable[DataVector]) -> VectorsByHospital:

@@ -7,7 +7,7 @@ revocations are planned. If a policy has failed, no job is stopped and no file i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
 from aggregator.control.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob
@@ -16,6 +16,7 @@ from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
 from aggregator.control.snapshot import Snapshot
 from aggregator.control.status import same_readiness, with_base_model_status, with_vector_status
+from aggregator.control.updates import plan_update
 from aggregator.resources.version import Phase
 
 # Scopes that concern no single policy or resource. Policy names cannot contain spaces, so these never collide.
@@ -29,7 +30,8 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
 
     1. Revoke versions with a vector whose hospital has withdrawn consent. All revocations are attempted first.
     2. Update the status of resources, on which the next stage depends.
-    3. Erase files, then build versions. Erasing comes first because it may free the disk space that they need.
+    3. Begin and end updates, which decide the inputs of the next versions.
+    4. Erase files, then build versions. Erasing comes first because it may free the disk space that they need.
 
     Args:
         failed_scopes: Scopes that have already failed in this round, and are skipped.
@@ -49,19 +51,30 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_updates:
             return {STATUS_SCOPE: status_updates}
 
+    updates = {
+        scope: actions
+        for name, state in snapshot.policy_states.items()
+        if (scope := f"the update of {name}") not in failed_scopes
+        and (actions := _plan_safely(plan_update, state, now))
+    }
+    if updates and not snapshot.restore.on_hold:
+        return updates
+
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
     if not snapshot.restore.on_hold:  # merging is paused for a while after a restore from a backup
-        plan |= {name: _plan_policy_safely(state, now) for name, state in snapshot.policy_states.items()}
+        plan |= {name: _plan_safely(plan_policy, state, now) for name, state in snapshot.policy_states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 
-def _plan_policy_safely(state: PolicyState, now: datetime) -> list[Action]:
+def _plan_safely(
+    plan: Callable[[PolicyState, datetime], list[Action]], state: PolicyState, now: datetime
+) -> list[Action]:
     """Plan one policy, so that an error, such as an incompatible job report, does not stop other policies."""
     try:
-        actions = plan_policy(state, now)
+        actions = plan(state, now)
     except Exception as error:
         return [Fail(error)]
     # Without the base model, for example on an empty volume, the job would fail and its version be Failed for good.

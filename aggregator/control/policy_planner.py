@@ -23,6 +23,7 @@ from aggregator.control.release_gate import (
     unfinished_move_reason,
 )
 from aggregator.control.status import mark_quarantined
+from aggregator.control.update_steps import current_step
 from aggregator.resources.version import (
     JOB_FAILED,
     SERVED,
@@ -52,10 +53,20 @@ def plan_policy(state: PolicyState, now: datetime) -> list[Action]:
     if creation and not isinstance(creation[0], WakeAt):
         return creation
     builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
-    # The gate considers new evaluation results only after they have been recorded.
-    gate_updates = _record_new_evaluations(state) or _apply_gate(state, now)
-    deadlines = [WakeAt(wait.until) for wait in state.training_plan.waits(now).values()]  # the status changes then
-    return [*creation, *builds, *gate_updates, *_enforce_history_limit(state, now), *deadlines]
+    retirements = _retire_left_behind(state, now) or _enforce_history_limit(state, now)
+    return [*creation, *builds, *plan_gate(state, now), *retirements, *_deadlines(state, now)]
+
+
+def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
+    """Record new evaluation results, and only then let the gate consider them."""
+    return _record_new_evaluations(state) or _apply_gate(state, now)
+
+
+def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
+    """Wake up when a wait for hospitals, or for the pace, is over."""
+    step = current_step(state, now)
+    waits = (wait.until for wait in state.training_plan.waits(now).values())
+    return [WakeAt(time) for time in (*waits, step.until if step else None, state.admission.paced_until(now)) if time]
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
@@ -152,7 +163,8 @@ def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
     has_healthy_build = any(version.name in state.reports or not version.status.message for version in state.pending)
-    if has_healthy_build:
+    step = current_step(state, now)
+    if has_healthy_build or (step and step.delays_merge):
         return []
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
@@ -296,6 +308,20 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
                 )
             )
     return actions
+
+
+def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
+    """Supersede chains and versions of former base models once clients have moved on, so that none is a fallback."""
+    served = newest_served(state.ready)
+    if served is None or served.is_chain or served.name not in state.table.versions:
+        return []
+    needed = {version.name for version in (*state.built, *state.held_at_gate)}
+    starts = {version.spec.start for version in (served, *state.pending)}
+    return [
+        supersede(version, f"clients have moved on to {served.name}", now)
+        for version in state.ready
+        if (version.is_chain or version.name not in state.table.versions) and version.name not in needed | starts
+    ]
 
 
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:

@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from aggregator.control.anonymity_cohorts import Cohort, revealed_hospitals, reveals_nothing_new
+from aggregator.control.admission import Admission
+from aggregator.control.anonymity_cohorts import Cohort, estimable_hospitals, revealed_hospitals, reveals_nothing_new
 from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.generations import TableRow, UpdateTable, last_generation
 from aggregator.control.job_runner import JobFailure
@@ -36,6 +37,7 @@ from aggregator.resources.version import (
     newest_ready,
     newest_served,
 )
+from aggregator.store.updates import AgentStatus, Update
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ConfigError
@@ -73,6 +75,8 @@ class PolicyState:
         without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
         is_store_full: Whether the store lacks room for another vector and its version.
+        update: The policy's latest update, which may be of another base model.
+        agents: What each hospital's agent has done and declined.
     """
 
     policy: MergePolicy
@@ -96,6 +100,8 @@ class PolicyState:
     without_weights: frozenset[str] = frozenset()
     spec_error: str = ""
     is_store_full: bool = False
+    update: Update | None = None
+    agents: Mapping[str, AgentStatus] = field(default_factory=dict)
 
     @classmethod
     def from_resources(
@@ -163,7 +169,7 @@ class PolicyState:
     # --- Inputs of the next version
 
     @cached_property
-    def table(self) -> UpdateTable:
+    def admission(self) -> Admission:
         versions = {
             version.name: version
             for version in self.versions
@@ -171,9 +177,25 @@ class PolicyState:
             and version.spec.base_model_ref == self.base.digest
             and version.status.phase is not Phase.REVOKED
         }
+        update = self.update if self.update and self.base and self.update.base == self.base.digest else None
+        return Admission(
+            self.policy, update, self.agents, VectorIndex.wrap(self.vectors if self.base else ()), versions
+        )
+
+    @cached_property
+    def hospitals_awaiting_update(self) -> set[str]:
+        """The hospitals with a deferred vector, or with deferred feature statistics for the newest backbone."""
+        admission = self.admission
+        newest = newest_ready(admission.versions.values())
+        visits = self.visits.get(newest.spec.body, {}) if newest else {}
+        late = {name for name, visit in visits.items() if not admission.admits_statistics(visit.digest)}
+        return admission.with_new_data | admission.with_late_vector | late
+
+    @cached_property
+    def table(self) -> UpdateTable:
         return UpdateTable(
-            VectorIndex.wrap(self.vectors if self.base else ()),
-            versions,
+            self.admission.admitted,
+            self.admission.versions,
             self._release_history,
             self.min_cohort_size,
             last_generation(self.policy, self.base) if self.base else 0,
@@ -181,7 +203,7 @@ class PolicyState:
 
     @cached_property
     def training_plan(self) -> TrainingPlan:
-        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain)
+        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain, self.admission)
 
     @cached_property
     def _rows(self) -> list[TableRow]:
@@ -189,15 +211,17 @@ class PolicyState:
         return [row for row in self.table.generations if row.merged]
 
     @cached_property
+    def first_body(self) -> str:
+        """The backbone of generation 0; empty if it has nothing to merge."""
+        return self._merge_version(None, self._rows[0].merged.values()).spec.body if self._rows else ""
+
+    @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
         """The Ready versions of the table's first generations, by number. Each is the start model of the next.
 
         Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
         """
-        if not self._rows:
-            return ()
-        first_body = self._merge_version(None, self._rows[0].merged.values()).spec.body
-        matches = [version for version in self.ready if version.spec.body == first_body]
+        matches = [version for version in self.ready if version.spec.body == self.first_body]
         for row in self._rows[1:]:
             added = {vector.name: hospital for hospital, vector in row.merged.items()}
             starts = {version.name for version in matches}
@@ -236,9 +260,9 @@ class PolicyState:
 
     @cached_property
     def _resting_chain(self) -> ModelVersion | None:
-        """The chain that an older DataVector has built, while it lacks no hospital and no upload is new."""
+        """The chain that an older DataVector has built, until a hospital uploads or withdraws."""
         chain = self._newest_allowed
-        if chain is None or not chain.is_chain:
+        if chain is None or not chain.is_chain or (self.update and self.update.number > 1):
             return None
         vectors = filter(self.table.has_valid_start, self.table.vectors.oldest_first)
         latest = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
@@ -304,7 +328,8 @@ class PolicyState:
 
     def usable_visits(self, body: str) -> Mapping[str, Visit]:
         """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
-        visits = self.visits.get(body, {})
+        admits = self.admission.admits_statistics
+        visits = {name: visit for name, visit in self.visits.get(body, {}).items() if admits(visit.digest)}
         return visits if len(visits) >= MIN_HOSPITALS_FOR_HEAD else {}
 
     def usable_guests(self, body: str) -> Mapping[str, Visit]:
@@ -346,6 +371,11 @@ class PolicyState:
         return tuple(sorted(revealed_hospitals([*self.released.values()])))
 
     @cached_property
+    def estimable(self) -> tuple[str, ...]:
+        """The further hospitals with a vector that an average of the past releases approaches."""
+        return tuple(sorted(estimable_hospitals([*self.released.values()]).difference(self.revealed)))
+
+    @cached_property
     def indispensable_hospitals(self) -> tuple[str, ...]:
         """The hospitals whose withdrawal would leave the policy without a model until others upload new vectors.
 
@@ -367,7 +397,7 @@ class PolicyState:
         digests = {vector.spec.artifact.digest for vector in self.vectors if vector.spec.hospital == hospital}
         revoked = {version.name: version for version in revoke_affected(digests, self.versions, UNIX_EPOCH)}
         versions = tuple(revoked.get(version.name, version) for version in self.versions)
-        simulated = replace(self, vectors=VectorIndex(vectors), versions=versions)
+        simulated = replace(self, vectors=VectorIndex(vectors), versions=versions, update=None)
         return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
 
     def preserves_cohorts(self, version: ModelVersion) -> bool:

@@ -27,6 +27,7 @@ from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
+from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
 from datavector.release.lineage import has_thresholds
 
@@ -256,8 +257,11 @@ def _read_policy_state(
         for name in ready_names:
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
+    records = UpdateRecords(store, policy.name)
     return replace(
         state,
+        update=records.update(),
+        agents=records.agents(),
         replay_grace_until=snapshot.replay_grace_until,
         reports=reports,
         visits={backbone: store.visits(backbone) for backbone in backbones},

@@ -14,10 +14,10 @@ from aggregator.control.status import (
     WaitCause,
     WaitReason,
     awaits_cohort,
-    describe_trainings,
     explain_wait,
     format_score,
 )
+from aggregator.control.update_status import describe_declined_evaluations, describe_trainings, describe_update
 from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
@@ -114,7 +114,7 @@ def _next_steps(state: PolicyState, now: datetime) -> Iterator[str]:
     trainings = describe_trainings(state, now)
     if unevaluated:
         yield f"Yet to evaluate {newest.name}: {format_list(unevaluated, MAX_LISTED_HOSPITALS)}."
-    for clause in trainings:
+    for clause in (*describe_update(state, now), *trainings, *describe_declined_evaluations(state)):
         yield f"{clause[0].upper()}{clause[1:]}."
     if unevaluated or trainings:
         yield "Agents do so when they next connect, if their settings and data allow it."

@@ -7,18 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from enum import Enum, auto
 from functools import cached_property
 from typing import NamedTuple
 
+from aggregator.control.admission import Admission
 from aggregator.control.generations import TableRow, UpdateTable
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
-
-DEFAULT_WAIT = timedelta(days=1)
 
 
 class Purpose(Enum):
@@ -67,11 +66,14 @@ class TrainingPlan:
     table: UpdateTable
     built: Sequence[ModelVersion]
     resting_chain: ModelVersion | None
+    admission: Admission
 
     def requests(self, now: datetime) -> dict[str, TrainingRequest]:
         """Return each hospital's next training, apart from top-ups."""
         requests = {}
-        idle = set(self._members)
+        idle = set(self._members) - self.admission.with_late_vector
+        if self.admission.is_between_updates(now):
+            idle &= self.unretrained
         for row in self._open_generations(now):
             for hospital in sorted(idle):
                 if purpose := self._purpose(hospital, row):
@@ -85,13 +87,41 @@ class TrainingPlan:
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None or row.number in self.waits(now) or self.policy.spec.suspend or self.resting_chain:
             return None
+        if self.admission.is_between_updates(now) or self.admission.with_late_vector:
+            return None
         uploaders = row.spare.union(row.waiting)
         missing = self.table.min_cohort_size - len(uploaders)
         return OpenCohort(self._request(row, Purpose.TOP_UP), missing, self._members - uploaders)
 
+    def trainers(self, generation: int, now: datetime) -> set[str]:
+        """Return the hospitals that are asked for a vector of one generation, or may be for a top-up, and agree."""
+        asked = {name for name, request in self.requests(now).items() if request.generation == generation}
+        cohort = self.open_cohort(now)
+        if cohort and cohort.request.generation == generation:
+            asked |= cohort.candidates
+        return {name for name in asked if not self.refusal(name, generation)}
+
+    def refusal(self, hospital: str, generation: int) -> str:
+        """Return why a hospital's agent declines a training, or an empty string."""
+        agent = self.admission.agents.get(hospital)
+        return agent.refusal_to_train(generation) if agent else ""
+
+    @cached_property
+    def unretrained(self) -> set[str]:
+        """The hospitals that have not retrained since the first vector of their admitted data."""
+        retrained = {
+            vector.spec.hospital: vector.spec.sequence
+            for vector in self.table.vectors.oldest_first
+            if vector.spec.start
+        }
+        first = self.table.generations[0].merged
+        return {name for name, vector in first.items() if retrained.get(name, 0) < vector.data_sequence}
+
     def waits(self, now: datetime) -> dict[int, Wait]:
         """Return, by number, the generations that wait for expected members."""
-        latest = now + self._max_wait + MAX_CLOCK_SKEW  # a later deadline comes from a wrong clock
+        latest = (
+            now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
+        )  # a later deadline comes from a wrong clock
         return {number: wait for number, wait in self._deadlines.items() if now < wait.until <= latest}
 
     @property
@@ -159,11 +189,6 @@ class TrainingPlan:
 
     # --- Waiting for expected members
 
-    @property
-    def _max_wait(self) -> timedelta:
-        seconds = self.policy.spec.generations.wait_seconds
-        return DEFAULT_WAIT if seconds is None else timedelta(seconds=seconds)
-
     @cached_property
     def _deadlines(self) -> Mapping[int, Wait]:
         """The waits by generation, including those that have expired."""
@@ -171,7 +196,7 @@ class TrainingPlan:
         for row in self.rows if self.policy.spec.expected_members else ():
             hospitals = self._awaited_hospitals(row)
             if hospitals and (began_at := self._first_new_arrival(row)):
-                waits[row.number] = Wait(tuple(sorted(hospitals)), began_at + self._max_wait)
+                waits[row.number] = Wait(tuple(sorted(hospitals)), began_at + self.policy.spec.generations.max_wait)
         return waits
 
     def _awaited_hospitals(self, row: TableRow) -> set[str]:
@@ -180,7 +205,8 @@ class TrainingPlan:
             return self.missing_members - {vector.spec.hospital for vector in self.table.vectors}
         trained = self.table.generations[row.number - 1].merged
         expected = self._members.intersection(self.policy.spec.expected_members or ())
-        return {name for name in expected if name in trained and self._purpose(name, row)}
+        owing = (name for name in expected if name in trained and self._purpose(name, row))
+        return {name for name in owing if not self.refusal(name, row.number)}
 
     @cached_property
     def missing_members(self) -> set[str]:

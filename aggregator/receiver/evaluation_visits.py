@@ -34,6 +34,13 @@ class EvaluationVisits:
         self._metrics = metrics
         self._wake = wake
         self._visits_without_results: set[tuple[str, str]] = set()  # (version, hospital)
+        self._settings_digests: dict[str, str] = {}  # by hospital
+
+    def note_settings(self, hospital: str, digest: str) -> None:
+        """Offer declined versions again if the agent's settings, base model or vector have changed."""
+        if self._settings_digests.get(hospital) != digest:
+            self._settings_digests[hospital] = digest
+            self._visits_without_results = {visit for visit in self._visits_without_results if visit[1] != hospital}
 
     def is_due(self, hospital: str, version: ModelVersion) -> bool:
         """Return True if the hospital has not visited the version yet."""

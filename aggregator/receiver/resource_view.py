@@ -136,7 +136,18 @@ class ResourceView(ResourceReader):
             for version in self._versions
             if any(source.digest in withdrawals for source in version.sources)
         ]
-        return sorted(withdrawal.vector for withdrawal in withdrawals.values()), revoked_versions
+        # A vector that is in no resource, as after `retentionDays`, is in no model, even if no record says so.
+        received_digests = self._received_digests()
+        gone = {
+            vector_name(hospital, sent.base_digest, sent.sha256)
+            for sent in request.sent
+            if f"sha256:{sent.sha256}" not in received_digests and request.base_digest in ("", sent.base_digest)
+        }
+        return sorted(gone.union(withdrawal.vector for withdrawal in withdrawals.values())), revoked_versions
+
+    def _received_digests(self) -> set[str]:
+        digests = {vector.spec.artifact.digest for vector in self._vectors.values()}
+        return digests.union(source.digest for version in self._versions for source in version.sources)
 
     def _withdrawals_for_recorded(self, hospital: str, now: datetime) -> dict[str, Withdrawal]:
         """Build a withdrawal, by digest, for everything that the aggregator has on record from a hospital.
@@ -179,16 +190,15 @@ class ResourceView(ResourceReader):
         """Build a withdrawal, by digest, for each vector that a hospital lists as sent.
 
         A digest that only another hospital has sent is skipped. One that the aggregator never received gets an
-        unverified withdrawal, up to MAX_UNVERIFIED_WITHDRAWALS. Only the first MAX_VECTORS_PER_WITHDRAWAL are read.
+        unverified withdrawal, up to MAX_UNVERIFIED_WITHDRAWALS. Only the last MAX_VECTORS_PER_WITHDRAWAL are read.
 
         Args:
             on_record: The result of `_withdrawals_for_recorded` for this hospital.
         """
-        received_digests = {vector.spec.artifact.digest for vector in self._vectors.values()}
-        received_digests |= {source.digest for version in self._versions for source in version.sources}
+        received_digests = self._received_digests()
         unverified_count = len([withdrawal for withdrawal in on_record.values() if withdrawal.only_said])
         withdrawals = {}
-        for sent in listed[:MAX_VECTORS_PER_WITHDRAWAL]:
+        for sent in reversed(listed[-MAX_VECTORS_PER_WITHDRAWAL:]):  # a backup is most likely to have the newest
             digest = f"sha256:{sent.sha256}"
             if digest in on_record:
                 withdrawals[digest] = on_record[digest]

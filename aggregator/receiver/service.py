@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -20,11 +21,13 @@ from google.protobuf.descriptor import MethodDescriptor
 from aggregator.control.generations import last_generation
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import build_deny_list_condition, hold_message
+from aggregator.control.training_plan import TrainingRequest
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluation_visits import EvaluationVisits
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.offline import BundleProcessor
+from aggregator.receiver.polls import answer_poll, next_update, status_after_visit, version_to_offer
 from aggregator.receiver.private_visits import GuestVisits
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
@@ -39,6 +42,7 @@ from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold, RestoreState
+from aggregator.store.updates import AgentStatus, UpdateRecords
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
 from datavector.errors import (
     BaseModelError,
@@ -70,7 +74,6 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
     ListTasksReply,
     ListTasksRequest,
-    Network,
     PolicyInfo,
     UploadOpen,
     UploadReply,
@@ -257,6 +260,7 @@ class Receiver:
         for policy in self.resources.policies():
             base = await self._policy_base(policy)
             ready = newest_ready(self._offered_versions(policy.name))
+            state = await self._policy_state(policy.name) if call.hospital else None
             policies.append(
                 PolicyInfo(
                     name=policy.name,
@@ -266,6 +270,8 @@ class Receiver:
                     ready_version=ready.name if ready else "",
                     last_sequence=last_sequence(self.resources.vectors(), call.hospital, base.digest) if base else 0,
                     looks=self._guest_visits.past_queries(call.hospital),
+                    next_update=next_update(call.hospital, state, utc_now()) if state else None,
+                    last_vector=_describe_last_vector(call.hospital, state) if state else None,
                 )
             )
         return DescribeReply(hospital=call.hospital, policies=policies)
@@ -436,50 +442,45 @@ class Receiver:
         # After a restore, an agent's poll confirms that it has resent its withdrawals. The command `release fetch`
         # polls too but resends none, so its poll must not count. It always sets both fields, as some older agents do.
         may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)
-        if hospital and (request.repeats_withdrawals or not may_be_release_fetch):
+        is_agent = bool(hospital) and (request.repeats_withdrawals or not may_be_release_fetch)
+        if is_agent:
             self._restore_hold.confirm(hospital, call.written_at)
-
-        newest: ModelVersion | None = None
-        served: ModelVersion | None = None
-        retraining: Network | None = None
-        waits_for_cohort = False
-        with suppress(NotFound):  # revocations are reported even without a default policy
-            policy_name = request.policy or self._default_policy_name()
-            versions = self._offered_versions(policy_name) if hospital else []
-            newest = newest_ready(versions)
-            served = newest_served(versions)
-            state = await self._policy_state(policy_name) if hospital and not request.guest else None
-            if state:
-                waits_for_cohort = hospital in state.policy.status.alone
-                newest = state.version_to_evaluate if versions else None
-                if not request.only_looks:
-                    retraining = await self._retraining_request(hospital, state)
 
         reply = BeginVisitReply(
             poll_seconds=self._poll_seconds(),
             revoked=self.resources.revoked_among(request.held),
-            network=retraining if retraining and retraining.version else None,  # from a merged model
-            anew=retraining if retraining and not retraining.version else None,  # from the base model
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
-            alone=waits_for_cohort,  # its vector is merged only together with other hospitals', for anonymity
         )
+        if not hospital or RestoreState.read(self.store).on_hold:
+            return reply
+        try:
+            policy_name = request.policy or self._default_policy_name()
+        except NotFound:  # revocations are reported even without a default policy
+            return reply
         if request.guest:
-            await self._offer_dp_query(reply, hospital, newest)
-        else:
-            await self._offer_evaluation(reply, hospital, newest, served)
+            await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)))
+        elif state := await self._policy_state(policy_name):
+            reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
+            reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
+            if request.HasField("limits"):
+                self._evaluation_visits.note_settings(hospital, request.limits.digest)
+            if is_agent and hospital not in self.resources.departed_hospitals():  # those only stand by
+                answer = answer_poll(hospital, request, state, self._retraining, utc_now())
+                self._save_agent(policy_name, hospital, answer.status)
+                if answer.training:
+                    await self._offer_training(reply, hospital, answer.training, state)
+            await self._offer_evaluation(reply, hospital, state)
         return reply
 
-    async def _offer_evaluation(
-        self, reply: BeginVisitReply, hospital: str, newest: ModelVersion | None, served: ModelVersion | None
-    ) -> None:
-        """Add to `reply` the newest Ready version, or else the served one, if the hospital has yet to evaluate it.
+    def _save_agent(self, policy_name: str, hospital: str, status: AgentStatus) -> None:
+        with suppress(DataVectorError, OSError):  # on a full disk, the agent must still learn of revocations
+            if UpdateRecords(self.store, policy_name).save_agent(hospital, status):
+                self._wake()
 
-        The release gate, which decides whether the newest version is served, compares the two
-        at the hospitals that have evaluated both.
-        """
+    async def _offer_evaluation(self, reply: BeginVisitReply, hospital: str, state: PolicyState) -> None:
+        """Add to `reply` the version that the hospital has yet to evaluate, if there is one."""
         visits = self._evaluation_visits
-        candidates = [version for version in (newest, served) if version]
-        version = next((version for version in candidates if visits.is_due(hospital, version)), None)
+        version = version_to_offer(state, lambda version: visits.is_due(hospital, version))
         if version is None or not await self._offer_weights(reply, version):
             return
         # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects
@@ -490,7 +491,7 @@ class Receiver:
             reply.block_detector.block = block
         else:
             reply.familiar = detector
-        projection = visits.requested_projection(hospital, version) if version is newest else None
+        projection = visits.requested_projection(hospital, version) if version is state.version_to_evaluate else None
         if projection is not None:
             reply.directions = projection.astype("<f4").tobytes()
 
@@ -532,41 +533,44 @@ class Receiver:
         return None
 
     async def _policy_state(self, policy_name: str) -> PolicyState | None:
-        """Return what decides a policy's training plan; None if the policy or its base model is missing."""
+        """Return what decides a policy's training plan; None if there is no such policy."""
         policy = self.resources.by_name(MergePolicy).get(policy_name)
-        base = await self._policy_base(policy) if policy else None
-        if policy is None or base is None:
+        if policy is None:
             return None
-        vectors = [vector for vector in self.resources.vectors() if vector.spec.base_model_ref == base.digest]
+        base = await self._policy_base(policy)
+        vectors = [vector for vector in self.resources.vectors() if base and vector.spec.base_model_ref == base.digest]
         state = PolicyState.from_resources(
             policy, base, vectors, self.resources.versions(), self.store.released_vectors()
         )
+        records = UpdateRecords(self.store, policy_name)
+        state = replace(state, update=records.update(), agents=records.agents())
         if state != self._policy_states.get(policy_name):  # an unchanged state keeps its cached properties
             self._policy_states[policy_name] = state
         return self._policy_states[policy_name]
 
-    async def _retraining_request(self, hospital: str, state: PolicyState) -> Network | None:
-        """Describe the neural network that a hospital should retrain, if any. An empty `version` is the base model."""
-        if RestoreState.read(self.store).on_hold:
-            return None
-        request = self._retraining.request_for(hospital, state, utc_now())
-        if request is None:
-            return None
+    async def _offer_training(
+        self, reply: BeginVisitReply, hospital: str, request: TrainingRequest, state: PolicyState
+    ) -> None:
+        """Add to `reply` a request to retrain from a merged model (`network`) or from the base model (`anew`)."""
         message = to_message(request, hospital, state)
         if request.start_version:
             weights = await self._describe_weights(request.start_version)
             if weights is None:
-                return None
+                return
             message.weights.CopyFrom(weights)
         start = message.version or f"the base model of {state.policy.name}"
         logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
-        return message
+        (reply.network if request.start_version else reply.anew).CopyFrom(message)
 
     async def _complete_visit(self, report: VisitReport, call: Call) -> VisitReply:
         version = self._require_ready(report.version)
         base = await self._require_base(version.spec.base_model_ref)
         visits = self._guest_visits if report.HasField("guest") else self._evaluation_visits
         receipt = visits.complete(call.hospital, version, base, report)
+        policy_name = version.spec.policy_ref
+        status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
+        if status and version is newest_ready(self._offered_versions(policy_name)):
+            self._save_agent(policy_name, call.hospital, status_after_visit(status, version.name, report.refusal))
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
         # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.
         call.add_log_fields(said=receipt)  # a released name
@@ -661,6 +665,21 @@ async def _read_upload_header(call: Call) -> UploadOpen:
     if isinstance(message, memoryview) or message.WhichOneof("part") != "open":
         raise ProtocolError("the upload did not begin with an `open` message", remedy="send open, chunks, final")
     return message.open
+
+
+def _describe_last_vector(hospital: str, state: PolicyState) -> VectorInfo | None:
+    """Describe a hospital's newest first vector, unless it is withdrawn or quarantined."""
+    for vector in state.admission.vectors.eligible:
+        spec = vector.spec
+        if spec.hospital == hospital and not spec.start:
+            return VectorInfo(
+                base_digest=spec.base_model_ref,
+                sha256=vector.blob_key[1],
+                sequence=spec.sequence,
+                sample_count=spec.sample_count,
+                class_counts=spec.class_counts,
+            )
+    return None
 
 
 def _base_files(base: BaseModel) -> dict[str, Path]:

@@ -47,7 +47,7 @@ class RetrainingCoordinator:
     def request_for(self, hospital: str, state: PolicyState, now: datetime) -> TrainingRequest | None:
         """Return the training that a polling hospital should run now, if any."""
         polls = self._polls[state.policy.name]
-        sequences = {vector.spec.hospital: vector.spec.sequence for vector in state.table.vectors.oldest_first}
+        sequences = {vector.spec.hospital: vector.spec.sequence for vector in state.admission.vectors.oldest_first}
         request = state.training_plan.requests(now).get(hospital)
         cohort = state.training_plan.open_cohort(now)
         is_free = cohort is not None and (request is None or request.generation > cohort.request.generation)
@@ -80,8 +80,7 @@ class RetrainingCoordinator:
         same_fields = ("base_model_ref", "start", "sample_count", "class_counts")
         if any(getattr(spec, field) != getattr(repeated.spec, field) for field in same_fields):
             return vector
-        original = repeated.spec.top_up_of or repeated.spec.sequence
-        return vector.model_copy(update={"spec": spec.model_copy(update={"top_up_of": original})})
+        return vector.model_copy(update={"spec": spec.model_copy(update={"top_up_of": repeated.data_sequence})})
 
 
 def _is_recruited(

@@ -5,6 +5,7 @@ Field names are a public API; their descriptions say what they mean.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, model_validator
@@ -71,6 +72,12 @@ class Trigger(FrozenModel):
         default=3600,
         description="Maximum delay of a version after enough hospitals have uploaded. At least quietPeriodSeconds.",
     )
+    min_interval_seconds: Seconds | None = Field(
+        default=None,
+        description="The pace: minimum time from the start of one update of the model to the start of the next. "
+        "Running agents then look for new images by themselves. The first model, a joining hospital, a withdrawal and "
+        "a new base model do not wait for it. By default there is none.",
+    )
 
     @model_validator(mode="after")
     def _check_bounds(self) -> Self:
@@ -102,9 +109,13 @@ class GenerationSettings(FrozenModel):
     )
     wait_seconds: Seconds | None = Field(
         default=None,
-        description="How long a generation waits for the vectors of expectedMembers, from its first new vector on. "
-        "Defaults to one day.",
+        description="How long an update collects first vectors, how long each of its later steps waits for slow "
+        "hospitals, and how long a generation waits for expectedMembers. Defaults to one day.",
     )
+
+    @property
+    def max_wait(self) -> timedelta:
+        return timedelta(days=1) if self.wait_seconds is None else timedelta(seconds=self.wait_seconds)
 
 
 class GateCriterion(FrozenModel):

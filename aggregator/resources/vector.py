@@ -97,6 +97,11 @@ class DataVector(Resource):
         return self.spec.hospital, policy, self.spec.generation
 
     @property
+    def data_sequence(self) -> int:
+        """For generation 0, the sequence number of the first vector that was trained on the same images."""
+        return self.spec.top_up_of or self.spec.sequence
+
+    @property
     def accepted(self) -> bool:
         """Whether the vector was accepted manually, so that it is merged even if it is an outlier."""
         return self.spec.accepted or bool(self.spec.released)

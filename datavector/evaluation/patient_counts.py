@@ -276,6 +276,7 @@ def evaluate_logits(
     scores = probabilities
     reliability_group = RELIABILITY_GROUP_PATIENTS if noise else 1
     if noise:  # the suppressed classes form one group
+        noise = noise.for_patients(index.images, index.entry_indices)
         scores = noise.apply(probabilities, np.where(is_reported, index.labels, len(is_reportable)), softmax_size)
     truth = index.labels[is_reported]
     reported_probabilities = probabilities[is_reported]
@@ -367,6 +368,7 @@ def evaluate_subgroups(
     softmax_size = _softmax_size(labels, logits)
     probabilities = index.mean(softmax(logits, softmax_size))
     if noise:
+        noise = noise.for_patients(index.images, index.entry_indices)
         probabilities = noise.apply(probabilities, index.labels, softmax_size)
     is_reportable = index.reportable_classes(classes, min_patients)
     # A patient's attributes are taken from the first image of each entry.

@@ -153,7 +153,7 @@ def simulate(
         try:
             result = experiment.run(kinds)
             if timings:
-                timeline = ScheduledRun(federation, timings).run()
+                timeline = ScheduledRun(federation, timings).timeline()
                 schedule_notes = [f"Schedule: {note}" for note in timeline.notes]
                 result = replace(result, timeline=timeline, notes=[*result.notes, *schedule_notes])
         except Exception:

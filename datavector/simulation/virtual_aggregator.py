@@ -7,14 +7,17 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.actions import Action, CreateVersion, RunJob, SaveStatus, WakeAt
+from aggregator.control.actions import Action, CreateVersion, RunJob, SaveStatus, SaveUpdate, WakeAt
 from aggregator.control.policy_planner import plan_policy
 from aggregator.control.policy_state import PolicyState
+from aggregator.control.updates import plan_update
 from aggregator.job import build_version
+from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.common import Artifact, Metadata
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus, last_sequence
-from aggregator.resources.version import ModelVersion, Phase
+from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.files import Store
+from aggregator.store.updates import AgentStatus
 from datavector.artifacts.vector import vector_name
 from datavector.head.ridge import FeatureStatistics
 from datavector.utils.fs import link_or_copy, sha256_file
@@ -30,6 +33,7 @@ class VirtualAggregator:
     Attributes:
         releases: every version that has become Ready, in order, as it was then.
         notes: on quarantined vectors and failed versions.
+        served: the names of the versions that clients have got.
     """
 
     store: Store
@@ -37,6 +41,12 @@ class VirtualAggregator:
     now: datetime = BEGINNING
     releases: list[ModelVersion] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    served: set[str] = field(default_factory=set)
+    coordinator: RetrainingCoordinator = field(default_factory=RetrainingCoordinator)
+
+    def save_agent(self, hospital: str, status: AgentStatus) -> None:
+        if status != self.state.agents.get(hospital):
+            self.state = replace(self.state, agents={**self.state.agents, hospital: status})
 
     def receive_vector(self, hospital: str, file: Path, **announcement: Any) -> None:
         """Store a vector, as the receiver does. `announcement` has further fields of its spec."""
@@ -65,9 +75,11 @@ class VirtualAggregator:
     def reconcile(self) -> datetime | None:
         """Do what is due now, and return when more is due."""
         while True:
-            actions = plan_policy(self.state, self.now)
+            actions = plan_update(self.state, self.now) or plan_policy(self.state, self.now)
             times = [action.time for action in actions if isinstance(action, WakeAt)]
             if len(times) == len(actions):
+                if served := newest_served(self.state.versions):
+                    self.served.add(served.name)
                 return min(times, default=None)
             for action in actions:
                 self._execute(action)
@@ -83,6 +95,8 @@ class VirtualAggregator:
             case SaveStatus(DataVector() as vector):
                 self._save_vector(vector)
                 self.notes.append(f"the vector of {vector.spec.hospital} is quarantined: {vector.quarantine_reason}")
+            case SaveUpdate(_, update):
+                self.state = replace(self.state, update=update)
             case RunJob(name):
                 self.store.write_version(name, self.state.table.versions[name].dump())
                 self.state = replace(self.state, reports={name: build_version(self.store, name)})

@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
@@ -90,7 +90,7 @@ def user_path(path: str | os.PathLike[str]) -> Path:
     return Path(os.path.expanduser(path))  # noqa: PTH111  `Path.expanduser` raises an error then
 
 
-def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
+def claim_folder(folder: Path, owner: str, *, allowed: Collection[str] = ()) -> None:
     """Mark an empty folder as belonging to `owner`, or accept a folder that already has the marker file.
 
     A program claims a folder before it deletes files there, so that a mistyped path cannot destroy other data.
@@ -98,7 +98,7 @@ def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
 
     Args:
         owner: the kind of program, such as "agent", which becomes part of the marker's file name.
-        allowed: name of a file or folder that may already exist.
+        allowed: names of files or folders that may already exist.
 
     Raises:
         UsageError: the folder has no marker but other files, or is in the format of a newer DataVector.
@@ -107,7 +107,7 @@ def claim_folder(folder: Path, owner: str, *, allowed: str = "") -> None:
     if marker.is_file():
         require_supported_format(folder, owner)
         return
-    ignored = {*_EMPTY_VOLUME_ENTRIES, allowed}
+    ignored = {*_EMPTY_VOLUME_ENTRIES, *allowed}
     foreign = sorted(path.name for path in folder.glob("*") if path.name not in ignored and not is_empty_folder(path))
     if foreign and not marker.is_file():  # another process of this owner may have written the marker meanwhile
         raise UsageError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network
+from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network, NextUpdate
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -73,6 +73,7 @@ class PollReply:
         withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the aggregator
             does not say, as older ones do not; an empty set means that it knows of no withdrawal.
         poll_seconds: the time until the next poll.
+        next_update: whether new images are wanted now; empty from older aggregators.
     """
 
     version: str
@@ -87,6 +88,7 @@ class PollReply:
     revoked: tuple[str, ...]
     withdrawn_vectors: frozenset[tuple[str, str]] | None
     poll_seconds: int
+    next_update: NextUpdate
 
     @property
     def retrains_from_release(self) -> bool:
@@ -108,6 +110,7 @@ class PollReply:
             revoked=tuple(message.revoked),
             withdrawn_vectors=_withdrawn_vectors(message),
             poll_seconds=message.poll_seconds,
+            next_update=message.next_update,
         )
 
 

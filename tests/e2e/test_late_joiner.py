@@ -53,4 +53,5 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         story.begin()
         story.join_late()
         if os.environ.get("TWO_YEARS"):
+            story.keep_growing()
             story.live_on()

@@ -26,4 +26,5 @@ def test_standalone_consortium_lives_through_two_years(tmp_path):
         story.begin()
         assert "expire soon: south" in story.consortium.start("status", "--store", story.store, log="status").succeed()
         story.join_late()
+        story.keep_growing()
         story.live_on()

@@ -73,10 +73,31 @@ class TwoYears:
         self._join("west", 365)
         self.check()
 
-    def live_on(self) -> None:
-        self._draw(self._images("north") / "train", 12, *self.classes)
+    def keep_growing(self) -> None:
+        """North adds images before each of its connections, and clients get those of the first after the third."""
+        self._stop("north")
+        before = self._release()["version"]
+        sizes = []
+        for step in ("retraining", "fitting the final head", ""):
+            self._draw(self._images("north") / "train", 4, *self.classes)
+            sizes.append(len([*self._images("north").glob("train/*/*")]))
+            output = self.consortium.agent("north", self.address, "--once", visits={"a_day": 1000}).succeed()
+            assert ("Left for the next update" in output) == (len(sizes) > 1)
+            if step:
+                awaited = re.compile(f"is {step}, and waits until [^;]* for north(;|$)")
+                until(partial(self._status_matches, awaited), step)
+                assert self._release()["version"] == before
+        until(lambda: self._release()["version"] != before, "the update's model")
+        release = self._release()
+        assert [entry["sampleCount"] for entry in release["inputs"] if entry["hospital"] == "north"] == sizes[:1] * 2
+        assert release["head"]["hospitals"].keys() == self.agents.keys() | {"north"}
         self._restart("north")
         self.check()
+
+    def _status_matches(self, pattern: re.Pattern) -> bool:
+        return bool(pattern.search(View.read(self.store).policies[0].status.waiting_for))
+
+    def live_on(self) -> None:
         self._correct_labels()
         self._rename()
         self._renew_certificates()

@@ -25,7 +25,7 @@ def upgrade(state) -> Consortium:
         aggregator.vectors[vector.name] = vector
         if not vector.spec.start:
             aggregator.data_sequences[hospital] = vector.spec.sequence
-            consortium.editions[hospital] += 1
+            consortium.agents[hospital].edition += 1
         consortium.data[vector.name] = (hospital, consortium.editions[hospital])
         if not vector.status.erased_at:
             aggregator.blobs.add(vector.name)
@@ -35,6 +35,9 @@ def upgrade(state) -> Consortium:
             aggregator.on_disk.add(version.name)
             aggregator.visits[version.spec.body] = {}
             aggregator.evaluators[version.name] = frozenset(state["members"])
+    for agent in map(consortium.agents.get, consortium.members):
+        agent.trained, agent.is_running = (aggregator.base.digest, agent.edition), True
+        agent.evaluated = set(aggregator.versions)
     return consortium
 
 
@@ -60,4 +63,10 @@ def test_upgrade_changes_nothing_until_the_next_vector(tmp_path):
         assert slots(consortium, consortium.served) == expected, seed
         assert_up_to_date(consortium, consortium.members)
         assert_no_vector_is_isolated(consortium)
+
+        if "new" in consortium.members and len(consortium.members) > 2:
+            consortium.withdraw("new")
+            assert not (consortium.served and consortium.served.is_chain), seed
+            consortium.run()
+            assert_up_to_date(consortium, consortium.members)
     assert chains > 3, "the old planner has not run"

@@ -129,7 +129,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
 {{- range $group := list "data" "training" "visits" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" }}
 {{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
@@ -138,6 +138,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- include "agent.renamedSettings" $root }}
 {{- /* Defaults are left out, because an older image refuses settings that it does not know. */}}
+{{- if .data.watch }}
+- name: DATAVECTOR_AGENT_DATA__WATCH
+  value: "true"
+{{- end }}
 {{- if ne .training.precision "auto" }}
 - name: DATAVECTOR_AGENT_TRAINING__PRECISION
   value: {{ .training.precision | quote }}

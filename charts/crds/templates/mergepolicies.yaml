@@ -151,6 +151,13 @@ spec:
                     minimum: 0
                     maximum: 315360000
                     default: 3600
+                  minIntervalSeconds:
+                    description: 'The pace: minimum time from the start of one update of the model to the start
+                      of the next. Running agents then look for new images by themselves. The first model, a joining
+                      hospital, a withdrawal and a new base model do not wait for it. By default there is none.'
+                    type: number
+                    minimum: 0
+                    maximum: 315360000
                 x-kubernetes-validations:
                 - rule: self.maxWaitSeconds >= self.quietPeriodSeconds
                   message: maxWaitSeconds is shorter than quietPeriodSeconds
@@ -178,8 +185,8 @@ spec:
                     type: integer
                     minimum: 1
                   waitSeconds:
-                    description: How long a generation waits for the vectors of expectedMembers, from its first
-                      new vector on. Defaults to one day.
+                    description: How long an update collects first vectors, how long each of its later steps waits
+                      for slow hospitals, and how long a generation waits for expectedMembers. Defaults to one day.
                     type: number
                     minimum: 0
                     maximum: 315360000

@@ -65,7 +65,7 @@ class DescribeReply(_message.Message):
     def __init__(self, hospital: _Optional[str] = ..., policies: _Optional[_Iterable[_Union[PolicyInfo, _Mapping]]] = ...) -> None: ...
 
 class PolicyInfo(_message.Message):
-    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "looks")
+    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "looks", "next_update", "last_vector")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     BASE_FILES_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,8 @@ class PolicyInfo(_message.Message):
     READY_VERSION_FIELD_NUMBER: _ClassVar[int]
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     LOOKS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
+    LAST_VECTOR_FIELD_NUMBER: _ClassVar[int]
     name: str
     base_digest: str
     base_files: _containers.RepeatedCompositeFieldContainer[FileInfo]
@@ -80,7 +82,21 @@ class PolicyInfo(_message.Message):
     ready_version: str
     last_sequence: int
     looks: _containers.RepeatedCompositeFieldContainer[Look]
-    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., looks: _Optional[_Iterable[_Union[Look, _Mapping]]] = ...) -> None: ...
+    next_update: NextUpdate
+    last_vector: VectorInfo
+    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., looks: _Optional[_Iterable[_Union[Look, _Mapping]]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., last_vector: _Optional[_Union[VectorInfo, _Mapping]] = ...) -> None: ...
+
+class NextUpdate(_message.Message):
+    __slots__ = ("number", "new_images_wait", "is_paced", "not_before")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    NEW_IMAGES_WAIT_FIELD_NUMBER: _ClassVar[int]
+    IS_PACED_FIELD_NUMBER: _ClassVar[int]
+    NOT_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    new_images_wait: bool
+    is_paced: bool
+    not_before: int
+    def __init__(self, number: _Optional[int] = ..., new_images_wait: bool = ..., is_paced: bool = ..., not_before: _Optional[int] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("base_digest", "visit", "release", "file", "offset")
@@ -197,21 +213,37 @@ class WithdrawReply(_message.Message):
     def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
-    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals")
+    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     GUEST_FIELD_NUMBER: _ClassVar[int]
     ONLY_LOOKS_FIELD_NUMBER: _ClassVar[int]
     REPEATS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
+    IMAGES_READ_FOR_FIELD_NUMBER: _ClassVar[int]
     policy: str
     held: _containers.RepeatedScalarFieldContainer[str]
     guest: bool
     only_looks: bool
     repeats_withdrawals: bool
-    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ...) -> None: ...
+    limits: AgentLimits
+    images_read_for: int
+    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ...) -> None: ...
+
+class AgentLimits(_message.Message):
+    __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest")
+    RETRAINING_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    MAX_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    EVALUATION_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    retraining_refusal: str
+    max_generation: int
+    evaluation_refusal: str
+    digest: str
+    def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +257,7 @@ class BeginVisitReply(_message.Message):
     FAMILIAR_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
     BLOCK_DETECTOR_FIELD_NUMBER: _ClassVar[int]
+    NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -238,7 +271,8 @@ class BeginVisitReply(_message.Message):
     familiar: bytes
     alone: bool
     block_detector: BlockDetector
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ...) -> None: ...
+    next_update: NextUpdate
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ...) -> None: ...
 
 class BlockDetector(_message.Message):
     __slots__ = ("detector", "block")

@@ -104,7 +104,7 @@ def test_corrupt_cached_base_model_is_fetched_again(receiver, connect, small_bas
 
 
 def test_enospc_in_state_folder_raises_disk_full_with_exit_code_1(tmp_path, monkeypatch):
-    def raise_enospc(*_):
+    def raise_enospc(*_, **__):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(preflight, "claim_folder", raise_enospc)
@@ -113,16 +113,21 @@ def test_enospc_in_state_folder_raises_disk_full_with_exit_code_1(tmp_path, monk
     assert refusal.value.exit_code == 1  # a Job does not retry after exit code 2
 
 
+def check_data(settings, base, **policy):
+    inputs, summary = preflight.check_data(settings, base, PolicyInfo(**policy))
+    return inputs.images, summary
+
+
 def test_data_check_fails_if_decoded_images_would_not_fit_on_disk(base, images, tmp_path, small_disk):
     settings = make_agent_settings(tmp_path / "disk" / "state", images)
     small_disk(tmp_path / "disk", 1)
     preflight.check_state(settings)
-    records, _ = preflight.check_data(settings, base)
+    records, _ = check_data(settings, base)
     assert sorted(record.path for record in records) == sorted(images.rglob("*.png"))
     decoded = 40 * 3 * base.input.size**2
     (tmp_path / "disk" / "other").write_bytes(bytes((1 << 20) - decoded // 2))
     with pytest.raises(DiskFull, match=f"on the disk of {settings.state}"):
-        preflight.check_data(settings, base)
+        check_data(settings, base)
 
 
 def test_stale_decoded_images_count_as_free_space(base, images, tmp_path, small_disk):
@@ -131,7 +136,7 @@ def test_stale_decoded_images_count_as_free_space(base, images, tmp_path, small_
     preflight.check_state(settings)
     StateFolder(settings.state).images.mkdir()
     (StateFolder(settings.state).images / f"{0:064}.pixels").write_bytes(bytes((1 << 20) - 8192))
-    preflight.check_data(settings, base)
+    check_data(settings, base)
 
 
 def test_hospital_name_defaults_to_certificate_identity(authority, receiver, connect, tmp_path):
@@ -161,11 +166,11 @@ def test_evaluation_only_hospital_tests_on_all_images_unless_it_trained_before(b
     settings = make_agent_settings(tmp_path / "state", images)
     settings.state.mkdir()
     evaluation_only = settings.model_copy(update={"training": settings.training.model_copy(update={"enabled": False})})
-    records, summary = preflight.check_data(evaluation_only, base)
+    records, summary = check_data(evaluation_only, base)
     assert {record.split for record in records} == {"test"}
     assert summary == f"{len(records)} images to evaluate releases on"
     StateFolder(settings.state).vector.touch()  # these images were used in an earlier training
-    assert {record.split for record in preflight.check_data(evaluation_only, base)[0]} > {"train"}
+    assert {record.split for record in check_data(evaluation_only, base)[0]} > {"train"}
 
 
 def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path):
@@ -180,8 +185,8 @@ def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path)
     StateFolder(older.state).training.mkdir(parents=True)
     newer.state.mkdir()
     for _ in range(2):
-        assert {record.split for record in preflight.check_data(older, base)[0]} == {"train", "val"}
-        assert {record.split for record in preflight.check_data(newer, base)[0]} == {"train", "val", "test"}
+        assert {record.split for record in check_data(older, base)[0]} == {"train", "val"}
+        assert {record.split for record in check_data(newer, base)[0]} == {"train", "val", "test"}
         StateFolder(newer.state).training.mkdir(exist_ok=True)
 
 
@@ -199,24 +204,24 @@ def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images,
     (images / "bright").mkdir()
     for number in range(5):  # a third class, so that two are left
         (images / "bright" / f"{number}.png").touch()
-    trained = [record for record in preflight.check_data(settings, base)[0] if record.split == "train"]
+    trained = [record for record in check_data(settings, base)[0] if record.split == "train"]
     counts = [sum(record.label == label for record in trained) for label in base.classes]
     last = VectorInfo(base_digest=base.digest, sha256="a" * 64, sample_count=len(trained), class_counts=counts)
     write_json(StateFolder(settings.state).announcement, MessageToDict(last))
     for path in images.glob(removed):
         path.unlink()
     if not error:
-        preflight.check_data(settings, base)
+        check_data(settings, base)
         return
     with pytest.raises(DataError, match=error) as raised:
-        preflight.check_data(settings, base)
+        check_data(settings, base)
     assert "set data.allow_fewer_images = true" in raised.value.remedy
     assert settings.data
     allowing_fewer = settings.model_copy(update={"data": settings.data.model_copy(update={"allow_fewer_images": True})})
-    preflight.check_data(allowing_fewer, base)
+    check_data(allowing_fewer, base)
     StateFolder(settings.state).ledger.append(Entry("", "sending", "vector", 1, "a" * 64, "", base.digest))
     StateFolder(settings.state).ledger.decide("withdrawal")
-    preflight.check_data(settings, base)
+    check_data(settings, base)
 
 
 @pytest.mark.parametrize(("retrains", "stored_mib", "model_copies"), [(False, 0, 8), (True, 0, 11), (True, 5, 11)])

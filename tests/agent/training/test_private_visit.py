@@ -256,7 +256,7 @@ def test_preflight_rejects_guarantee_with_active_vector_or_without_manifest(aggr
     guest_settings = make_agent_settings(tmp_path / "state", tmp_path / "data").model_copy(update={"visits": settings})
     preflight.check_state(guest_settings)
     with pytest.raises(DataError, match=r"visits\.guarantee needs a CSV manifest, and .*data is not one"):
-        preflight.check_data(guest_settings, aggregator.base)
+        preflight.check_data(guest_settings, aggregator.base, PolicyInfo())
 
 
 class _ContainsEverything:

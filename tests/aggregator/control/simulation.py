@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from aggregator.control.actions import (
@@ -16,19 +17,22 @@ from aggregator.control.actions import (
     RecordEvaluations,
     RunJob,
     SaveStatus,
+    SaveUpdate,
     StopJob,
     WakeAt,
 )
 from aggregator.control.job_runner import JobFailure
 from aggregator.control.policy_planner import apply_job_failure, plan_policy
 from aggregator.control.policy_state import PolicyState
-from aggregator.control.retention import plan_erasure
+from aggregator.control.retention import expired_resources, plan_erasure
 from aggregator.control.training_plan import TrainingRequest
+from aggregator.control.updates import plan_update
 from aggregator.control.vector_index import VectorIndex
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, Visit, newest_ready, newest_served
+from aggregator.store.updates import AgentStatus, Update
 from datavector.release.evaluation import evaluate_reference_set
 from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, visit, withdraw
 
@@ -47,11 +51,26 @@ class Aggregator:
 
     Args:
         crashes: For each successive plan, the number of actions after which the aggregator crashes.
+
+    Attributes:
+        plans_updates: False stands for DataVector 0.16, whose planner takes every input at once.
+        expired: The names of deleted resources. They stay in `vectors` and `versions`, hidden from the planner.
+        timeline: Each version that the first policy has served, or None, with the time and the update.
+        peak_files: The most files of a model's size that the store had: one per vector, and two per version.
     """
 
     def __init__(self, crashes: Iterable[int] = (), policies: Sequence[MergePolicy] = POLICIES) -> None:
         self.policies = policies
-        self.training_requests = RetrainingCoordinator()
+        self.base = RETRAINABLE_BASE
+        self.other_bases = ()
+        self.plans_updates = True
+        self.updates: dict[str, Update] = {}
+        self.agents: dict[str, AgentStatus] = {}
+        self.expired: set[str] = set()
+        self.timeline: list[tuple[datetime, ModelVersion | None, Update | None]] = []
+        self.peak_files = 0
+        self.peak_vectors_per_hospital = 0
+        self.coordinator = RetrainingCoordinator()
         self.has_old_agents = False  # which do not say that a vector is a top-up
         self.released: dict[str, dict[str, str]] = {}
         self.now = START
@@ -66,6 +85,8 @@ class Aggregator:
         self.blobs: set[str] = set()
         self.data_sequences: dict[str, int] = {}  # by hospital, of the vector that brought its current data
         self._states: dict[str, PolicyState] = {}
+        self._checked_states: list[PolicyState] = []
+        self._at_rest: tuple = (None, None, None)  # what `reconcile` last saw, and its result
         self._crashes: Iterator[int] = iter(crashes)
 
     # --- External events
@@ -102,27 +123,35 @@ class Aggregator:
         sequence = 1 + sum(existing.spec.hospital == hospital for existing in self.vectors.values())
         if request is None:
             self.data_sequences[hospital] = sequence
-            self.training_requests.forget_top_up(hospital)
+            self.coordinator.forget_top_up(hospital)
         start = request.start_version if request else None
         top_up_of = self.data_sequences[hospital] if request and not start and not self.has_old_agents else None
-        uploaded = vector(hospital, sequence, at=self._elapsed_seconds, start=start, top_up_of=top_up_of)
-        uploaded = self.training_requests.mark_top_up(uploaded)
+        uploaded = vector(
+            hospital, sequence, at=self._elapsed_seconds, base=self.base.digest, start=start, top_up_of=top_up_of
+        )
+        uploaded = self.coordinator.mark_top_up(uploaded)
         self.vectors[uploaded.name] = uploaded
         self.blobs.add(uploaded.name)
         return uploaded
 
     def poll(self, hospital: str, merge_policy: MergePolicy) -> TrainingRequest | None:
-        return self.training_requests.request_for(hospital, self.policy_state(merge_policy), self.now)
+        return self.coordinator.request_for(hospital, self.policy_state(merge_policy), self.now)
 
     def _visit(self, hospital: str) -> None:
         """Evaluate each policy's newest version, and upload feature statistics if the hospital is part of it."""
         for merge_policy in self.policies:
             version = newest_ready(self.policy_state(merge_policy).versions)
-            if version is None:
-                continue
-            self.evaluators[version.name] = self.evaluators.get(version.name, frozenset()) | {hospital}
-            if hospital in version.hospitals:
-                self.visits[version.spec.body].setdefault(hospital, visit(hospital, at=self._elapsed_seconds))
+            if version:
+                self.receive_report(hospital, version, with_statistics=hospital in version.hospitals)
+
+    def receive_report(self, hospital: str, version: ModelVersion, *, with_statistics: bool) -> None:
+        self.evaluators[version.name] = self.evaluators.get(version.name, frozenset()) | {hospital}
+        if with_statistics:
+            body = version.spec.body
+            self.visits[body].setdefault(hospital, visit(f"{hospital} {body}", at=self._elapsed_seconds))
+
+    def save_agent(self, hospital: str, status: AgentStatus) -> None:
+        self.agents[hospital] = status
 
     def _retrain(self, hospital: str) -> None:
         """Upload a new vector for each policy that requests one."""
@@ -144,12 +173,39 @@ class Aggregator:
             self.visits.setdefault(version.spec.body, {})  # the job stores the projection there
             self.reports[name] = {
                 "weights_sha256": fingerprint(version),
-                "head": PROVISIONAL_HEAD.model_dump(),
+                "head": {"kind": "hospitals"} if version.spec.visits else PROVISIONAL_HEAD.model_dump(),
                 "evaluation": evaluate_reference_set(None),
                 "outliers": {},
             }
 
     # --- Reconciliation
+
+    @property
+    def state(self) -> PolicyState:
+        return self.policy_state(self.policies[0])
+
+    def reconcile(self) -> datetime | None:
+        """Run the planner and its jobs, which take a second, and return when more is due."""
+        state, plans_updates, due_at = self._at_rest
+        if self.state is state and self.plans_updates == plans_updates and (due_at is None or self.now < due_at):
+            return due_at
+        while True:
+            wait = self.settle()
+            self.peak_files = max(self.peak_files, len(self.blobs) + 2 * len(self.on_disk))
+            specs = (self.vectors[name].spec for name in self.blobs)
+            stored = Counter((spec.hospital, spec.base_model_ref) for spec in specs)
+            self.peak_vectors_per_hospital = max([self.peak_vectors_per_hospital, *stored.values()])
+            if not self.running:
+                self._at_rest = (self.state, self.plans_updates, None if wait is None else self.now + wait)
+                return self._at_rest[-1]
+            self.handle(("advance", 1))
+            self.handle(("finish", 0))
+            resources = (self._existing(self.versions), self._existing(self.vectors))
+            expired = expired_resources(self.policies, *resources, on_disk=self.on_disk, now=self.now)
+            self.expired |= {resource.name for resource in expired}
+
+    def _existing(self, resources: dict) -> list:
+        return [resource for name, resource in resources.items() if name not in self.expired]
 
     def settle(self) -> timedelta | None:
         """Plan and execute until only waiting is left, crashing as configured.
@@ -161,7 +217,10 @@ class Aggregator:
             actions = self._plan()
             work = [action for action in actions if not isinstance(action, WakeAt)]
             if not work:
-                self._check_invariants()
+                states = [*self._states.values()]
+                if states != self._checked_states:
+                    self._checked_states = states
+                    self._check_invariants()
                 delays = [action.time - self.now for action in actions if isinstance(action, WakeAt)]
                 return min(delays, default=None)
             crash_after = next(self._crashes, len(work))
@@ -172,9 +231,15 @@ class Aggregator:
         raise AssertionError(f"not settled: {work}")
 
     def _plan(self) -> list[Action]:
+        states = [*map(self.policy_state, self.policies)]
+        if self.plans_updates and (updates := [action for state in states for action in plan_update(state, self.now)]):
+            return updates
+        others = VectorIndex(
+            vector for vector in map(self.vectors.get, self.blobs) if vector.spec.base_model_ref != self.base.digest
+        )
         erasures = plan_erasure(
-            self.versions.values(),
-            [VectorIndex(self.vectors.values())],
+            self._existing(self.versions),
+            [states[0].vectors, others],
             running=self.running,
             on_disk=self.on_disk,
             bodies_with_statistics=self.visits,
@@ -182,15 +247,19 @@ class Aggregator:
             now=self.now,
         )
         actions = [*erasures.values()]
-        for merge_policy in self.policies:
-            actions += plan_policy(self.policy_state(merge_policy), self.now)
+        for state in states:
+            actions += plan_policy(state, self.now)
         return actions
 
     def policy_state(self, merge_policy: MergePolicy) -> PolicyState:
+        vectors = [vector for vector in self._existing(self.vectors) if vector.spec.base_model_ref == self.base.digest]
         state = replace(
             PolicyState.from_resources(
-                merge_policy, RETRAINABLE_BASE, self.vectors.values(), self.versions.values(), dict(self.released)
+                merge_policy, self.base, vectors, self._existing(self.versions), dict(self.released)
             ),
+            update=self.updates.get(merge_policy.name),
+            other_bases=self.other_bases,
+            agents=dict(self.agents),
             reports=dict(self.reports),
             visits={body: dict(visits) for body, visits in self.visits.items()},
             evaluators=dict(self.evaluators),
@@ -204,11 +273,16 @@ class Aggregator:
     @property
     def versions_with_thresholds(self) -> set[str]:
         """The versions that a hospital has evaluated, which stand for those with decision thresholds."""
-        evaluations = {name: version.status.evaluation for name, version in self.versions.items()}
+        evaluations = {name: self.versions[name].status.evaluation for name in self.on_disk}
         return {name for name, scores in evaluations.items() if scores and scores.hospitals}
 
     def _execute(self, action: Action) -> None:
         match action:
+            case SaveUpdate(name, update):
+                self.updates[name] = update
+            case CreateVersion(version) if version.name in self.expired:
+                self.expired.remove(version.name)
+                self.versions[version.name] = version
             case CreateVersion(version):
                 self.versions.setdefault(version.name, version)
             case SaveStatus(ModelVersion() as version):
@@ -216,6 +290,7 @@ class Aggregator:
                 self.versions[version.name] = version
                 if version.status.phase is Phase.READY:
                     self.released[version.spec.body] = version.added_vectors
+                    self._record_served()
             case RecordEvaluations(name):
                 version = self.versions[name]
                 status = {"evaluation": evaluation(**dict.fromkeys(self.evaluators[name], True))}
@@ -243,11 +318,20 @@ class Aggregator:
                 self.blobs.discard(erased.name)
                 self.vectors[erased.name] = erased
 
+    def _record_served(self) -> None:
+        state = self.state
+        served = newest_served(state.versions)
+        last = self.timeline[-1][1] if self.timeline else None
+        if (served and served.name) != (last and last.name):
+            self.timeline.append((self.now, served, state.update))
+
     def _check_invariants(self) -> None:
+        versions = self._existing(self.versions)
+        self._record_served()
         withdrawn = {name for name, data_vector in self.vectors.items() if not data_vector.has_consent}
         pending: set[str] = set()
         ready: set[str] = set()
-        for version in self.versions.values():
+        for version in versions:
             phase = version.status.phase
             assert (phase is Phase.REVOKED) == bool(version.vector_names & withdrawn)
             if phase is Phase.PENDING:
@@ -256,7 +340,7 @@ class Aggregator:
             if phase is Phase.READY:
                 ready.add(version.name)
                 assert version.status.weights_sha256 == fingerprint(version)
-        fingerprints = [(version.spec.policy_ref, fingerprint(version)) for version in self.versions.values()]
+        fingerprints = [(version.spec.policy_ref, fingerprint(version)) for version in versions]
         assert len(set(fingerprints)) == len(fingerprints), "two versions have the same inputs"
         assert self.running <= pending
         assert ready <= self.on_disk <= pending | ready

@@ -154,14 +154,16 @@ def _basis(rows: list[np.ndarray]) -> np.ndarray:
     return right_vectors[singular_values > 1e-8 * singular_values[0]]
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_random_history_reveals_no_hospital_and_delays_none(seed):
-    history = History(seed, together=2)
-    # In one sum of two, each has 0.71. Averaging releases in which other vectors were replaced gives more.
-    assert history.max_vector_cosine < 0.95
-    assert history.max_cosine < 0.99
-    assert history.longest_wait == 0
-    assert not history.missing
+def test_random_histories_reveal_no_hospital_and_delay_none():
+    histories = [History(seed, together=2) for seed in range(30)]
+    # In one sum of two, each has 0.71. Averaging gives more, without a bound: these hold only for such short histories.
+    vector_cosines = [history.max_vector_cosine for history in histories]
+    hospital_cosines = [history.max_cosine for history in histories]
+    assert max(vector_cosines) < 0.95
+    assert np.median(vector_cosines) < 0.87
+    assert max(hospital_cosines) < 0.99
+    assert np.median(hospital_cosines) < 0.95
+    assert [seed for seed, history in enumerate(histories) if history.longest_wait or history.missing] == []
 
 
 WITH_COHORTS, NO_COHORTS = (

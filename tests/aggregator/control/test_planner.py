@@ -29,7 +29,8 @@ def test_all_revocations_are_attempted_before_any_other_action():
     first, second = plan_round(snapshot, at(1000)).items()
     assert [first[1], second[1]] == [[SaveStatus(model_version)] for model_version in revoked]
     assert plan_round(snapshot, at(1000), failed_scopes={first[0]}) == dict([second])
-    failed_scopes = {first[0], second[0]}
+    (update_scope,) = plan_round(snapshot, at(1000), failed_scopes={first[0], second[0]})
+    failed_scopes = {first[0], second[0], update_scope}
     (create,) = plan_round(snapshot, at(1000), failed_scopes=failed_scopes)[merge_policy.name]
     assert isinstance(create, CreateVersion)
     assert plan_round(snapshot, at(1000), failed_scopes={*failed_scopes, STORE_SCOPE}) == {}
@@ -43,7 +44,8 @@ def test_malformed_job_report_fails_only_its_own_policy():
         "one": PolicyState(one, BASE, (NORTH, SOUTH), (pending,), reports={pending.name: {"head": {"colour": "red"}}}),
         "other": PolicyState(other, BASE, (NORTH, SOUTH)),
     }
-    plan = plan_round(Snapshot(policies=[one, other], versions=[pending], policy_states=states), at(1000))
+    snapshot = Snapshot(policies=[one, other], versions=[pending], policy_states=states)
+    plan = plan_round(snapshot, at(1000), failed_scopes={"the update of one", "the update of other"})
     assert isinstance(plan["one"][0], Fail)
     assert isinstance(plan["other"][0], CreateVersion)
 

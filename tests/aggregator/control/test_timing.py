@@ -76,7 +76,9 @@ def assert_up_to_date(consortium: Consortium, hospitals: set[str]) -> None:
         if spec.hospital in hospitals:
             assert consortium.data[name] == (spec.hospital, consortium.editions[spec.hospital]), "old data remain"
         if spec.hospital in hospitals and spec.start:
-            start_data = {consortium.data[other] for other in consortium.coefficients(consortium.releases[spec.start])}
+            start_data = {
+                consortium.data[other] for other in consortium.coefficients(consortium.aggregator.versions[spec.start])
+            }
             assert 5 * len(merged_data - start_data) < len(merged_data), "a start model lacks a fifth"
 
 
@@ -97,7 +99,7 @@ def assert_no_vector_is_isolated(consortium: Consortium) -> None:
     if not rows:
         return
     matrix = np.array([[row.get(name, 0) for name in names] for row in rows])
-    for group in combinations(consortium.minutes, consortium.policy.spec.trigger.min_cohort_size - 1):
+    for group in combinations(consortium.agents, consortium.policy.spec.trigger.min_cohort_size - 1):
         others = [consortium.data[name][0] not in group for name in names]
         assert np.linalg.matrix_rank(matrix * others) == np.linalg.matrix_rank(matrix), f"{group} is revealed"
 
@@ -111,7 +113,7 @@ def assert_promises(consortium: Consortium) -> None:
         assert ";" not in status(consortium).partition("; missing members")[0], (
             "the status names work that nobody is asked for"
         )
-    assert consortium.peak_vectors_per_hospital <= 3 * (consortium.policy.spec.generations.most + 1)
+    assert consortium.aggregator.peak_vectors_per_hospital <= 3 * (consortium.policy.spec.generations.most + 1)
 
 
 def status(consortium: Consortium) -> str:
@@ -193,6 +195,7 @@ def test_status_names_who_is_asked_and_why_while_a_hospital_joins():
     consortium.run(timedelta(minutes=45))
     assert status(consortium).split("; ")[1:] == [
         "waiting for a cohort: c, until a new vector arrives from 1 other hospital",
+        "update 2 is collecting first vectors",
         "asked for a top-up of generation 0, as far as the cohort needs one: any of a, b",
     ]
     consortium.run(timedelta(minutes=10))
@@ -235,18 +238,19 @@ def test_model_from_before_a_hospital_joined_is_served_after_its_withdrawal():
 
 @pytest.mark.slow
 def test_hospitals_join_and_send_new_data_at_a_bounded_cost():
-    """With HOSPITALS=20 and -s, it prints the figures of docs/benchmarks.md#timing."""
+    """With HOSPITALS=20 and -s, it prints the figures of bench/README.md#twenty-hospitals."""
     size = int(os.environ.get("HOSPITALS", "8"))
     consortium = Consortium({f"h{number:02}": 30 for number in range(size)})
     for phase in ("joining", "new data"):
-        consortium.trainings.clear()
-        consortium.downloads = {name: set() for name in consortium.minutes}
-        for hospital in consortium.minutes:
+        for agent in consortium.agents.values():
+            agent.trainings, agent.downloads = 0, []
+        for hospital in consortium.agents:
             consortium.send_new_data(hospital)
             consortium.run()
         trainings = sorted(consortium.trainings.values())
-        downloads = sorted(map(len, consortium.downloads.values()))
-        print(f"{phase}: trainings {trainings}, downloads {downloads}, peak files {consortium.peak_files}")
+        downloads = sorted(len(agent.downloads) for agent in consortium.agents.values())
+        peak_files = consortium.aggregator.peak_files
+        print(f"{phase}: trainings {trainings}, downloads {downloads}, peak files {peak_files}")
         assert max(trainings) <= 11
     assert_promises(consortium)
-    assert consortium.peak_files <= 3 * size + 2 * 9, "three vectors per hospital, and nine versions"
+    assert consortium.aggregator.peak_files <= 3 * size + 2 * 9, "three vectors per hospital, and nine versions"

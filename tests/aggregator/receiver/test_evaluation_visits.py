@@ -106,7 +106,7 @@ def test_reports_of_two_hospitals_refit_next_head_and_update_current_evaluation(
         "its sums make the next version's head, pooled with another hospital's feature statistics; "
         "its results on 100 samples are in the evaluation"
     )
-    assert receiver.wake_count == wake_count + 1
+    assert receiver.wake_count == wake_count + 3, "for the report, and for the agent's status before and after it"
     assert receiver.release().name == first_version.name, "one hospital's feature statistics do not trigger a refit"
     assert evaluators(receiver, first_version) == {"north": False}
     (receiver.store.release(first_version.name) / ".model.sig.k2j3h4g5.tmp").touch()  # left by a killed process

@@ -47,8 +47,11 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
     ListTasksReply,
     ListTasksRequest,
+    SentVector,
     UploadOpen,
     UploadRequest,
+    WithdrawReply,
+    WithdrawRequest,
 )
 from tests.integration.processes import until
 from tests.serving import announce, make_settings, make_store, policy_for_base, serve, write_random_vector
@@ -626,6 +629,12 @@ def test_listen_address_in_use_raises_usage_error(receiver, authority, tmp_path,
         serve(make_store(tmp_path / "2", small_base), settings),
     ):
         pass
+
+
+def test_withdrawal_confirms_any_number_of_expired_vectors(receiver, connect, small_base):
+    sent = [SentVector(base_digest=small_base.digest, sha256=f"{number:064x}") for number in range(210)]
+    reply = connect(receiver.address).unary("Withdraw", WithdrawRequest(sent=sent), WithdrawReply)
+    assert len(reply.vectors) == 210
 
 
 def test_client_reconnects_after_max_connection_age(start_receiver, small_base, connect):

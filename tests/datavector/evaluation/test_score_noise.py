@@ -89,3 +89,18 @@ def test_noisy_results_with_rare_classes_are_valid_on_the_wire():
     received = parse_evaluation(report, Classes("abcd")).counts
     assert received.rare_classes.correct_and_total[1] == 7
     np.testing.assert_array_equal(received.scores, results.scores)
+
+
+def test_growing_test_set_does_not_average_the_noise_out():
+    def remaining_noise(seeds):
+        """The spread of 50 patients' noise, averaged over evaluations with ever more patients in front of them."""
+        errors = []
+        for added, seed in enumerate(seeds):
+            keys = np.arange(50 + added)[::-1]
+            logits = np.random.default_rng(0).normal(size=(100, 2))[keys]
+            noisy = ScoreNoise(seed, keys=keys.tolist()).apply(softmax(logits, 2), np.zeros_like(keys), 2)
+            errors.append((np.diff(np.log(noisy)) - np.sqrt(1 - NOISE.share**2) * np.diff(logits))[-50:])
+        return np.mean(errors, axis=0).std() / errors[0].std()
+
+    assert remaining_noise([1] * 25) > 0.9
+    assert remaining_noise(range(25)) < 0.3

@@ -9,6 +9,7 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
     Frame,
     Network,
+    NextUpdate,
     SentVector,
     Withdrawn,
 )
@@ -29,6 +30,7 @@ def test_every_field_is_translated():
         familiar=b"older",
         block_detector=BlockDetector(detector=b"detector", block=4),
         alone=True,
+        next_update=NextUpdate(number=2),
     )
     assert {field.name for field, _ in message.ListFields()} == set(BeginVisitReply.DESCRIPTOR.fields_by_name)
     assert PollReply.from_message(message) == PollReply(
@@ -41,6 +43,7 @@ def test_every_field_is_translated():
         clipping_frame=Frame(length=5.0),
         retraining=RetrainingRequest("skin-1", FileInfo(name="start"), generation=2, last_sequence=3),
         awaits_cohort=True,
+        next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
         poll_seconds=60,

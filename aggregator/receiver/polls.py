@@ -1,0 +1,112 @@
+"""What a polling agent is told: whether to send new images, what to train, and what to evaluate.
+
+Nothing here reads a file or a clock, so that simulations ask the same code as real agents.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime
+from typing import NamedTuple
+
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.training_plan import TrainingRequest
+from aggregator.receiver.training_requests import RetrainingCoordinator
+from aggregator.resources.version import ModelVersion, newest_served
+from aggregator.store.updates import AgentStatus, Stage
+from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate
+
+SETTING = re.compile(r"\b(?:data|training|visits)\.[a-z_]{1,40}")
+UNKNOWN_CAUSE = "see its log"
+
+
+class PollAnswer(NamedTuple):
+    """The agent's status, which the caller records, and the training that it is asked for."""
+
+    status: AgentStatus
+    training: TrainingRequest | None
+
+
+def answer_poll(
+    hospital: str, poll: BeginVisitRequest, state: PolicyState, coordinator: RetrainingCoordinator, now: datetime
+) -> PollAnswer:
+    """Take note of a poll, and choose a training. The last member to answer can be asked for a top-up at once."""
+    status = _status_after_poll(state.agents.get(hospital, AgentStatus()), poll, state)
+    if poll.only_looks:
+        return PollAnswer(status, None)
+    if status != state.agents.get(hospital) and not _must_retrain_first(hospital, state, now):
+        state = replace(state, agents={**state.agents, hospital: status})
+    return PollAnswer(status, coordinator.request_for(hospital, state, now))
+
+
+def version_to_offer(state: PolicyState, is_due: Callable[[ModelVersion], bool]) -> ModelVersion | None:
+    """Return the newest version, or else the served one, if a hospital has yet to evaluate it.
+
+    The release gate compares the two at the hospitals that have evaluated both.
+    """
+    candidates = (state.version_to_evaluate, newest_served(state.versions))
+    return next((version for version in candidates if version and is_due(version)), None)
+
+
+def status_after_visit(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
+    return status.model_copy(update={"visited": version, "visit_refusal": _cause(refusal)})
+
+
+def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
+    """Say when a hospital's next first vector is wanted."""
+    update = state.admission.update
+    message = NextUpdate(is_paced=bool(state.policy.spec.trigger.min_interval_seconds))
+    if update:
+        message.number = update.number
+        message.new_images_wait = _new_images_wait(hospital, state, now)
+        if paced_until := state.admission.paced_until(now):
+            message.not_before = int(paced_until.timestamp())
+    return message
+
+
+def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
+    """Whether a hospital should keep to the images of its last first vector.
+
+    One that has missed the collection need not: its vector then waits for the next update, which it may miss too.
+    """
+    admission = state.admission
+    if admission.stage is Stage.MERGING:
+        is_paced = bool(state.policy.spec.trigger.min_interval_seconds) and admission.has_final_model
+        return is_paced and hospital in state.table.generations[0].waiting
+    if hospital not in admission.members | admission.with_new_data:
+        return False
+    if _must_retrain_first(hospital, state, now):
+        return True
+    if admission.stage is Stage.COLLECTING:
+        return hospital in admission.uploaders
+    is_idle = admission.stage is Stage.ENDED and admission.paced_until(now) is None
+    return not is_idle and hospital not in admission.unanswered
+
+
+def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> bool:
+    """Whether a hospital is asked to retrain on images that are only in generation 0. Newer ones would prevent that."""
+    plan = state.training_plan
+    request = plan.requests(now).get(hospital) if hospital in plan.unretrained else None
+    return request is not None and request.generation > 0 and not plan.refusal(hospital, request.generation)
+
+
+def _status_after_poll(status: AgentStatus, poll: BeginVisitRequest, state: PolicyState) -> AgentStatus:
+    limits = poll.limits
+    changes: dict[str, object] = {
+        "retraining_refusal": _cause(limits.retraining_refusal) or ("its settings" if poll.only_looks else ""),
+        "max_generation": limits.max_generation if poll.HasField("limits") else None,
+        "evaluation_refusal": _cause(limits.evaluation_refusal),
+    }
+    if update := state.admission.update:
+        changes["connected"] = update.number
+        if update.is_open and (not poll.HasField("images_read_for") or poll.images_read_for == update.number):
+            changes["answered"] = update.number
+    return status.model_copy(update=changes)
+
+
+def _cause(refusal: str) -> str:
+    """Reduce a refusal to the setting that it names, because every hospital can read the policy's status."""
+    match = SETTING.search(refusal)
+    return match[0] if match else refusal and UNKNOWN_CAUSE

@@ -1,0 +1,129 @@
+"""The records of a policy's latest update, and of what its agents have said about it.
+
+    updates/<policy>.json   written by the reconciler
+    agents/<policy>.json    written by the receiver
+
+Neither is needed to build or serve a model. If one is lost or damaged, an update begins with all vectors so far.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from enum import StrEnum
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from aggregator.resources.common import UNIX_EPOCH, FrozenModel
+from aggregator.store.files import Store
+from datavector.utils.fs import write_json
+
+Record = TypeVar("Record", bound=FrozenModel)
+
+
+class Stage(StrEnum):
+    """How far an update is, which decides the inputs that it takes."""
+
+    COLLECTING = "collecting"  # none, until all members have answered
+    MERGING = "merging"  # all, until the first vectors have a cohort and their merge begins
+    FINISHING = "finishing"  # retrained vectors and feature statistics
+    ENDED = "ended"  # none
+
+
+class Update(FrozenModel):
+    """One update of a policy's model, from hospitals' first vectors to a served model.
+
+    Attributes:
+        base: The digest of the base model.
+        replaces_final_model: Whether clients have a model with a final head, and so need no interim ones.
+        merged_at: When the stage FINISHING began.
+        first_body: The backbone of generation 0.
+        inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
+        revoked: The versions that were Revoked when it began.
+    """
+
+    format: Literal["datavector-update/1"] = "datavector-update/1"
+    number: int
+    base: str
+    stage: Stage
+    started_at: datetime
+    replaces_final_model: bool = False
+    merged_at: datetime = UNIX_EPOCH
+    first_body: str = ""
+    inputs: frozenset[str] = frozenset()
+    revoked: frozenset[str] = frozenset()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a first vector that arrives now becomes part of it."""
+        return self.stage in (Stage.COLLECTING, Stage.MERGING)
+
+
+class AgentStatus(FrozenModel):
+    """What a hospital's agent has done and declined. A refusal is the name of its cause, usually a setting.
+
+    Attributes:
+        connected: The last update during which it polled.
+        answered: The last update for which it had no further first vector to send.
+        max_generation: None if it does not say.
+        visited: The last version on which it reported, even without results.
+        visit_refusal: Why it declined that version.
+    """
+
+    connected: int = 0
+    answered: int = 0
+    retraining_refusal: str = ""
+    max_generation: int | None = None
+    evaluation_refusal: str = ""
+    visited: str = ""
+    visit_refusal: str = ""
+
+    def refusal_to_train(self, generation: int) -> str:
+        is_too_high = self.max_generation is not None and generation > self.max_generation
+        return self.retraining_refusal or ("training.max_generation" if is_too_high else "")
+
+    def refusal_to_evaluate(self, version: str) -> str:
+        return self.evaluation_refusal or (self.visit_refusal if version == self.visited else "")
+
+
+class _Agents(FrozenModel):
+    format: Literal["datavector-agents/1"] = "datavector-agents/1"
+    hospitals: dict[str, AgentStatus]
+
+
+class UpdateRecords:
+    """Reads and writes the two files of one policy."""
+
+    def __init__(self, store: Store, policy: str) -> None:
+        self._store = store
+        self._update_path = store.root / "updates" / f"{policy}.json"
+        self._agents_path = store.root / "agents" / f"{policy}.json"
+
+    def update(self) -> Update | None:
+        return _read(self._update_path, Update)
+
+    def agents(self) -> Mapping[str, AgentStatus]:
+        record = _read(self._agents_path, _Agents)
+        return record.hospitals if record else {}
+
+    def save_update(self, update: Update) -> None:
+        self._write(self._update_path, update)
+
+    def save_agent(self, hospital: str, status: AgentStatus) -> bool:
+        """Return whether the status has changed."""
+        agents = self.agents()
+        has_changed = agents.get(hospital) != status
+        if has_changed:
+            self._write(self._agents_path, _Agents(hospitals={**agents, hospital: status}))
+        return has_changed
+
+    def _write(self, path: Path, record: FrozenModel) -> None:
+        self._store.check()  # never write into the mount point of a missing volume
+        write_json(path, record.model_dump(mode="json", by_alias=True), mode=0o600)
+
+
+def _read(path: Path, kind: type[Record]) -> Record | None:
+    try:
+        return kind.model_validate_json(path.read_bytes(), extra="ignore")
+    except (FileNotFoundError, ValueError):
+        return None
